@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -13,7 +12,9 @@ from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import check_bindable
 from raftdoc.query.expressions.expression import evaluate, parse_expression
-from raftdoc.query.reads.requests import go_on, parse_aggregate, parse_count, parse_distinct, parse_find
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.reads.find import Selection
+from raftdoc.query.reads.requests import AggregateQuery, go_on, parse_aggregate, parse_count, parse_distinct, parse_find
 
 from .database import NOW, Database
 
@@ -44,7 +45,7 @@ def aggregate(database: Database, command: Answer) -> Answer:
     values = _outer_values(command.get("let", {}))
     if values:
         pipeline = parse_pipeline(command["pipeline"], "/pipeline", variables=frozenset(values))
-        query = replace(parse_aggregate({"pipeline": []}).query, pipeline=pipeline)
+        query = AggregateQuery(Selection(filter=pipeline.filter or parse_filter({})), pipeline)
     else:
         query = parse_aggregate({"pipeline": command["pipeline"]}).query
     collection = command["aggregate"]

@@ -63,6 +63,10 @@ class AggregateQuery:
     """The selection of the pipeline's input: with a leading `$match`, only the documents that match it."""
     pipeline: Pipeline
 
+    def __post_init__(self) -> None:
+        # Safety: nothing but the selection does the leading `$match`.
+        assert self.pipeline.filter is None or self.pipeline.filter is self.selection.filter
+
 
 @dataclass(frozen=True, slots=True)
 class GetManyQuery:
