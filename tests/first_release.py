@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import subprocess
-import tarfile
+import zipfile
 from pathlib import Path
 from typing import Final
 
@@ -22,12 +22,12 @@ def unpack_first_release(place: Path) -> Path:
     Raises:
         Missing: it cannot be had here.
     """
-    command = ["git", "-C", str(ROOT), "archive", FIRST_RELEASE, "raftdoc"]
+    command = ["git", "-C", str(ROOT), "archive", "--format=zip", FIRST_RELEASE, "raftdoc"]
     try:
         archive = subprocess.run(command, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError) as error:
         raise Missing(f"commit {FIRST_RELEASE} is not in this clone: {error}") from error
     target = place / "first-release"
-    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-        files.extractall(target, filter="data")
+    with zipfile.ZipFile(io.BytesIO(archive)) as files:
+        files.extractall(target)
     return target

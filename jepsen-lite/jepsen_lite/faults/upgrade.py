@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import subprocess
-import tarfile
+import zipfile
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
@@ -35,10 +35,10 @@ class Upgrade(Plain):
         return None if found is not None else f"commit {FIRST_RELEASE} is not in this clone"
 
     def equip(self, cluster: Cluster) -> None:
-        archive = _git("archive", FIRST_RELEASE, "raftdoc")
+        archive = _git("archive", "--format=zip", FIRST_RELEASE, "raftdoc")
         assert archive is not None, FIRST_RELEASE
-        with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-            files.extractall(_place(cluster), filter="data")
+        with zipfile.ZipFile(io.BytesIO(archive)) as files:
+            files.extractall(_place(cluster))
         for node in cluster.founders:
             self._give(cluster, node, is_newer=False)
 
