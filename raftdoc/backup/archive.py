@@ -59,7 +59,10 @@ class Listing(NamedTuple):
 
     def lost_behind(self, chain: Chain) -> str | None:
         """Return why a later backup than those of a chain brings nothing back; None: no later one is unusable."""
-        last = chain.backups[-1].name
+        end = chain.backups[-1]
+        # A backup without changes is left out of the chain if it ends in the same second, but it confirms the end.
+        alike = [each for each in self.backups if (each.base_name, each.positions) == (end.base_name, end.positions)]
+        last = max([each.name for each in (end, *alike)])
         return next((reason for name, reason in self.unusable.items() if name > last), None)
 
     def fuller_before(self, chain: Chain) -> Chain | None:
@@ -126,9 +129,8 @@ class Archive:
         found = self.listing()
         return found.chains, found.faults
 
-    def to_go_on(self) -> tuple[Chain | None, list[str]]:
-        """Return the chain that the next backup belongs to, if there is one, and what cannot be restored, with the
-        reason.
+    def to_go_on(self) -> tuple[Chain | None, Listing]:
+        """Return the chain that the next backup belongs to, if there is one, and all that is there.
 
         Raises:
             Locked: what is there is encrypted, and the next backup would not be.
@@ -136,7 +138,7 @@ class Archive:
         found = self.listing()
         if found.locked is not None:
             raise Locked(f"{found.locked}, or write backups without a key to another place")
-        return (newest(found.chains) if found.chains else None), found.faults
+        return (newest(found.chains) if found.chains else None), found
 
     def has(self, chain: Chain) -> bool:
         """Return whether the backups at both ends of a chain are still there.

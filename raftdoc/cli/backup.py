@@ -143,8 +143,8 @@ def _create(arguments: argparse.Namespace) -> int:
     from raftdoc.backup.manifest import shown_time
 
     archive = _archive(arguments)
-    chain, faults = archive.to_go_on()
-    complain(*faults)
+    chain, listing = archive.to_go_on()
+    complain(*listing.faults)
     follows = None if arguments.full or chain is None else chain.backups[-1]
     with Progress("records") as progress:
         # Where a part has no leader, this takes until it has one.

@@ -66,6 +66,9 @@ class Keeping:
         """To which the next backup belongs; None: the archive has to be read."""
         self._is_in_doubt = False
         """The place has lost something: the next backup has to follow one that can still be used."""
+        self._is_overtaken = False
+        """A backup that cannot be used may be later than the chain, so a restore refuses to take the end of the chain
+        for the last moment. The next backup settles that, and is written even if nothing has changed."""
         self._damaged: str | None = None
         """The base of the chain that could not be verified."""
         self._next: asyncio.Task[Manifest] | None = None
@@ -104,7 +107,8 @@ class Keeping:
             if chain is None or self._is_in_doubt or not await asyncio.to_thread(self._archive.has, chain):
                 # A place that is gone, or empty, must not count as a backup, also while nothing changes.
                 self._is_in_doubt = False
-                chain, _ = await asyncio.to_thread(self._archive.to_go_on)
+                chain, listing = await asyncio.to_thread(self._archive.to_go_on)
+                self._is_overtaken = chain is not None and listing.lost_behind(chain) is not None
             self._chain = await self._go_on(chain)
         except RaftdocError as error:
             if error.code not in NEW_BASE:
@@ -126,15 +130,14 @@ class Keeping:
             return chain
         is_written = self._next is not None and self._next.done()
         if is_written and chain.backups[0].name == self._damaged:
-            chain, is_written = self._renewed(chain), False
+            chain, is_written, self._is_overtaken = self._renewed(chain), False, True
         now_ms = _now_ms()
         # A chain that cannot be verified brings nothing back: it does not have to grow as old as others.
         is_damaged = chain.backups[0].name == self._damaged
         base_ms = min(self._schedule.base_ms, self._schedule.verify_ms) if is_damaged else self._schedule.base_ms
         if self._next is None and self._is_due(FULL, chain.from_ms, base_ms):
             self._next = asyncio.create_task(self._take_all())
-        taking = Taking(self._client, self._archive.database)
-        backup, until_ms = await taking.take_news(self._archive.target, chain.backups[-1])
+        backup, until_ms = await self._take_news(chain)
         if backup is not None:
             chain = Chain((*chain.backups, backup))
         if is_written:
@@ -150,6 +153,15 @@ class Keeping:
         with self._told(FULL):
             backups = (task.result(),)
         return Chain(backups)
+
+    async def _take_news(self, chain: Chain) -> tuple[Manifest | None, int]:
+        """Return the next backup of a chain, if one is needed, and the last moment that is in the backups."""
+        taking = Taking(self._client, self._archive.database)
+        if not self._is_overtaken:
+            return await taking.take_news(self._archive.target, chain.backups[-1])
+        backup = await taking.take(self._archive.target, chain.backups[-1])
+        self._is_overtaken = False
+        return backup, backup.until_ms
 
     async def _take_all(self) -> Manifest:
         return await Taking(self._client, self._archive.database).take(self._archive.target, None)

@@ -26,11 +26,19 @@ class SmallArchive(Archive):
         self._cluster = cluster
 
     def add(
-        self, after: int, until: int, *, base: Manifest | None = None, options: dict[str, Any] | None = None
+        self,
+        after: int,
+        until: int,
+        *,
+        base: Manifest | None = None,
+        options: dict[str, Any] | None = None,
+        begun_ms: int | None = None,
     ) -> Manifest:
         """Write what came behind one position, up to another. The history is the same for all who write."""
         until_ms = until * self._step_ms
-        writer = BackupWriter(self.target, DATABASE, until_ms, base=None if base is None else base.base_name)
+        writer = BackupWriter(
+            self.target, DATABASE, begun_ms or until_ms, base=None if base is None else base.base_name
+        )
         for position in range(after + 1, until + 1):
             writer.add(self._line(position))
         return writer.finish(

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import cast
 
 import pytest
 
-from raftdoc.backup.manifest import Manifest
+from raftdoc.backup.chains import Chain
+from raftdoc.backup.manifest import ArchiveFault, Manifest
 from raftdoc.backup.schedule import Schedule
 from raftdoc.backup.target import Folder, Target
+from raftdoc.backup.verify import verify
 from raftdoc.cli import backup_keeping
 from raftdoc.cli.backup_keeping import Keeping
 from raftdoc.client.client import AsyncClient
@@ -18,6 +21,7 @@ from .archives import SmallArchive
 
 CHANGES = 2
 """Documents that come between two looks at the database, one in each millisecond."""
+REST = 5
 
 
 async def test_each_moment_can_be_brought_back_also_where_all_documents_were_written_again(
@@ -43,3 +47,67 @@ async def test_each_moment_can_be_brought_back_also_where_all_documents_were_wri
         await keeping._write()
     for moment_ms in range(CHANGES, now_ms + 1):
         assert archive.restored(moment_ms) == list(range(1, moment_ms + 1))
+
+
+class Resting:
+    """A database in which nothing changes after the position `REST`. The clock stands at a later time."""
+
+    def __init__(self, archive: SmallArchive) -> None:
+        self._archive = archive
+
+    async def take(self, _: Target, follows: Manifest | None) -> Manifest:
+        if follows is None:
+            # It is begun before the last change, and so has an earlier name than the backup of this change.
+            return self._archive.add(0, REST, begun_ms=REST - 1)
+        return self._archive.add(follows.position, REST, base=follows, begun_ms=REST + 1)
+
+    async def take_news(self, target: Target, follows: Manifest) -> tuple[Manifest | None, int]:
+        return (None if follows.position == REST else self._archive.add(follows.position, REST, base=follows)), REST
+
+
+def _keeping_at_rest(archive: SmallArchive, monkeypatch: pytest.MonkeyPatch) -> Keeping:
+    monkeypatch.setattr(backup_keeping, "Taking", lambda *_: Resting(archive))
+    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: REST + 1)
+    return Keeping(cast(AsyncClient, None), archive, Schedule(verify_ms=1))
+
+
+async def test_the_last_moment_can_be_restored_though_a_chain_that_was_given_up_has_the_last_backup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    lost = archive.add(1, 2, base=archive.add(0, 1))
+    archive.add(2, REST, base=lost)
+    archive.add(0, REST, begun_ms=REST - 1)
+    archive.delete(lost)
+    with pytest.raises(ArchiveFault, match="may have later changes"):
+        archive.restored()
+    keeping = _keeping_at_rest(archive, monkeypatch)
+    await keeping._write()
+    assert archive.restored() == list(range(1, REST + 1))
+    files = archive.listing().files
+    await keeping._write()
+    assert archive.listing().files == files, "one backup without changes is enough"
+
+
+async def test_the_last_moment_can_be_restored_after_a_backup_was_lost_while_it_was_verified(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    lost = archive.add(1, 2, base=archive.add(0, 1))
+    last = archive.add(2, 3, base=lost)
+    keeping = _keeping_at_rest(archive, monkeypatch)
+    keeping._chain = archive.moment_at(None).chain
+    assert keeping._chain.backups[-1] == last
+
+    def lose_and_verify(_: SmallArchive, chain: Chain) -> None:
+        archive.delete(lost)
+        verify(archive, chain)
+
+    monkeypatch.setattr(backup_keeping, "verify", lose_and_verify)
+    with pytest.raises(ArchiveFault, match="cannot be read"):
+        await keeping._verify()
+    await keeping._write()
+    assert keeping._next is not None
+    await asyncio.wait({keeping._next})
+    await keeping._write()
+    assert archive.restored() == list(range(1, REST + 1))
