@@ -13,7 +13,7 @@ import orjson
 from raftdoc.backup.archive import Archive
 from raftdoc.backup.chains import Moment, rivals
 from raftdoc.backup.latest import Latest
-from raftdoc.backup.manifest import HOME, ArchiveFault, Manifest, shown_time
+from raftdoc.backup.manifest import HOME, ArchiveFault, Manifest, StoredCollection, shown_time
 from raftdoc.backup.records import REMOVING, Record, in_batches
 from raftdoc.cli.commands import complain, counted
 from raftdoc.cli.new_database import CALL_TIMEOUT_S, NDJSON, NewDatabase, bulk_line
@@ -109,10 +109,28 @@ async def restore(
         totals = await _fill(archive, moment, goal, new, progress)
     progress.say("comparing")
     await new.check({name: str(total) for name, total in totals.items()})
-    await new.complete(collections, progress)
+    await new.complete([_without_later_expiry(each, moment) for each in collections], progress)
     await new.keep_changes(moment.chain.backups[-1].changes)
     await (new.give_up() if is_drill else new.publish())
     return Restored(sum(total.count for total in totals.values()), goal.time_ms)
+
+
+def _without_later_expiry(collection: StoredCollection, moment: Moment) -> StoredCollection:
+    """Return a collection without the indexes that delete documents and may be younger than a moment; tell of them.
+
+    The indexes are those of the end of the last backup. One of them may have deleted what is to come back.
+    """
+    *earlier, last = moment.chain.backups
+    if not earlier or moment.until_ms is None or moment.until_ms >= last.until_ms:
+        return collection
+    known = [index for each in earlier[-1].collections if each.id == collection.id for index in each.indexes]
+    later = [index for index in collection.indexes if "expire_after_s" in index and index not in known]
+    for index in later:
+        complain(
+            f"the index {index['name']} of {collection.name} is left out: it deletes documents, and may have been "
+            f"created after this moment. If you want it, create it again: {orjson.dumps(index).decode()}"
+        )
+    return collection._replace(indexes=[index for index in collection.indexes if index not in later])
 
 
 def _goal_left(

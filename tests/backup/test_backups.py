@@ -28,6 +28,7 @@ from raftdoc.client.errors import NotFound
 from raftdoc.client.operations import ReplaceOne
 from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.testing.cluster import LocalCluster
+from tests.cli.dev_process import wait_until
 
 Run = Callable[..., tuple[int, str, str]]
 
@@ -127,6 +128,26 @@ def test_documents_that_an_index_does_not_take_come_back_without_it(
     assert contents(copies[name]) == before
     states = {index["name"]: index["state"] for each in ("notes", "orders") for index in copies[name][each].indexes()}
     assert states == {"text_1": "failed", "qty_1": "ready"}
+
+
+def test_an_index_of_a_later_moment_deletes_nothing_that_comes_back(
+    run: Run, raftdoc_database: Database, copies: Client, tmp_path: Path
+) -> None:
+    """An index with `expire_after_s` that was created by mistake is a reason to restore."""
+    shop, name = raftdoc_database, f"{raftdoc_database.name}-then"
+    shop["orders"].insert_one({"_id": 1, "at": {"$date": "2020-01-01T00:00:00Z"}})
+    shop["orders"].create_index({"left": 1}, expire_after_s=60)
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    moment_ms = Archive(Folder(tmp_path), shop.name).chains()[0][0].until_ms
+    shop["orders"].create_index({"at": 1}, expire_after_s=60)
+    wait_until(lambda: shop["orders"].get(1) is None, "the order expires")
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    code, _, told = run("restore", shop.name, str(tmp_path), "--at", shown_time(moment_ms), "--as", name)
+    assert [index["name"] for index in copies[name]["orders"].indexes()] == ["left_1"]
+    assert (code, "the index at_1 of orders is left out" in told) == (0, True), told
+    assert copies[name]["orders"].get(1) is not None
+    assert run("restore", shop.name, str(tmp_path), "--as", f"{shop.name}-now")[0] == 0
+    assert len(copies[f"{shop.name}-now"]["orders"].indexes()) == 2
 
 
 def test_damage_is_named(run: Run, shop: Database, tmp_path: Path) -> None:
