@@ -363,6 +363,15 @@ class Taking:
     async def cluster_id(self) -> str:
         return (await self._client.call("GET", "/v1/cluster", self._options)).member("cluster_id", str)
 
+    async def options_of(self, collection: str) -> dict[str, Any]:
+        """Return the options that a collection has now; none if it is gone, which the feed will tell."""
+        from raftdoc.client.errors import missing_is_answer
+
+        with missing_is_answer("collection_not_found"):
+            answer = await self._client.call("GET", f"{self._path}/collections/{collection}", self._options)
+            return answer.member("options", dict)
+        return {}
+
     async def _indexes(self, collection: str) -> list[dict[str, object]]:
         """Return what the indexes of a collection are made of."""
         path = f"{self._path}/collections/{collection}/indexes"

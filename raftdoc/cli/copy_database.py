@@ -170,6 +170,7 @@ async def fill(
     from raftdoc.ids import REVISION_ORDINAL_BITS
 
     note, taking = await new.left(), Taking(client, database)
+    new.options_of = taking.options_of
     state = State(await taking.cluster_id(), database, parts)
     left = None
     if note is not None and note.keys() == set(State._fields) and State(**note)[:3] == state[:3] and note["token"]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from itertools import groupby
@@ -78,6 +78,11 @@ class NewDatabase:
         """Known when it was created, or found."""
         self._under_way: set[asyncio.Task[None]] = set()
         """Documents that are being created."""
+        self.options_of: Callable[[str], Awaitable[Mapping[str, Any]]] | None = None
+        """Returns the options of a collection in the database that is copied. None: `create` is given all collections.
+        """
+        self._made: set[str] = set()
+        """The collections that are known to be there."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -127,23 +132,32 @@ class NewDatabase:
             await self._send_call("DELETE", "")
         self._created_ms = orjson.loads(await self._send_call("PUT", "", orjson.dumps({"parts": parts})))["created_ms"]
         await self._send_call("PUT", "/restore", orjson.dumps({"above": str(index + 1), "note": note}))
+        self._made.clear()
         for collection in collections:
-            await self._make(collection, has_parts=parts > 1)
+            # Else a unique index is not possible.
+            is_whole = parts > 1 and any(index.get("unique") for index in collection.indexes)
+            await self._make(collection.name, {"whole": True} if is_whole else collection.options)
 
-    async def _make(self, collection: StoredCollection, *, has_parts: bool = False) -> None:
+    async def _make(self, collection: str, options: Mapping[str, Any]) -> None:
         """Create a collection, if it is not there, with what says how its documents are spread."""
         from raftdoc.client.errors import Conflict
 
-        options = {name: value for name, value in collection.options.items() if name in SPREADING}
-        if has_parts and any(index.get("unique") for index in collection.indexes):
-            # Else a unique index is not possible.
-            options = {"whole": True}
+        spreading = {name: value for name, value in options.items() if name in SPREADING}
         try:
-            await self._send_call("PUT", f"/collections/{collection.name}", orjson.dumps(options))
+            await self._send_call("PUT", f"/collections/{collection}", orjson.dumps(spreading))
         except Conflict as error:
             # It may be there, and have more options already.
             if error.code != "conflict":
                 raise
+        self._made.add(collection)
+
+    async def _make_before_documents(self, collection: str) -> None:
+        """Create a collection that is new in the database that is copied.
+
+        Its first document would create it without options, and nobody can say later how it is spread.
+        """
+        if self.options_of is not None and collection not in self._made:
+            await self._make(collection, await self.options_of(collection))
 
     async def note(self, note: Mapping[str, Any]) -> None:
         """Have the next attempt go on here: everything that was sent is stored first."""
@@ -182,6 +196,7 @@ class NewDatabase:
         """Store documents that were not there before, except by an earlier attempt. Others may be sent meanwhile."""
         for start in range(0, len(records), CREATED_AT_ONCE):
             for collection, chosen in groupby(records[start : start + CREATED_AT_ONCE], key=attrgetter("collection")):
+                await self._make_before_documents(collection)
                 await self.settle(BATCHES_IN_FLIGHT - 1)
                 self._under_way.add(asyncio.create_task(self._create(collection, list(chosen))))
 
@@ -230,6 +245,8 @@ class NewDatabase:
                 await self._rename(record.collection, record.to)
             else:
                 newest.setdefault(record.collection, {})[id_key(record.id)] = record
+        for collection in newest:
+            await self._make_before_documents(collection)
         writes = []
         for collection, records in newest.items():
             chosen = list(records.values())
@@ -282,6 +299,7 @@ class NewDatabase:
             is_more = len(behind) == CREATED_AT_ONCE
 
     async def _drop(self, collection: str) -> None:
+        self._made.discard(collection)
         await self._delete(f"/collections/{collection}")
 
     async def _delete(self, path: str) -> None:
@@ -298,6 +316,7 @@ class NewDatabase:
         """
         from raftdoc.client.errors import Conflict, NotFound
 
+        self._made.discard(collection)
         body = orjson.dumps({"to": to, "drop_target": True})
         try:
             with suppress(NotFound):
@@ -351,7 +370,7 @@ class NewDatabase:
         from raftdoc.client.errors import Conflict
 
         for collection in collections:
-            await self._make(collection)
+            await self._make(collection.name, collection.options)
             path = f"/collections/{collection.name}"
             found = await self._client.call("GET", self._path + path, self._options, conditions=[RESTORING])
             ruling, known = (

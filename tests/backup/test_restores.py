@@ -230,6 +230,29 @@ def test_a_copy_with_parts_cannot_follow_a_rename_and_begins_anew(
     assert _contents(client["spread"]) == _contents(plain)
 
 
+def _options(database: Database) -> dict[str, object]:
+    return {info.name: info.options for info in database.collections()}
+
+
+def test_a_copy_spreads_new_collections_as_its_database_does(
+    cluster: LocalCluster, client: Client, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shop = client.create_database("growing", {"parts": 2})
+    shop.create_collection("lines", {"near": "/"}).insert_many([{"_id": f"{number}/1"} for number in range(150)])
+
+    def grow() -> None:
+        if "users" not in shop.list_collection_names():
+            shop["lines"].drop()
+            shop.create_collection("lines", {"near": "/"}).insert_one({"_id": "ada/2"})
+            shop.create_collection("users", {"whole": True}).insert_one({"_id": "ada", "mail": "a@x"})
+            shop["users"].create_index({"mail": 1}, unique=True)
+
+    _run(cluster, lambda own: copy_database.fill(own, "growing", Filled(own, "grown", 1, grow), Progress("records")))
+    assert "begins anew" not in capsys.readouterr().err
+    assert _options(client["grown"]) == {"lines": {"near": "/"}, "users": {"whole": True}}
+    assert _contents(client["grown"]) == _contents(shop)
+
+
 def test_a_backup_leaves_the_leader_to_its_writers(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     _made(client, "busy")
 
