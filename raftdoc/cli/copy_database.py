@@ -240,13 +240,31 @@ async def _fill(client: AsyncClient, state: State, new: NewDatabase, progress: P
             end = record
         else:
             batch.append(record)
+            if end is not None and record.operation in REMAKING:
+                end = _remade(end, record)
     await new.take(batch)
     assert end is not None, "a feed ended"
     progress.say("comparing")
     await new.check(checksums)
+    # The feed does not tell of a collection that went before it had come to its documents.
+    await new.drop_others(checksums.keys())
     await new.complete(end.collections, progress)
     await new.keep_changes(end.changes)
     return taking, sum(int(checksum.split(SEPARATOR)[1]) for checksum in checksums.values())
+
+
+def _remade(end: End, record: Record) -> End:
+    """Return an end whose collections have followed a drop or a rename, unless they were listed after it.
+
+    They are listed a moment before the checksums are read, which say where the copy ends.
+    """
+    if record.position <= end.positions[record.place]:
+        return end
+    named = {each.name: each for each in end.collections}
+    collection = named.pop(record.collection, None)
+    if collection is not None and record.operation == RENAME:
+        named[record.to] = collection._replace(name=record.to)
+    return end._replace(collections=tuple(named.values()))
 
 
 async def _catch_up(taking: Taking, new: NewDatabase, progress: Progress) -> None:

@@ -298,6 +298,12 @@ class NewDatabase:
                 await self._send_call("POST", f"/collections/{collection}/bulk", b"".join(behind), media=NDJSON)
             is_more = len(behind) == CREATED_AT_ONCE
 
+    async def drop_others(self, names: Collection[str]) -> None:
+        """Drop all collections but these."""
+        for name in await self._collections():
+            if name not in names:
+                await self._drop(name)
+
     async def _drop(self, collection: str) -> None:
         self._made.discard(collection)
         await self._delete(f"/collections/{collection}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -251,6 +251,51 @@ def test_a_copy_spreads_new_collections_as_its_database_does(
     assert "begins anew" not in capsys.readouterr().err
     assert _options(client["grown"]) == {"lines": {"near": "/"}, "users": {"whole": True}}
     assert _contents(client["grown"]) == _contents(shop)
+
+
+class Interrupted(AsyncClient):
+    """Calls `act` before it sends the first request that has `mark` in its path."""
+
+    mark = ""
+    act: Callable[[], Any] | None = None
+
+    async def _reach(self, path: str) -> None:
+        if self.mark in path and self.act is not None:
+            act, self.act = self.act, None
+            await asyncio.to_thread(act)
+
+    async def call(self, method: str, path: str, *others: Any, **named: Any) -> Any:
+        await self._reach(path)
+        return await super().call(method, path, *others, **named)
+
+    async def stream(self, method: str, path: str, *others: Any, **named: Any) -> AsyncIterator[bytes]:
+        await self._reach(path)
+        async for piece in super().stream(method, path, *others, **named):
+            yield piece
+
+
+@pytest.mark.parametrize("mark", ["snapshot", "checksums"])
+def test_a_copy_has_the_collections_of_its_moment_and_no_others(
+    cluster: LocalCluster, client: Client, mark: str
+) -> None:
+    """They change before the feed has come to them, or just after they were listed for the last time."""
+    shop = client.create_database(f"before-{len(mark)}")
+    shop["drafts"].insert_one({"_id": 1})
+    shop["next"].insert_one({"_id": 2, "mail": "a@x"})
+    shop["next"].create_index({"mail": 1}, unique=True)
+
+    def change() -> None:
+        shop["drafts"].drop()
+        shop["next"].rename("users")
+
+    async def work() -> None:
+        async with Interrupted(cluster.urls) as own:
+            own.mark, own.act = mark, change
+            await copy_database.fill(own, shop.name, NewDatabase(own, f"after-{len(mark)}"), Progress("records"))
+
+    asyncio.run(work())
+    assert _contents(client[f"after-{len(mark)}"]) == {"users": [{"_id": 2, "mail": "a@x"}]}
+    assert [index["name"] for index in client[f"after-{len(mark)}"]["users"].indexes()] == ["mail_1"]
 
 
 def test_a_backup_leaves_the_leader_to_its_writers(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
