@@ -86,7 +86,7 @@ def write_stored(stored: IO[bytes], kind: Kind, file: IO[bytes]) -> None:
     members = kind.members or (("_id", Kind("text")),)
     schema = pyarrow.schema([(name, arrow_type(member)) for name, member in members])
     documents = stored_documents(stored)
-    with pyarrow.parquet.ParquetWriter(file, schema, compression="zstd") as writer:
+    with pyarrow.parquet.ParquetWriter(file, schema, compression="zstd", write_page_checksum=True) as writer:
         while rows := [cell_of(document, kind) for document in islice(documents, ROWS_OF_GROUP)]:
             writer.write_table(pyarrow.Table.from_pylist(rows, schema))
 
@@ -107,7 +107,7 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
         # Its directory is at its end: a pipe or a compressed file is read whole.
         data = file if file.seekable() else io.BytesIO(file.read())
         # Older programs write times of 96 bits. In nanoseconds, those after 2262 would become others.
-        table = pyarrow.parquet.ParquetFile(data, coerce_int96_timestamp_unit="us")
+        table = pyarrow.parquet.ParquetFile(data, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
         twice = [name for name, count in Counter(table.schema_arrow.names).items() if count > 1]
         if twice:
             raise BadFile(f"the Parquet file has several columns with the name {twice[0]!r}, and a document has one")

@@ -140,7 +140,7 @@ def _compressed(raw: IO[bytes], name: str) -> Iterator[IO[bytes]]:
         with gzip.open(raw, "wb") as inner:
             yield cast("IO[bytes]", inner)
     elif name.endswith(".zst"):
-        with zstandard.ZstdCompressor().stream_writer(raw, closefd=False) as writer:
+        with zstandard.ZstdCompressor(write_checksum=True).stream_writer(raw, closefd=False) as writer:
             yield cast("IO[bytes]", writer)
     else:
         yield raw

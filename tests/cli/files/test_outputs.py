@@ -249,3 +249,16 @@ def test_a_folder_appears_whole_and_in_the_place_of_nothing(tmp_path: Path) -> N
     assert [path.name for path in (tmp_path / "orders").iterdir()] == ["a"]
     with pytest.raises(BadFile, match="is there already"), open_folder(name):
         pass
+
+
+@pytest.mark.parametrize("name", ["a.ndjson.zst", "a.parquet"])
+def test_a_bit_that_has_changed_in_an_export_is_noticed(tmp_path: Path, name: str) -> None:
+    if name.endswith(".parquet"):
+        pytest.importorskip("pyarrow", reason="the extra `parquet` is not installed")
+    # So short a text is not compressed: it stands in the file as it is.
+    path, text = tmp_path / name, "Zq7Kw2Xj"
+    with open_output(str(path)) as file:
+        write_documents(file, str(format_of(name)), [{"_id": text}], None)
+    path.write_bytes(path.read_bytes().replace(text.encode(), b"Zq6Kw2Xj", 1))
+    with pytest.raises(BadFile, match="checksum"):
+        read(path)
