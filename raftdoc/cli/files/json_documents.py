@@ -62,8 +62,9 @@ def read_json(file: io.BufferedReader, *, is_array_expected: bool, member: str |
     """
     if member is not None:
         return _Values(b"", file, 1).read_member(member)
-    records = _records(file)
-    if not is_array_expected:
+    start, line = _first_line(file)
+    records = _records(start, file, line)
+    if not is_array_expected or start.lstrip().startswith(b"["):
         return records
     first = next(records, None)
     second = next(records, None)
@@ -85,11 +86,16 @@ def _ask_about_lists(record: Record) -> None:
             raise Unclear([], [Question(text, ("--member", name))])
 
 
-def _records(file: io.BufferedReader) -> Iterator[Record]:
+def _first_line(file: io.BufferedReader) -> tuple[bytes, int]:
+    """Read the first line that is not empty and no comment; return it, and its number."""
     line = 1
-    # A line that is whole tells that the others are: then each is cut out and checked for itself, which is quick.
     while (start := file.readline(TEXT_BYTES_MAX)) and _has_nothing(start):
         line += 1
+    return start, line
+
+
+def _records(start: bytes, file: io.BufferedReader, line: int) -> Iterator[Record]:
+    # A line that is whole tells that the others are: then each is cut out and checked for itself, which is quick.
     if not _is_object(start):
         yield from _Values(start, file, line).read()
         return
