@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from raftdoc.cli.files.cells import SPREADSHEET_BOOLEANS, Style
+from raftdoc.cli.files.dialects import cell_text
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.shapes import BOOKED, DATES, MARKS, NOTHING, NUMBERS, VALUE, WITH_UNIT, WORD, shape_of
 from raftdoc.cli.files.written_dates import DAY_FIRST, EITHER_FIRST, MONTH_FIRST, ORDERS, SHORT_YEAR, date_of
@@ -71,7 +72,7 @@ class Column:
         """Take note of a cell that is not empty."""
         shape = shape_of(cell) if isinstance(cell, str) else VALUE
         if shape not in self.seen:
-            self.seen[shape] = Place(line, str(cell).strip())
+            self.seen[shape] = Place(line, cell_text(cell).strip())
         if shape == WORD:
             self.words += 1
             self.has_other_words = self.has_other_words or str(cell).strip().lower() not in SPREADSHEET_BOOLEANS

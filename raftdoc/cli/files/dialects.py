@@ -31,6 +31,11 @@ def is_blank(cell: object) -> bool:
     return cell is None or cell == "" or (isinstance(cell, str) and cell.isspace())
 
 
+def cell_text(cell: object) -> str:
+    """Return a cell as text. A date of a spreadsheet is 2024-03-05, or 2024-03-05T10:30:00Z if it has a time."""
+    return str(cell["$date"]).removesuffix("T00:00:00Z") if isinstance(cell, dict) else str(cell)
+
+
 def rows_of(lines: Sequence[str], delimiter: str) -> list[Row]:
     """Return the rows of some lines that are not empty; the last may have been cut."""
     reader = csv.reader(lines, delimiter=delimiter)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raftdoc.cli.files.bad_file import BadFile
-from raftdoc.cli.files.dialects import Row, is_blank
+from raftdoc.cli.files.dialects import Row, cell_text, is_blank
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.shapes import DATES, NUMBERS, shape_of
 
@@ -88,7 +88,7 @@ def _kind(cell: object) -> str | None:
 
 def _names(head: Row, below: Sequence[Row], notes: Notes) -> list[str]:
     width = max(_width(row) for row in (head, *below))
-    names = ["" if is_blank(cell) else str(cell).strip() for cell in head.cells][:width]
+    names = ["" if is_blank(cell) else cell_text(cell).strip() for cell in head.cells][:width]
     taken = set(names)
     changed = []
     for place, name in enumerate(names):
@@ -117,7 +117,7 @@ def check_names(names: Sequence[str], where: str) -> None:
 
 
 def _text_of(row: Row) -> str:
-    return ", ".join(str(cell) for cell in row.cells if not is_blank(cell))[:60]
+    return ", ".join(cell_text(cell) for cell in row.cells if not is_blank(cell))[:60]
 
 
 def _width(row: Row) -> int:

@@ -17,7 +17,7 @@ from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.cells import BadCell, Reader, Style, reader_of
 from raftdoc.cli.files.column_readers import readers_of
 from raftdoc.cli.files.columns import Column, Styles
-from raftdoc.cli.files.dialects import LINES_LOOKED_AT, Row, is_blank
+from raftdoc.cli.files.dialects import LINES_LOOKED_AT, Row, cell_text, is_blank
 from raftdoc.cli.files.headers import Header, check_names, find_header, is_comment
 from raftdoc.cli.files.json_documents import record_of
 from raftdoc.cli.files.notes import Notes
@@ -109,8 +109,8 @@ class TableSurvey:
             for column, cell in zip(columns, cells, strict=True):
                 if cell and not column.is_text:
                     column.add(cell, row.line)
-            if id_at is not None and cells[id_at] in {"", None}:
-                shown = ", ".join(str(cell) for cell in cells if not is_blank(cell))[:60]
+            if id_at is not None and cells[id_at] in ("", None):
+                shown = ", ".join(cell_text(cell) for cell in cells if not is_blank(cell))[:60]
                 self._notes.fault(f"line {row.line} has no {ID}, but {shown!r}: write one there, or delete the line")
             if count % ROWS_BETWEEN_LOOKS == 0:
                 look(count)
@@ -195,7 +195,7 @@ class _Documents:
         self._readers = readers
         self._ignores_blanks = options.ignore_blanks
         self._typed = [reader_of(options.types[name], Style()) if name in options.types else None for name in names]
-        """For the numbers of a spreadsheet, of which another type is asked for."""
+        """For the numbers and dates of a spreadsheet, of which another type is asked for."""
         self._paths = [path_of(name) for name in names]
         self._is_nested = any(len(path) > 1 for path in self._paths)
         self._lists = lists_of(self._paths)
@@ -220,9 +220,9 @@ class _Documents:
     def _read(self, reader: Reader, cell: object, line: int, column: int) -> Any:
         if not isinstance(cell, str):
             typed = self._typed[column]
-            if typed is None or not isinstance(cell, int | float):
+            if typed is None or not isinstance(cell, int | float | dict):
                 return cell
-            reader, cell = typed, str(cell)
+            reader, cell = typed, cell_text(cell)
         try:
             return reader(cell)
         except BadCell as error:

@@ -161,3 +161,17 @@ def zipped(parts: dict[str, bytes]) -> bytes:
 def test_a_damaged_one_is_said(tmp_path: Path) -> None:
     with pytest.raises(BadFile, match="cannot be read"):
         read(written(tmp_path, "a.xlsx", workbook(orders=ORDERS)[:500]))
+
+
+def test_a_date_may_be_an_id_or_the_name_of_a_column(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.xlsx", workbook(s=[["_id", "@45352", "@45352.5"], ["@45356", "#1", "#2"]]))
+    assert read(path) == [{"_id": {"$date": "2024-03-05T00:00:00Z"}, "2024-03-01": 1, "2024-03-01T12:00:00Z": 2}]
+
+
+def test_a_date_gets_the_type_that_is_asked_for(tmp_path: Path) -> None:
+    rows = [["n", "at"], ["a", "@45356"], ["b", "@45356.4375"], ["c", "2024-03-06"]]
+    path = written(tmp_path, "a.xlsx", workbook(s=rows))
+    texts = [document["at"] for document in read(path, types={"at": "text"})]
+    assert texts == ["2024-03-05", "2024-03-05T10:30:00Z", "2024-03-06"]
+    dates = [document["at"]["$date"] for document in read(path, types={"at": "date"})]
+    assert dates == ["2024-03-05T00:00:00Z", "2024-03-05T10:30:00Z", "2024-03-06T00:00:00Z"]
