@@ -28,7 +28,7 @@ from raftdoc.gateway.command import Command, shown_bson
 from raftdoc.gateway.cursors import BATCH_BYTES, Batch
 from raftdoc.gateway.differences import difference
 from raftdoc.gateway.failures import HISTORY_LOST, INVALID_TOKEN, UNKNOWN_FIELD, CommandRefused
-from raftdoc.gateway.values import bson_of
+from raftdoc.gateway.values import NUL, bson_of
 from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.query.aggregate import Pipeline, parse_pipeline
 from raftdoc.query.context import Context
@@ -60,8 +60,6 @@ LATE_IMAGES: Final = frozenset({"updateLookup", "whenAvailable", "required"})
 EARLY_IMAGES: Final = frozenset({"whenAvailable", "required"})
 IMAGES: Final = {"fullDocument": ["default", *LATE_IMAGES], "fullDocumentBeforeChange": ["off", *EARLY_IMAGES]}
 """All that these options can be."""
-NUL: Final = b"\\u0000"
-"""In JSON."""
 TICKS: Final = 1 << 31
 """Of a second, in the second number of a timestamp, which some drivers read with a sign."""
 

@@ -6,12 +6,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import bson
-from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
 from raftdoc.document import DocumentId, document_of, with_id
 from raftdoc.errors import InvalidDocument, InvalidName
-from raftdoc.gateway.failures import CommandRefused
 from raftdoc.gateway.values import bson_document, json_of
 from raftdoc.limits import KIB
 from raftdoc.query.values.regex import PATTERN
@@ -49,16 +47,19 @@ def bson_documents(texts: Sequence[bytes]) -> list[Any]:
     return [bson_document(text) for text in texts]
 
 
-def changed_document(text: bytes) -> Any:
+def changed_document(text: bytes, *, is_held: bool) -> Any:
     """Return a document that a command has changed or deleted, as BSON has it; None: there was none before it.
 
+    `is_held`: a transaction holds the change, and an error ends that transaction.
+
     Raises:
-        CommandRefused: BSON cannot have it. The change is made, and this says so.
+        InvalidDocument: BSON cannot have it. If the change is made, this says so.
     """
     if text == b"null":
         return None
     try:
         return encoded_documents([text])[0]
-    except BSONError as error:
-        detail = f"the change was made, but the document cannot be written as BSON: {str(error)[:200]}"
-        raise CommandRefused(detail) from None
+    except InvalidDocument as error:
+        if not is_held:
+            error.detail = f"the change was made, but {error.detail}"
+        raise

@@ -238,7 +238,7 @@ class GatewayServer:
             # A driver would end the connection, and say nothing of the reason.
             refusal = TooLarge("the answer, as BSON,", limit=MONGO_MESSAGE_BYTES_MAX, came=len(answer))
         except (BSONError, OverflowError) as error:
-            # Documents of HTTP clients may have what BSON has not, such as a name with a NUL.
+            # Values of HTTP clients, as `distinct` finds them, may have what BSON has not: a name with a NUL.
             refusal = CommandRefused(f"the answer cannot be written as BSON: {str(error)[:200]}")
         return encode_answer(message, describe(refusal, message.body))
 

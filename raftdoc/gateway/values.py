@@ -6,7 +6,7 @@ another one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from math import isfinite
 from types import MappingProxyType
 from typing import Any, Final
@@ -24,12 +24,15 @@ from bson.objectid import ObjectId
 from bson.regex import Regex
 from bson.timestamp import Timestamp
 
-from raftdoc.document import JsonValue
+from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.tagged import TAGS, binary_of, date_ms_of
-from raftdoc.errors import InvalidDocument, InvalidName, escaped
+from raftdoc.errors import InvalidDocument, InvalidName, escaped, shown
 from raftdoc.limits import DOCUMENT_DEPTH_MAX
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.values.regex import PATTERN
+
+NUL: Final = b"\\u0000"
+"""In JSON."""
 
 _ALIKE: Final = frozenset({str, int, bool, type(None)})
 """Types of values that are the same in both."""
@@ -152,9 +155,28 @@ def bson_of(value: Any) -> Any:
 
 
 def bson_document(text: bytes) -> Any:
-    """Return a stored document as BSON has it."""
+    """Return a stored document as BSON has it.
+
+    Raises:
+        InvalidDocument: one of its names has a NUL, which only HTTP clients can write.
+    """
     value = orjson.loads(text)
+    if NUL in text and (name := next(_names_with_nul(value), None)) is not None:
+        which = f"the document with the _id {encode_json(value['_id']).decode()}" if "_id" in value else "a document"
+        raise InvalidDocument(
+            f"{which} cannot be written as BSON: the field name {shown(name)} has a NUL "
+            "character. Project the fields that you need, or change the document over HTTP"
+        )
     return bson_of(value) if b'{"$' in text else value
+
+
+def _names_with_nul(value: Any) -> Iterator[str]:
+    if isinstance(value, dict):
+        yield from (name for name in value if "\0" in name)
+        value = [*value.values()]
+    if isinstance(value, list):
+        for member in value:
+            yield from _names_with_nul(member)
 
 
 def _binary_of(value: dict[str, Any]) -> bytes:

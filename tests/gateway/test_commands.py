@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime
 from typing import Any
 
@@ -23,6 +24,7 @@ from raftdoc.database.database import Database
 from raftdoc.database.requests import Request
 from raftdoc.errors import NoLeader
 from raftdoc.gateway.absent import ABSENT, Absent
+from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
 from raftdoc.gateway.harmless import HARMLESS
 
 
@@ -51,6 +53,24 @@ async def test_a_name_that_bson_cannot_have_is_told(orders: Any, world: World) -
     with pytest.raises(OperationFailure, match="BSON"):
         await orders.find_one({"_id": 2})
     assert await orders.find_one({"_id": 1}) == {"_id": 1}
+
+
+@pytest.mark.parametrize("length", [1, CONVERTED_AT_ONCE_BYTES_MAX], ids=["short", "long"])
+async def test_a_document_that_bson_cannot_have_is_named_and_ends_its_cursor(
+    orders: Any, world: World, length: int
+) -> None:
+    """A cursor that went on would leave out the batch that has the document."""
+    await orders.insert_many([{"_id": 1}, {"_id": 3}])
+    body = b'{"_id":2,"list":[{"a\\u0000b":"%b"}]}' % (b"x" * length)
+    await world.database("n1").create_document(world.request(), "shop", "orders", 2, body)
+    async with orders.database.client.start_session() as session:
+        cursor = (await orders.database.command("find", "orders", batchSize=1, session=session))["cursor"]
+        more = {"getMore": cursor["id"], "collection": "orders", "batchSize": 1}
+        with pytest.raises(OperationFailure) as refused:
+            await orders.database.command(more, session=session)
+        assert re.match(r"the document with the _id 2 .* name 'a\\x00b'", str(refused.value))
+        with pytest.raises(OperationFailure, match="not found"):
+            await orders.database.command(more, session=session)
 
 
 async def test_large_answers_come_whole(orders: Any) -> None:

@@ -67,6 +67,18 @@ async def test_a_cursor_ends_with_its_transaction(client: Any, shop: Any, end: s
         assert refused.value.code == 43
 
 
+async def test_a_change_that_ends_with_its_transaction_is_not_told_as_made(
+    world: World, client: Any, shop: Any
+) -> None:
+    """BSON cannot have the document of the answer, which an HTTP client has written."""
+    await world.database("n1").create_document(world.request(), "shop", "stock", 1, b'{"_id":1,"a\\u0000":1}')
+    async with client.start_session() as session:
+        await session.start_transaction()
+        with pytest.raises(OperationFailure, match=r"^the document with the _id 1 "):
+            await shop.stock.find_one_and_delete({"_id": 1}, session=session)
+    assert await shop.stock.count_documents({"_id": 1}) == 1
+
+
 async def test_every_write_can_be_in_a_transaction(client: Any, shop: Any) -> None:
     async with client.start_session() as session, await session.start_transaction():
         await shop.orders.insert_many([{"_id": number, "n": number} for number in range(5)], session=session)

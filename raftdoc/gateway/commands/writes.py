@@ -127,7 +127,7 @@ class Writes:
             state["updatedExisting"] = bool(changed.matched)
         if changed.upserted_id is not None:
             state["upserted"] = bson_of(changed.upserted_id)
-        value = None if changed.document is None else changed_document(changed.document)
+        value = changed_document(changed.document or b"null", is_held=command.is_in_transaction)
         return {"lastErrorObject": state, "value": value, "ok": 1.0}
 
 
