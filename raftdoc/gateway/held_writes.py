@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import orjson
 
@@ -30,6 +30,8 @@ from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, Answer
+
+CURRENT_DATE: Final = "$currentDate"
 
 
 class HeldWrites:
@@ -60,7 +62,7 @@ class HeldWrites:
         transaction.check_database(command.database)
         filter_ = narrowed(command.request, command.database, collection, wanted.filter, tells=wanted.tells)
         wanted = replace(wanted, filter=filter_)
-        plan = Plan(wanted, self._database.wall_ms())
+        plan = _plan(wanted, self._database.wall_ms())
         found = await self._found(transaction, command, collection, wanted)
         work = partial(_changed, plan, found)
         changed, items = await self._parser.run(work, sum(map(len, found)), command.request.deadline_ns)
@@ -123,6 +125,23 @@ class _Refused(NamedTuple):
     position: int
     """Among the newest writes."""
     error: RaftdocError
+
+
+def _plan(wanted: Wanted, now_ms: int) -> Plan:
+    """Return the plan of a change, in which `$currentDate` has become the date of now.
+
+    Each later read does the change again, and so does the commit. They would all have dates of their own.
+
+    Raises:
+        InvalidQuery: the change is not valid.
+    """
+    plan = Plan(wanted, now_ms)
+    if not isinstance(wanted.update, dict) or CURRENT_DATE not in wanted.update:
+        return plan
+    update: dict[str, Any] = dict(wanted.update)
+    dates = dict.fromkeys(update.pop(CURRENT_DATE), plan.context.now)
+    update["$set"] = update.get("$set", {}) | dates
+    return Plan(replace(wanted, update=update), now_ms)
 
 
 def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem]]:

@@ -79,6 +79,19 @@ async def test_a_change_that_ends_with_its_transaction_is_not_told_as_made(
     assert await shop.stock.count_documents({"_id": 1}) == 1
 
 
+async def test_the_current_date_that_a_transaction_is_told_is_the_one_that_it_stores(
+    world: World, client: Any, shop: Any
+) -> None:
+    wall_ms = world.database("n1").wall_ms
+    change = {"$currentDate": {"at": True, "log.at": {"$type": "date"}}, "$set": {"qty": 1}}
+    async with client.start_session() as session, await session.start_transaction():
+        told = await shop.stock.find_one_and_update({"_id": "ink"}, change, return_document=True, session=session)
+        told_ms = wall_ms()
+        await world.until("the clock has moved", lambda: wall_ms() > told_ms)
+        assert await shop.stock.find_one({"_id": "ink"}, session=session) == told
+    assert await shop.stock.find_one({"_id": "ink"}) == told == {**told, "qty": 1, "log": {"at": told["at"]}}
+
+
 async def test_every_write_can_be_in_a_transaction(client: Any, shop: Any) -> None:
     async with client.start_session() as session, await session.start_transaction():
         await shop.orders.insert_many([{"_id": number, "n": number} for number in range(5)], session=session)
