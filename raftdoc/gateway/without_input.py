@@ -30,11 +30,16 @@ async def run_without_input(database: Database, command: Command, pipeline: list
         context = Context(now=tagged_date(database.wall_ms(), ""), seed=database.now_ns(), reader=_NoCollections())
         made = parse_pipeline(pipeline, "/pipeline").run(iter(()), context)
         return [encode_json(document) for document in made if document is not None]
-    begins = pipeline[:1] and isinstance(pipeline[0], dict) and SOURCE in pipeline[0]
-    request = requests.parse_aggregate({"pipeline": pipeline if begins else [NOTHING, *pipeline]})
+    request = requests.parse_aggregate({"pipeline": taking_nothing(pipeline)})
     work = Asked.of(request, answers.aggregate_work)
     answer = await database.run_query(command.step(), command.database, collection, work, max_time_ms=None)
     return answer.documents
+
+
+def taking_nothing(pipeline: list[Any]) -> list[Any]:
+    """Return a pipeline that takes no documents of the collection that it runs over."""
+    begins = pipeline[:1] and isinstance(pipeline[0], dict) and SOURCE in pipeline[0]
+    return pipeline if begins else [NOTHING, *pipeline]
 
 
 async def _any_collection(database: Database, command: Command) -> str | None:

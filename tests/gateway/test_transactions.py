@@ -92,6 +92,17 @@ async def test_the_current_date_that_a_transaction_is_told_is_the_one_that_it_st
     assert await shop.stock.find_one({"_id": "ink"}) == told == {**told, "qty": 1, "log": {"at": told["at"]}}
 
 
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_a_pipeline_over_a_missing_collection_sees_the_writes_in_those_that_it_joins(
+    world: World, client: Any, shop: Any, parts: int
+) -> None:
+    await renew(world, client, parts)
+    pipeline = [{"$unionWith": "missing_too"}, {"$unionWith": "orders"}]
+    async with client.start_session() as session, await session.start_transaction():
+        await shop.orders.insert_one({"_id": 1}, session=session)
+        assert await (await shop.missing.aggregate(pipeline, session=session)).to_list() == [{"_id": 1}]
+
+
 async def test_every_write_can_be_in_a_transaction(client: Any, shop: Any) -> None:
     async with client.start_session() as session, await session.start_transaction():
         await shop.orders.insert_many([{"_id": number, "n": number} for number in range(5)], session=session)

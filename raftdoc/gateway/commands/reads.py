@@ -31,7 +31,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.sizes import collection_stats
 from raftdoc.gateway.transactions import Transactions, encode_pending, seeing
 from raftdoc.gateway.values import bson_document, bson_of
-from raftdoc.gateway.without_input import SOURCE, run_without_input
+from raftdoc.gateway.without_input import SOURCE, run_without_input, taking_nothing
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
@@ -41,7 +41,7 @@ from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.statemachine.outcome import StoredDocument
-from raftdoc.wire.reads import read_by
+from raftdoc.wire.reads import joined_by, read_by
 
 Q = TypeVar("Q")
 T = TypeVar("T")
@@ -243,11 +243,20 @@ class Reads:
             "pipeline": _in_order(pipeline, command.body.get("hint")),
             "hint": await self._hints.name(command, collection),
         }
+        found = await self._run_pipeline(command, collection, body)
+        if found is None and self._transactions.find(command) is not None:
+            # The collections that it joins may have held writes, and may exist by these only.
+            for joined in dict.fromkeys(joined_by(pipeline)):
+                found = await self._run_pipeline(command, joined, {"pipeline": taking_nothing(pipeline)})
+                if found is not None:
+                    break
+        return await run_without_input(self._database, command, pipeline) if found is None else found
+
+    async def _run_pipeline(self, command: Command, collection: str, body: dict[str, Any]) -> list[bytes] | None:
+        """Return the documents that a pipeline makes of a collection; None: there is no such collection."""
         request = await self._parse(command, requests.parse_aggregate, body)
         answer = await self.run(command, command.database, collection, request, answers.aggregate_work)
-        if answer is None:
-            return await run_without_input(self._database, command, pipeline)
-        return answer.documents
+        return None if answer is None else answer.documents
 
     async def _watch(self, command: Command, collection: str | None, pipeline: list[Any]) -> Body:
         """Open a change stream."""
