@@ -387,6 +387,13 @@ async def test_a_schema_refuses_a_document(client: Any) -> None:
     assert await items.options() == {}
 
 
+async def test_a_schema_comes_back_with_the_types_that_it_had(client: Any) -> None:
+    rules = {"$jsonSchema": {"properties": {"owner": {"enum": [bson.ObjectId(b"0123456789ab")]}}}}
+    items = await client.shop.create_collection("items", validator=rules)
+    assert (await items.options())["validator"] == rules
+    assert (await client.shop.command("create", "items", validator=rules))["ok"]
+
+
 @pytest.mark.parametrize("absent", ABSENT, ids=lambda absent: absent.options[0])
 async def test_an_option_that_is_not_there_is_refused_with_its_reason(client: Any, orders: Any, absent: Absent) -> None:
     await orders.insert_one({"_id": 1})

@@ -142,7 +142,8 @@ class Catalog:
         documents = []
         for info in await self._collections(command):
             shown: Body = {"name": info.name, "type": "collection"}
-            whole = {**shown, "options": _shown_options(info.options), "info": {"readOnly": False}, "idIndex": ID_INDEX}
+            options = bson_of(_shown_options(info.options))
+            whole = {**shown, "options": options, "info": {"readOnly": False}, "idIndex": ID_INDEX}
             if matches(whole):
                 documents.append(shown if command.flag("nameOnly") else whole)
         return _in_one_batch(documents, command.namespace("$cmd.listCollections"))
