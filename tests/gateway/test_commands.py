@@ -352,6 +352,13 @@ async def test_the_sizes_of_databases_are_told_though_one_is_dropped_meanwhile(
     assert [info["name"] for info in await (await client.list_databases()).to_list()] == ["shop"]
 
 
+async def test_the_total_size_is_that_of_the_databases_that_are_listed(client: Any) -> None:
+    for name in ("bank", "shop"):
+        await client[name].orders.insert_one({"_id": 1})
+    listed = await client.admin.command("listDatabases", filter={"name": "shop"})
+    assert [info["sizeOnDisk"] for info in listed["databases"]] == [listed["totalSize"]]
+
+
 async def test_older_drivers_leave_out_system_collections(client: Any) -> None:
     for name in ("items", "system.items"):
         await client.shop.create_collection(name, check_exists=False)

@@ -70,6 +70,24 @@ async def test_what_does_not_work_there_is_refused_by_a_number_of_its_own(spread
     assert refused.value.code == 115
 
 
+async def test_databases_are_listed_though_one_has_a_part_without_a_leader() -> None:
+    async with World(5) as world:
+        await world.database("n1").create_database(world.request(), "spread", {"parts": 6})
+        server = GatewayServer(
+            world.database("n1"), GatewaySettings(), Registry(), Random(1), world.members["n1"].fatal.append
+        )
+        await server.start("127.0.0.1", 0)
+        async with AsyncMongoClient[Any]("127.0.0.1", server.port) as client:
+            await client.spread.create_collection("orders")
+            lost, _ = await world.lose_parts("spread")
+            left = [each for id in world.processes for each in world.node(id).replicas.values() if each.group in lost]
+            await world.until("a part has no leader", lambda: not any(each.is_leader for each in left))
+            listed = await client.admin.command("listDatabases", maxTimeMS=60_000)
+        await server.close(drain_s=5)
+    # A program may drop a database that is told as empty, so only its leaders can say that.
+    assert listed["databases"] == [{"name": "spread", "sizeOnDisk": 0, "empty": False}]
+
+
 async def test_a_change_stream_tells_every_change_and_goes_on_behind_any(spread: Any) -> None:
     async with await spread.watch() as stream:
         await spread.insert_many([{"_id": number} for number in range(COUNT)])

@@ -12,8 +12,10 @@ from bson.int64 import Int64
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.indexes.indexes import IndexStatus
+from raftdoc.database.requests import Consistency
+from raftdoc.database.together import together
 from raftdoc.document import JsonValue, encode_json
-from raftdoc.errors import Conflict, DuplicateKey, NotFound
+from raftdoc.errors import NOT_NOW, Conflict, DuplicateKey, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.collations import Collation
 from raftdoc.gateway.command import Command, Row, checked_namespace, parse_namespace, shown_bson
@@ -23,6 +25,7 @@ from raftdoc.gateway.framing import Body
 from raftdoc.gateway.sizes import collection_stats
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of, json_of
+from raftdoc.limits import NS_PER_S
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.rules.rules import REFUSE, WARN
@@ -32,6 +35,11 @@ INDEX_OPTIONS_CONFLICT: Final = 85
 NAMESPACE_EXISTS: Final = 48
 BUILD_LOOK_S: Final = 0.01
 BUILD_LOOK_S_MAX: Final = 0.5
+SIZED_AT_ONCE: Final = 64
+"""Databases that are asked for their sizes at the same time."""
+SIZE_READS: Final[tuple[Consistency, ...]] = ("linearizable", "stale")
+SIZE_PATIENCE_NS: Final = NS_PER_S
+"""For each of these reads: a database without a leader must not hide the others."""
 
 INDEX_MEMBERS: Final[Mapping[str, str]] = {
     "name": "name",
@@ -87,23 +95,35 @@ class Catalog:
     async def list_databases(self, command: Command) -> Body:
         matches = _filter(command)
         names = sorted(info.name for info in await self._database.databases(command.request))
-        shown: list[Body] = []
-        total = 0
-        for name in names:
-            if command.flag("nameOnly"):
-                shown.append({"name": name})
-                continue
-            try:
-                size = sum(info.document_bytes for info in await self._database.collections(command.step(), name))
-            except NotFound:
-                # It was dropped meanwhile.
-                continue
-            total += size
-            shown.append({"name": name, "sizeOnDisk": Int64(size), "empty": not size})
-        shown = [each for each in shown if matches(each)]
         if command.flag("nameOnly"):
-            return {"databases": shown, "ok": 1.0}
+            return {"databases": [{"name": name} for name in names if matches({"name": name})], "ok": 1.0}
+        shown: list[Body] = []
+        for start in range(0, len(names), SIZED_AT_ONCE):
+            some = await together(self._with_size(command, name) for name in names[start : start + SIZED_AT_ONCE])
+            shown += [each for each in some if each is not None and matches(each)]
+        total = sum(each["sizeOnDisk"] for each in shown)
         return {"databases": shown, "totalSize": Int64(total), "totalSizeMb": Int64(total >> 20), "ok": 1.0}
+
+    async def _with_size(self, command: Command, name: str) -> Body | None:
+        """Return what is listed of a database; None: it was dropped meanwhile.
+
+        Without a leader, its size is the one that a replica has, or 0 if no replica answers. It is not told as empty
+        then, because a program may drop such a database.
+        """
+        for consistency in SIZE_READS:
+            request = command.step()
+            request.consistency = consistency
+            request.deadline_ns = min(request.deadline_ns, self._database.now_ns() + SIZE_PATIENCE_NS)
+            try:
+                size = sum(info.document_bytes for info in await self._database.collections(request, name))
+            except NotFound:
+                return None
+            except NOT_NOW:
+                if request.deadline_ns == command.request.deadline_ns:
+                    raise
+                continue
+            return {"name": name, "sizeOnDisk": Int64(size), "empty": not size and consistency != "stale"}
+        return {"name": name, "sizeOnDisk": Int64(0), "empty": False}
 
     async def drop_database(self, command: Command) -> Body:
         checked_namespace(command.database)
