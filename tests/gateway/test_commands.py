@@ -105,6 +105,13 @@ async def test_a_pipeline_may_begin_with_nothing(client: Any, orders: Any) -> No
         await orders.insert_one({})
 
 
+async def test_a_group_that_is_nearly_a_count_keeps_its_meaning(orders: Any) -> None:
+    """For Python, true equals 1."""
+    await orders.insert_one({})
+    (group,) = await (await orders.aggregate([{"$match": {}}, {"$group": {"_id": True, "n": {"$sum": 1}}}])).to_list()
+    assert group["_id"] is True
+
+
 async def test_a_cursor_fetches_batch_after_batch(orders: Any) -> None:
     await orders.insert_many([{"_id": number, "even": number % 2 == 0} for number in range(500)])
     assert [each["_id"] async for each in orders.find({}, batch_size=7)] == [*range(500)]

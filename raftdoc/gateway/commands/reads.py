@@ -12,7 +12,7 @@ from bson.int64 import Int64
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.document import DocumentId, JsonValue
+from raftdoc.document import DocumentId, JsonValue, encode_json
 from raftdoc.document.tagged import tag_of
 from raftdoc.errors import AccessDenied, InvalidCursor, NotFound
 from raftdoc.errors.mongo_codes import INVALID_NAMESPACE, TYPE_MISMATCH
@@ -414,7 +414,8 @@ def _in_order(pipeline: list[Any], hint: object) -> list[Any]:
 
 def _counted(pipeline: list[Any]) -> JsonValue:
     """Return the filter, if a pipeline only counts the documents that match one."""
-    if len(pipeline) != 2 or pipeline[1] != {"$group": COUNT_GROUP}:
+    # Not as Python compares them: a group by true is not one by 1.
+    if len(pipeline) != 2 or encode_json(pipeline[1]) != encode_json({"$group": COUNT_GROUP}):
         return None
     match = pipeline[0]
     return match["$match"] if isinstance(match, dict) and match.keys() == {"$match"} else None
