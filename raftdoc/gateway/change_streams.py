@@ -97,6 +97,7 @@ class ChangeStream:
         self._sight = self._find_sight(command)
         self._options = self._read(pipeline)
         self._since = self._options.since
+        self.is_resumed = self._since != "now"
         self._scope = Scope(Subject(collection, self._sight, with_old=True))
         self._left: deque[_Shown] = deque()
         self._token: dict[str, str] = {}

@@ -52,6 +52,16 @@ async def test_every_kind_of_change_is_told(orders: Any) -> None:
     assert events[0]["ns"] == {"db": "shop", "coll": "orders"}
 
 
+async def test_a_stream_that_is_resumed_does_not_bring_a_dropped_database_back(client: Any, orders: Any) -> None:
+    async with await orders.watch() as stream:
+        token = stream.resume_token
+    await client.drop_database("shop")
+    with pytest.raises(OperationFailure) as refused:
+        await orders.watch(resume_after=token)
+    assert refused.value.code == 286
+    assert await client.list_database_names() == []
+
+
 async def test_a_name_that_bson_cannot_have_is_left_out(world: World, orders: Any) -> None:
     """Else the stream ends there, and again whenever it is resumed."""
     async with await orders.watch() as stream:

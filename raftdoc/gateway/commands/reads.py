@@ -22,7 +22,7 @@ from raftdoc.gateway.commands.operations import lists_operations, of_stage, sour
 from raftdoc.gateway.cursors import BATCH_BYTES, Batch, Cursors
 from raftdoc.gateway.databases import in_database
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX, bson_documents, encoded_documents
-from raftdoc.gateway.failures import QUERY_PLAN_KILLED, CommandRefused
+from raftdoc.gateway.failures import HISTORY_LOST, QUERY_PLAN_KILLED, CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.hints import Hints, in_order
 from raftdoc.gateway.outputs import Outputs
@@ -259,13 +259,18 @@ class Reads:
         return None if answer is None else answer.documents
 
     async def _watch(self, command: Command, collection: str | None, pipeline: list[Any]) -> Body:
-        """Open a change stream."""
+        """Open a change stream. A new one creates its database; one that is resumed has lost it."""
         checked_namespace(command.database)
         stream = ChangeStream(self._database, command, collection, pipeline)
         namespace = command.namespace(collection or "$cmd.aggregate")
         size = _size(command.cursor_options()) or None
         open_stream = partial(self._cursors.open, command, namespace, stream.fetch, size)
-        return await in_database(self._database, command, open_stream)
+        if not stream.is_resumed:
+            return await in_database(self._database, command, open_stream)
+        try:
+            return await open_stream()
+        except NotFound as error:
+            raise CommandRefused(error.detail, HISTORY_LOST) from None
 
     async def count(self, command: Command) -> Body:
         collection = command.collection()
