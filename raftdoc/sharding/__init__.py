@@ -13,7 +13,7 @@ The caller's duties:
 anything out.
 """
 
-from raftdoc.sharding.placement import catalog_voters, choose, choose_all, first_leader, plan, target
+from raftdoc.sharding.placement import awaited, catalog_voters, choose, choose_all, first_leader, plan, target
 from raftdoc.sharding.quorums import at_risk
 from raftdoc.sharding.rebalancing import Relocation, leaderships, relocations
 from raftdoc.sharding.steps import Change, Done, GiveUp, GroupState, HandOver, Step, Wait, next_step
@@ -35,6 +35,7 @@ __all__ = [
     "View",
     "Wait",
     "at_risk",
+    "awaited",
     "catalog_voters",
     "choose",
     "choose_all",

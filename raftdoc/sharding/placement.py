@@ -1,7 +1,8 @@
 """Placement: few rules, in this order.
 
 1. Replicas leave nodes that are drained or are leaving, and nodes that did not take them before they died.
-2. A group has as many replicas as it is to have, or as there are nodes.
+2. A group has as many replicas as it is to have, or as there are nodes. If only nodes that are down or joining could
+   take a replica, it stays where it is, except on a node that is leaving.
 3. The replicas of a group are on different hosts if there are enough hosts.
 4. Nodes have about the same number of replicas, the same bytes, and the same work with them (`sharding.balance`).
 
@@ -59,7 +60,19 @@ def target(view: View, group: GroupView, loads: Mapping[NodeId, int]) -> tuple[N
     """
     kept = [node for node in group.replicas if _may_stay(view, group, node)]
     wanted = _fill(view, kept, group.replica_count, loads, group.load)
-    return tuple(sorted(wanted or group.replicas))
+    if not wanted:
+        return tuple(sorted(group.replicas))
+    return tuple(sorted(_with_waiting(view, wanted, group.settled, group.replica_count)))
+
+
+def awaited(view: View, node: NodeId) -> list[NodeId]:
+    """Return the nodes, down or joining, that the replicas of a drained node wait for, sorted."""
+    loads = view.loads()
+    found: set[NodeId] = set()
+    for group in view.groups:
+        if node in group.replicas and node in (wanted := target(view, group, loads)):
+            found.update(_absent(view, wanted))
+    return sorted(found)
 
 
 def plan(view: View) -> list[Move]:
@@ -92,7 +105,7 @@ def catalog_voters(view: View, current: Collection[NodeId]) -> tuple[NodeId, ...
     kept.sort(key=lambda id_: (not view.nodes[id_].is_alive, id_))
     no_loads = dict.fromkeys(view.nodes, 0)
     wanted = _fill(view, kept[:count], count, no_loads)
-    return tuple(sorted(wanted or current))
+    return tuple(sorted(_with_waiting(view, wanted, current, count) if wanted else current))
 
 
 def _may_stay(view: View, group: GroupView, node: NodeId) -> bool:
@@ -115,6 +128,23 @@ def _fill(
         candidates.remove(best)
         chosen.append(best.id)
     return chosen
+
+
+def _with_waiting(view: View, chosen: list[NodeId], present: Iterable[NodeId], count: int) -> list[NodeId]:
+    """Return `chosen` with nodes of `present` added until they are `count`, if absent nodes could take their place.
+
+    A node that is leaving does not wait: until it has left, no other node can join, and no dead one can be removed.
+    """
+    if len(chosen) >= count or not _absent(view, chosen):
+        return chosen
+    others = [view.nodes[node] for node in present if node in view.nodes and node not in chosen]
+    waiting = sorted((not node.is_alive, node.id) for node in others if node.state in ("member", "draining"))
+    return [*chosen, *(node for _, node in waiting[: count - len(chosen)])]
+
+
+def _absent(view: View, chosen: Collection[NodeId]) -> list[NodeId]:
+    """Return the other nodes that may get replicas later. `chosen` has every member that may get one now."""
+    return [node.id for node in view.nodes.values() if node.state in ("member", "joining") and node.id not in chosen]
 
 
 def _shift(loads: dict[NodeId, int], before: Iterable[NodeId], after: Iterable[NodeId]) -> None:

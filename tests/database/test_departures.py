@@ -167,7 +167,7 @@ async def test_a_group_without_a_quorum_keeps_no_other_from_moving() -> None:
         (leaving,) = lost & kept
         for node in lost - kept:
             await world.kill(node)
-        command = commands.set_node_state(leaving, "draining")
+        command = commands.set_node_state(leaving, "leaving")
         await world.router(leaving).write(CATALOG_GROUP, command, world.request().deadline_ns, has_key=True)
         catalog = world.processes[leaving].directory
         await world.until(

@@ -160,12 +160,39 @@ async def test_a_drained_node_is_empty_and_comes_back() -> None:
             await world.until("it has no replica", lambda: is_settled(world, "n1", "n2"))
             operation = await world.database("n2").operation(world.request(), "drain-n3")
             assert (operation.kind, operation.state) == ("drain", "done")
+            assert operation.detail.endswith("1 group has fewer replicas than it should, until more nodes are there")
             await world.until("it dropped its replica", lambda: world.processes[node].directory.replica(DB) is None)
             await writers.more(50)
             await world.database("n2").drain_member(world.request(), node, undo=True)
             await world.until("it has a replica again", lambda: is_settled(world, "n1", "n2", "n3"))
         await world.until("it is here", lambda: world.processes[node].directory.replica(DB) is not None)
         await found_everywhere(world, writers.acknowledged)
+
+
+async def test_a_drain_waits_for_the_only_free_node_and_names_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conductor, "ALIVE_GRACE_NS", 500 * NS_PER_MS)
+    async with World() as world:
+        await world.create()
+        await world.join("n4")
+        await world.kill(NodeId("n4"))
+        database, catalog = world.database("n1"), world.processes[NodeId("n1")].directory.catalog
+        transport = world.processes[NodeId("n1")].transport
+        await world.until("its link is down", lambda: not transport.connected(NodeId("n4")))
+        await database.drain_member(world.request(), NodeId("n3"), undo=False)
+        # As if the move had begun before n4 died.
+        group = record(world).group
+        generation = catalog.groups[group].generation
+        command = commands.place_group(group, generation, [NodeId(name) for name in ("n1", "n2", "n4")])
+        await world.router("n1").write(CATALOG_GROUP, command, world.request().deadline_ns, has_key=True)
+        await world.until("it does not move", lambda: record(world).generation > generation and is_settled(world))
+        assert (record(world).replicas, voters(world)) == (("n1", "n2", "n3"), {"n1", "n2", "n3"})
+        operation = await database.operation(world.request(), "drain-n3")
+        assert operation.state == "running"
+        assert "1 replica is still on it; it waits for n4" in operation.detail
+        await world.start(NodeId("n4"))
+        await world.until("it has moved", lambda: is_settled(world, "n1", "n2", "n4"))
+        operation = await database.operation(world.request(), "drain-n3")
+        assert (operation.state, operation.detail) == ("done", "node n3 is draining; 0 replicas are still on it")
 
 
 async def test_a_group_on_its_way_to_a_dead_node_goes_elsewhere_while_no_other_group_may_begin(
@@ -178,7 +205,7 @@ async def test_a_group_on_its_way_to_a_dead_node_goes_elsewhere_while_no_other_g
         await world.create()
         await world.join("n4")
         # Both databases have to leave n3, and the first one waits: as many groups as may move do so.
-        await world.database("n1").drain_member(world.request(), NodeId("n3"), undo=False)
+        await world.database("n1").remove_member(world.request(), NodeId("n3"))
         await world.kill(NodeId("n4"))
         moving = record(world)
         command = commands.place_group(moving.group, moving.generation, [NodeId(name) for name in ("n1", "n2", "n4")])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -78,9 +79,13 @@ def test_plans_end_and_leave_nothing_on_nodes_that_go(view: View) -> None:
     settled, _ = settle(view)
     members = {each.id for each in view.members()}
     living = [each for each in view.members() if each.is_alive]
+    drained = {each.id for each in view.nodes.values() if each.state == "draining"}
+    coming = {each.id for each in view.nodes.values() if each.state == "joining"}
     for each in settled.groups:
-        if living or any(node in members for node in each.replicas):
-            assert set(each.replicas) <= members
+        staying = members.intersection(each.replicas)
+        has_to_wait = len(staying) < each.replica_count and (members | coming) - staying
+        if living or staying:
+            assert set(each.replicas) <= (members | drained if has_to_wait else members)
         assert len(set(each.replicas)) == len(each.replicas)
         if len(living) >= 3:
             assert len(each.replicas) >= each.replica_count
@@ -130,6 +135,32 @@ def test_a_move_to_a_node_that_died_before_it_had_the_data_goes_elsewhere() -> N
     moving = group(1, 1, 2, 4)._replace(settled=group(1, 1, 2, 3).settled)
     view = view_of(node(1), node(2), node(3, "leaving"), node(4, is_alive=False), node(5), groups=(moving,))
     assert plan(view) == [Move(GroupId(1), ("n1", "n2", "n5"))]  # type: ignore[comparison-overlap]
+
+
+@pytest.mark.parametrize("absent", [node(4, is_alive=False), node(4, "joining")])
+def test_a_drained_node_keeps_its_replicas_until_the_only_free_node_takes_them(absent: NodeView) -> None:
+    nodes, groups = (node(1), node(2), node(3, "draining")), (group(1, 1, 2, 3),)
+    assert plan(view_of(*nodes, absent, groups=groups)) == []
+    assert plan(view_of(*nodes, node(4), groups=groups)) == [Move(GroupId(1), group(1, 1, 2, 4).replicas)]
+    assert plan(view_of(*nodes, groups=groups)) == [Move(GroupId(1), group(1, 1, 2).replicas)]
+
+
+@pytest.mark.parametrize("source", [node(3, "draining"), node(3, is_alive=False)])
+def test_a_move_to_the_only_free_node_is_taken_back_when_that_dies(source: NodeView) -> None:
+    moving = group(1, 1, 2, 4)._replace(settled=group(1, 1, 2, 3).settled)
+    view = view_of(node(1), node(2), source, node(4, is_alive=False), groups=(moving,))
+    assert plan(view) == [Move(GroupId(1), moving.settled)]
+
+
+def test_a_removal_does_not_wait_for_a_dead_node_which_could_not_be_removed_meanwhile() -> None:
+    view = view_of(node(1), node(2), node(3, "leaving"), node(4, is_alive=False), groups=(group(1, 1, 2, 3),))
+    assert plan(view) == [Move(GroupId(1), group(1, 1, 2).replicas)]
+
+
+def test_a_drained_node_votes_in_the_catalog_until_the_only_free_node_is_back() -> None:
+    nodes, current = (node(1), node(2), node(3, "draining")), group(0, 1, 2, 3).replicas
+    assert catalog_voters(view_of(*nodes, node(4, is_alive=False)), current) == current
+    assert catalog_voters(view_of(*nodes, node(4)), current) == ("n1", "n2", "n4")
 
 
 def test_a_node_takes_part_in_one_move_at_a_time() -> None:

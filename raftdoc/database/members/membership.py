@@ -33,7 +33,7 @@ from raftdoc.errors import (
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.levels import LEVELS
 from raftdoc.limits import NS_PER_MS
-from raftdoc.sharding import NodeState, at_risk
+from raftdoc.sharding import NodeState, View, at_risk, awaited
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import NodeRecord
 from raftdoc.statemachine.outcome import Outcome
@@ -141,7 +141,7 @@ class Membership:
         record = self._directory.catalog.nodes.get(NodeId(name))
         if kind not in KINDS or record is None:
             raise NotFound("operation", id)
-        return _progress(id, kind, record, len(self._groups_of(record.id)), self._notes())
+        return _progress(id, kind, record, len(self._groups_of(record.id)), self._notes(), self._views.view())
 
     async def transfer(self, group: GroupId, target: NodeId | None) -> None:
         """Begin to hand the leadership of a group over, wherever its leader is. It stays there for a while.
@@ -230,7 +230,7 @@ class Membership:
         )
 
 
-def _progress(id: str, kind: str, record: NodeRecord, left: int, notes: list[str]) -> OperationInfo:
+def _progress(id: str, kind: str, record: NodeRecord, left: int, notes: list[str], view: View) -> OperationInfo:
     """Return how far an operation is, by the state of its node and the number of replicas left on it.
 
     Where it began is not kept: what is to be done is the last step, and one for each replica.
@@ -239,7 +239,23 @@ def _progress(id: str, kind: str, record: NodeRecord, left: int, notes: list[str
     detail = f"node {record.id} is {record.state}"
     if kind != "join":
         detail += f"; {left} {'replica is' if left == 1 else 'replicas are'} still on it"
+        detail = "; ".join([detail, *_shortages(view, record)])
     if not is_done:
         detail = "; ".join([detail, *notes])
     left = 0 if kind == "join" else left
     return OperationInfo(id, kind, "done" if is_done else "running", detail, int(is_done), 1 + left * (not is_done))
+
+
+def _shortages(view: View, record: NodeRecord) -> list[str]:
+    """Return what an operator has to know if too few nodes can take the replicas that a node gives away."""
+    found = []
+    if record.state == "draining" and (absent := awaited(view, record.id)):
+        found.append(
+            f"it waits for {' or '.join(absent)}, because no other node can take a replica: start or remove a node "
+            "that is down, or add a new one"
+        )
+    few = sum(len(group.replicas) < group.replica_count for group in view.groups)
+    if few:
+        groups = "1 group has fewer replicas than it" if few == 1 else f"{few} groups have fewer replicas than they"
+        found.append(f"{groups} should, until more nodes are there")
+    return found
