@@ -28,6 +28,11 @@ class Admission:
         self._known = dict(known)
         self._save = save
 
+    @property
+    def has_met_peers(self) -> bool:
+        """Whether this data directory has ever accepted another node."""
+        return bool(self._known)
+
     def admit(self, node: NodeId, store_id: StoreId, registered: StoreId | None = None) -> str | None:
         """Return None to accept the peer, else the reason to refuse it. If `save` raises an error, the peer is not
         accepted.

@@ -23,7 +23,7 @@ from raftdoc.api.settings import HttpSettings
 from raftdoc.cluster.admission import Admission, Starts
 from raftdoc.cluster.factory import RaftTuning
 from raftdoc.database.assembly import Assembly, NodeSettings, Platform
-from raftdoc.errors import AddressUnusable, DiskFailed, DiskFull, InvalidSettings, NodeRemoved, WrongStore
+from raftdoc.errors import AddressUnusable, DiskFailed, DiskFull, InvalidSettings, NodeRemoved, WrongCluster, WrongStore
 from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, NodeId
 from raftdoc.levels import LEVELS
 from raftdoc.limits import NS_PER_MS, NS_PER_S
@@ -47,7 +47,9 @@ from raftdoc.transport.handshake import (
     OLD_COPY,
     REMOVED,
     WIRE_VERSION,
+    WRONG_CLUSTER,
     Local,
+    lone_founding_of,
     old_copy_of,
     predecessor_of,
     removal_of,
@@ -202,11 +204,15 @@ class Runtime:
         """Join the other nodes and serve.
 
         Raises:
+            WrongCluster: `peers` names other nodes, but this node has founded a cluster without them.
             WrongStore: a peer knows this node's id with another data directory.
             DiskFailed: the log of a new node cannot be noted.
             AddressUnusable: an address cannot be listened on.
         """
         settings = self._settings
+        for peer in sorted(settings.peers):
+            if self._has_founded_without(peer):
+                raise WrongCluster(lone_founding_of(settings.node, peer))
         with _listening("peer", settings.peer):
             await self._assembly.connect()
         if CATALOG_GROUP not in self.node.replicas:
@@ -306,6 +312,9 @@ class Runtime:
     def _admit(self, peer: Peer) -> Refusal | None:
         if self._directory.is_removed(peer.node):
             return Refusal(REMOVED, removal_of(peer.node))
+        if self._has_founded_without(peer.node):
+            # Safety: the peer would found a second cluster with this node as a voter, and Raft would mix the two logs.
+            return Refusal(WRONG_CLUSTER, lone_founding_of(self.node.node, peer.node))
         level = self.node.level
         if peer.wire_version < LEVELS[level].wire_version:
             release = LEVELS[level].release
@@ -323,6 +332,13 @@ class Runtime:
             # Not now: the transport is in the middle of this peer's handshake.
             asyncio.get_running_loop().call_soon(self._assembly.reconciler.dial)
         return None
+
+    def _has_founded_without(self, peer: NodeId) -> bool:
+        """Return whether this node has always been the only one of its cluster, and the peer has not asked to join."""
+        catalog, me = self.node.replicas.get(CATALOG_GROUP), self.node.node
+        if catalog is None or peer == me or self._admission.has_met_peers:
+            return False
+        return {*catalog.core.configuration.members()} == {me} and self._directory.store_of(peer) is None
 
     async def _admitted(self) -> None:
         """Wait until every initial member has accepted this new data directory."""

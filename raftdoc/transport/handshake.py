@@ -202,6 +202,15 @@ def removal_of(node: NodeId) -> str:
     return f"node {node} was removed from this cluster; start a new node under another id"
 
 
+def lone_founding_of(node: NodeId, stranger: NodeId) -> str:
+    """Return why a node that has founded a cluster alone cannot be a first member of another one."""
+    return (
+        f"node {node} was first started without other nodes in `peers`, so it has founded a cluster of its own, which "
+        f"{stranger} has not joined. To keep its data, leave `peers` out, and start new nodes with `join`. If it has "
+        f"no data that you need, start {node} with an empty data directory and the same `peers` as the others"
+    )
+
+
 def old_copy_of(node: NodeId) -> str:
     """Return the detail of the refusal for a node whose directory was put back, or copied."""
     return (
