@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Sequence
 from math import nan
@@ -18,6 +17,7 @@ from raftdoc.server.certificates import Certificates
 from raftdoc.server.memory import resident_bytes
 from raftdoc.server.settings import Settings
 from raftdoc.storage.engine import Engine
+from raftdoc.storage.log.files import fullest_disk
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.telemetry.history import STEP_MS, History, Window, quantile, rate
 from raftdoc.telemetry.interpreter import is_unoptimised
@@ -92,8 +92,7 @@ class Process:
     def _disk(self) -> tuple[int, int]:
         """Return the free space and the size of the fullest file system that the data is on."""
         data = self._settings.data
-        found = map(os.statvfs, (data, data / "log", data / "state"))
-        return min([(status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize) for status in found])
+        return fullest_disk((data, data / "log", data / "state"))
 
     def _data_bytes(self) -> int:
         return self._log.bytes_total + self._engine.statistics().get("sst_bytes", 0)

@@ -194,7 +194,7 @@ class DirectoryFiles:
         self._sync_directory()
 
     def free_bytes(self) -> int:
-        return min([status.f_bavail * status.f_frsize for status in map(os.statvfs, self._written)])
+        return fullest_disk(self._written)[0]
 
     def path(self, name: str) -> Path:
         return self._directory / name
@@ -208,6 +208,11 @@ class DirectoryFiles:
             os.fsync(fd)
         finally:
             self._descriptors.close(fd)
+
+
+def fullest_disk(paths: Sequence[Path]) -> tuple[int, int]:
+    """Return the free bytes and the size of the file system with the least free space among those of the paths."""
+    return min([(each.f_bavail * each.f_frsize, each.f_blocks * each.f_frsize) for each in map(os.statvfs, paths)])
 
 
 def sync_directory(directory: Path) -> None:
