@@ -52,7 +52,8 @@ nodes that have the fewest, which is the new one.
 """
 DRAIN_DESCRIPTION = """\
 The node stays in the cluster and still answers requests, with the data of the other nodes. In a cluster of three
-nodes, the databases of a drained node have only two replicas until the drain is undone.
+nodes, the databases of a drained node have only two replicas until the drain is undone. If only a node that is down
+or joining could take a replica, the drain waits for it, and names it.
 """
 REBALANCING = """\
 Nodes get equally many replicas, equally much data and equally much work without this command, a little at a time. The

@@ -179,7 +179,10 @@ def _node_moves(cluster: Cluster) -> Iterator[Finding]:
     for member in cluster.members:
         if member.state in doing:
             text = f"{member.id} {doing[member.state]}."
-            yield Finding("notice", f"node_{member.state}", text, "This goes on by itself.", member.id)
+            help = "This goes on by itself."
+            if member.state == "draining":
+                help = f"GET /v1/operations/drain-{member.id} shows how far it is, and what it waits for."
+            yield Finding("notice", f"node_{member.state}", text, help, member.id)
 
 
 def _clock_wrong(cluster: Cluster) -> Iterator[Finding]:
