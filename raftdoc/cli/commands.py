@@ -86,6 +86,26 @@ def tell(line: str) -> None:
             raise
 
 
+def require_input() -> None:
+    """Call this before data is read from the standard input.
+
+    Raises:
+        CannotRun: it was closed when the process was started. What `main` has opened in its place looks empty.
+    """
+    if sys.__stdin__ is None:
+        raise CannotRun("the standard input is closed, and this command has to read it: nothing was done")
+
+
+def require_output() -> None:
+    """Call this before work whose result is only on the standard output.
+
+    Raises:
+        CannotRun: it was closed when the process was started. What `main` has opened in its place keeps nothing.
+    """
+    if sys.__stdout__ is None:
+        raise CannotRun("the standard output is closed, and this command has to write to it: nothing was done")
+
+
 def give_up_output() -> None:
     """Write no more to the standard output: what is left in its buffer would fail once more at the end."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -17,11 +17,13 @@ from raftdoc.cli.commands import (
     Subparsers,
     add_command,
     complain,
+    require_input,
+    require_output,
     whole_number,
 )
 from raftdoc.cli.connection import add_connection, options_of, refusal, unavailable, urls_of
 from raftdoc.cli.files.bad_file import BadFile, Unclear
-from raftdoc.cli.files.names import FORMATS, STANDARD, TYPES
+from raftdoc.cli.files.names import FORMATS, STANDARD, TYPES, is_standard_input
 from raftdoc.cli.import_runs import CannotGoOn, Policy
 from raftdoc.errors import shown
 
@@ -126,6 +128,10 @@ def run(arguments: argparse.Namespace) -> int:
     from raftdoc.cli.import_report import ask
     from raftdoc.cli.progress import Progress
 
+    if is_standard_input(arguments.file):
+        require_input()
+    if arguments.dry_run:
+        require_output()
     notes = Notes()
     with ExitStack() as stack:
         try:

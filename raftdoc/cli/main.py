@@ -140,7 +140,8 @@ def _run(arguments: argparse.Namespace, argv: Sequence[str]) -> int:
 def _open_closed_streams() -> None:
     """Open the standard streams that were closed when the process was started, as some supervisors do.
 
-    Else their numbers would be those of files of the database, into which libraries print their last words.
+    Else their numbers would be those of files of the database, into which libraries print their last words. A
+    command that needs one of them refuses to run: see `require_input` and `require_output`.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:

@@ -18,6 +18,7 @@ from raftdoc.cli.commands import (
     add_command,
     complain,
     give_up_output,
+    require_input,
 )
 from raftdoc.cli.connection import add_connection, client_of, unavailable
 from raftdoc.cli.shell_elsewhere import here
@@ -80,6 +81,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _sent() -> Iterable[str]:
     """Return the lines of the standard input, without the byte order mark that editors on Windows write."""
+    require_input()
     if isinstance(sys.stdin, io.TextIOWrapper):
         sys.stdin.reconfigure(encoding="utf-8-sig")
     return sys.stdin

@@ -24,10 +24,11 @@ from raftdoc.cli.commands import (
     add_group,
     complain,
     counted,
+    require_input,
     table,
 )
 from raftdoc.cli.connection import add_connection, client_of
-from raftdoc.cli.files.names import is_device, output_name
+from raftdoc.cli.files.names import is_device, is_standard_input, output_name
 from raftdoc.cli.progress import Progress
 
 if TYPE_CHECKING:
@@ -119,6 +120,8 @@ def run_put(database: Database, arguments: argparse.Namespace) -> int:
         if arguments.content_type is not None:
             raise CannotRun("--content-type is for one file: those of a folder have the types that their names say")
         return _put_folder(database, Path(arguments.source), arguments.name)
+    if is_standard_input(arguments.source):
+        require_input()
     if arguments.source == STANDARD:
         if arguments.name is None:
             raise CannotRun("name the file: the standard input has no name")

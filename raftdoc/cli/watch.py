@@ -8,7 +8,7 @@ import os
 import time
 from typing import TYPE_CHECKING, Any
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, EXIT_USAGE, Subparsers, add_command, complain
+from raftdoc.cli.commands import EXIT_BAD_NEWS, EXIT_USAGE, Subparsers, add_command, complain, require_output
 from raftdoc.cli.connection import add_connection, client_of, refusal
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ def add_parser(commands: Subparsers) -> None:
 def run(arguments: argparse.Namespace) -> int:
     from raftdoc.client.errors import InvalidUse, LoginRequired, RaftdocError
 
+    require_output()
     try:
         filter = json.loads(arguments.filter or "null")
     except ValueError as error:

@@ -51,6 +51,34 @@ def test_standard_streams_may_be_closed(tmp_path: Path) -> None:
     assert (tmp_path / "key").stat().st_size > 0
 
 
+@pytest.mark.parametrize(
+    ("closing_it", "stream", "lines"),
+    [
+        ("<&-", "input", ["files put shop - a", "files put shop /dev/stdin a", "import shop orders -", "shell shop"]),
+        (
+            ">&-",
+            "output",
+            [
+                "files get shop a -",
+                "export shop orders /dev/stdout --format json",
+                "import shop orders /dev/null --dry-run",
+                "watch shop",
+                "token create ci",
+            ],
+        ),
+    ],
+)
+def test_a_command_that_needs_a_closed_stream_does_nothing(closing_it: str, stream: str, lines: list[str]) -> None:
+    """It would store an empty file over a good one, or report an export that nobody has."""
+    each = "import sys; from raftdoc.cli.main import main; "
+    each += "sys.exit({main([*line.split(), '--url', sys.argv[1]]) for line in sys.argv[2:]} != {2})"
+    with closing(hold_port()) as nobody:
+        url = f"http://127.0.0.1:{nobody.getsockname()[1]}"
+        command = ["sh", "-c", f'exec "$@" {closing_it}', "sh", sys.executable, "-c", each, url, *lines]
+        ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert (ended.returncode, ended.stderr.count(f"the standard {stream} is closed")) == (0, len(lines)), ended.stderr
+
+
 def test_help_of_serve_shows_every_setting_with_its_default(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["serve", "--help"])

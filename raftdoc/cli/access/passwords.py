@@ -9,7 +9,7 @@ import sys
 import warnings
 from typing import Final
 
-from raftdoc.cli.commands import CannotRun
+from raftdoc.cli.commands import CannotRun, require_output
 
 LETTERS: Final = "abcdefghjkmnpqrstuvwxyz23456789"
 """None that looks like another."""
@@ -63,9 +63,10 @@ def new_password(arguments: argparse.Namespace, user: str) -> str:
     """Return the password that a user is to have.
 
     Raises:
-        CannotRun: no password was given, or two that differ.
+        CannotRun: no password was given, or two that differ; or nobody would see the one that is generated.
     """
     if arguments.generate:
+        require_output()
         return generated()
     if arguments.password_stdin:
         return read_line()

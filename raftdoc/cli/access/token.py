@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from raftdoc.cli.access.administration import moment, report_drop, tell_pending
-from raftdoc.cli.commands import Subparsers, add_group, complain, period_ms, table
+from raftdoc.cli.commands import Subparsers, add_group, complain, period_ms, require_output, table
 from raftdoc.cli.connection import add_action, client_of
 
 DESCRIPTION = """\
@@ -42,6 +42,7 @@ def _ttl_s(text: str) -> int | None:
 
 
 def _create(arguments: argparse.Namespace) -> int:
+    require_output()
     with client_of(arguments) as client:
         token = client.create_token(
             arguments.name, user=arguments.owner, roles=arguments.roles, ttl_s=arguments.expires

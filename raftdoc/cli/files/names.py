@@ -45,6 +45,11 @@ def output_name(name: str) -> str:
     return STANDARD if name == "/dev/stdout" else name
 
 
+def is_standard_input(name: str) -> bool:
+    """Return whether a name from the command line leads to the standard input."""
+    return name in (STANDARD, "/dev/stdin")
+
+
 def is_device(path: Path) -> bool:
     """Return whether a path can only be written to, such as /dev/null or a pipe: no file may take its place."""
     return path.exists() and not path.is_file() and not path.is_dir()

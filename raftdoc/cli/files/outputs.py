@@ -17,7 +17,7 @@ import orjson
 import zstandard
 
 from raftdoc.backup.target import sync_folder
-from raftdoc.cli.commands import give_up_output
+from raftdoc.cli.commands import give_up_output, require_output
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.columnar import write_parquet
 from raftdoc.cli.files.names import SEPARATORS, STANDARD, is_device
@@ -40,6 +40,7 @@ def open_output(name: str) -> Iterator[IO[bytes]]:
     """Open a file for writing, compressed as its name says. It gets its name when it is complete and durable; otherwise
     it does not appear."""
     if name == STANDARD:
+        require_output()
         try:
             yield sys.stdout.buffer
             sys.stdout.buffer.flush()

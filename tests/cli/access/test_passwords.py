@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftdoc.cli.access import user
-from raftdoc.cli.access.passwords import read_line
+from raftdoc.cli.access.passwords import new_password, read_line
 from raftdoc.cli.commands import CannotRun
 from raftdoc.cli.main import build_parser
 from raftdoc.client.errors import OutcomeUnknown, Unreachable
@@ -48,3 +48,10 @@ def test_a_password_in_another_encoding_is_told(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"h\xf6rse\n"), encoding="utf-8"))
     with pytest.raises(CannotRun, match="not valid UTF-8"):
         read_line()
+
+
+def test_no_password_is_generated_for_a_closed_output(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first user would lock the cluster with a password that nobody has seen."""
+    monkeypatch.setattr("sys.__stdout__", None)
+    with pytest.raises(CannotRun, match="the standard output is closed"):
+        new_password(build_parser(["user"]).parse_args(["user", "add", "ada", "--generate"]), "ada")
