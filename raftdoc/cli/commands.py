@@ -94,6 +94,8 @@ def require_input() -> None:
     """
     if sys.__stdin__ is None:
         raise CannotRun("the standard input is closed, and this command has to read it: nothing was done")
+    # An earlier program may have left a pipe in the other mode: its first pause would be taken for its end.
+    os.set_blocking(sys.__stdin__.fileno(), True)
 
 
 def require_output() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -101,6 +102,16 @@ def test_json_is_refused_where_a_name_belongs(line: str) -> None:
 def test_commands_may_come_from_an_editor_on_windows(commands: bytes, code: int, told: bytes) -> None:
     done = subprocess.run([sys.executable, "-m", "raftdoc", "shell"], input=commands, capture_output=True, check=False)
     assert (done.returncode, told in done.stderr) == (code, True)
+
+
+def test_a_pause_in_the_input_is_not_its_end() -> None:
+    """An earlier program may have left a pipe in the mode in which a read does not wait."""
+    source, sink = os.pipe()
+    os.set_blocking(source, False)
+    with open(source, "rb") as given, open(sink, "wb", buffering=0) as commands:
+        commands.write(b"exit\n")
+        subprocess.run([sys.executable, "-m", "raftdoc", "shell"], stdin=given, check=True, timeout=60)
+        assert os.get_blocking(source)
 
 
 def test_an_id_in_quotation_marks_is_a_text_whatever_it_begins_with() -> None:
