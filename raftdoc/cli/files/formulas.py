@@ -1,4 +1,7 @@
-"""The formulas of an .xlsx that nobody has computed: programs that write one mostly leave that to Excel."""
+"""Cells of an .xlsx that its reader takes for empty ones: errors, and formulas that nobody has computed.
+
+Programs that write one mostly leave its formulas to Excel.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ import re
 import zipfile
 import zlib
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 from xml.etree import ElementTree
 
 BOOK: Final = "xl/workbook.xml"
@@ -15,6 +18,10 @@ LINKS: Final = "xl/_rels/workbook.xml.rels"
 # A cell with a formula: its attributes, and its result. Names of XML may have a prefix.
 FORMULA: Final = re.compile(
     rb"<(?:\w+:)?c\b([^>]*)>\s*<(?:\w+:)?f\b[^>]*?(?:/>|>[^<]*</(?:\w+:)?f>)\s*(?:<(?:\w+:)?v>([^<]*))?"
+)
+# A cell with an error: its attributes, and the error. It may have a formula.
+ERROR: Final = re.compile(
+    rb'<(?:\w+:)?c\b([^>]*\bt="e"[^>]*)>\s*(?:<(?:\w+:)?f\b[^>]*?(?:/>|>[^<]*</(?:\w+:)?f>)\s*)?<(?:\w+:)?v>([^<]+)'
 )
 PLACE: Final = re.compile(rb'\br="(\w+)"')
 TEXT: Final = re.compile(rb'\bt="str"')
@@ -24,21 +31,30 @@ STRICTER: Final = (ElementTree.ParseError, zipfile.BadZipFile, zlib.error, EOFEr
 """What Python's readers may say of a file that the reader of spreadsheets takes."""
 
 
-def first_without_result(workbook: bytes, sheet: str) -> str | None:
-    """Return the place of the first formula of a sheet whose result is not in the file, such as B2."""
+class Gaps(NamedTuple):
+    """The cells of a sheet that look empty, and are not."""
+
+    without_result: str | None = None
+    """The place of the first formula whose result is not in the file, such as B2."""
+    errors: tuple[str, ...] = ()
+    """Such as `#N/A in B2`."""
+
+
+def gaps_in(workbook: bytes, sheet: str) -> Gaps:
+    """Return the gaps in a sheet of an .xlsx. Those of other formats are not found."""
     with suppress(*STRICTER):
-        return _first_without_result(workbook, sheet)
-    return None
+        return _gaps_in(workbook, sheet)
+    return Gaps()
 
 
-def _first_without_result(workbook: bytes, sheet: str) -> str | None:
+def _gaps_in(workbook: bytes, sheet: str) -> Gaps:
     if not zipfile.is_zipfile(io.BytesIO(workbook)):
-        return None
+        return Gaps()
     with zipfile.ZipFile(io.BytesIO(workbook)) as archive:
         # Not all programs keep to the case of the names.
         parts = {name.lower(): name for name in archive.namelist()}
         if BOOK not in parts or LINKS not in parts:
-            return None
+            return Gaps()
         book = ElementTree.fromstring(archive.read(parts[BOOK]))
         links = {link.get("Id"): link.get("Target", "") for link in ElementTree.fromstring(archive.read(parts[LINKS]))}
         named = [found for found in book.findall("{*}sheets/{*}sheet") if found.get("name") == sheet]
@@ -46,6 +62,10 @@ def _first_without_result(workbook: bytes, sheet: str) -> str | None:
         # A path begins with a slash, or in the folder of the book.
         paths = [target[1:] if target.startswith("/") else f"xl/{target}" for target in targets]
         cells = b"".join(archive.read(parts[path.lower()]) for path in paths if path.lower() in parts)
+    return Gaps(_first_without_result(book, cells), _errors(cells))
+
+
+def _first_without_result(book: ElementTree.Element, cells: bytes) -> str | None:
     # Who asks for this has put a 0 in the place of each result.
     is_to_compute = any(found.get("fullCalcOnLoad") in ("1", "true") for found in book.findall("{*}calcPr"))
     missing = (None, b"", b"0") if is_to_compute else (None, b"")
@@ -55,3 +75,8 @@ def _first_without_result(workbook: bytes, sheet: str) -> str | None:
         if result in missing and not TEXT.search(attributes) and (place := PLACE.search(attributes)):
             return place[1].decode()
     return None
+
+
+def _errors(cells: bytes) -> tuple[str, ...]:
+    found = [(error, PLACE.search(attributes)) for attributes, error in ERROR.findall(cells)]
+    return tuple((error + b" in " + place[1] if place else error).decode(errors="replace") for error, place in found)

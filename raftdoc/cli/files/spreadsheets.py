@@ -6,9 +6,10 @@ import datetime
 import io
 from typing import Any
 
+from raftdoc.cli.commands import counted
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.dialects import Row
-from raftdoc.cli.files.formulas import first_without_result
+from raftdoc.cli.files.formulas import gaps_in
 from raftdoc.cli.files.notes import Notes
 
 
@@ -30,11 +31,15 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
         name, rows = _chosen(book, sheet, notes)
     except python_calamine.CalamineError as error:
         raise BadFile(f"the spreadsheet cannot be read: {error}") from None
-    if place := first_without_result(data, name):
+    place, errors = gaps_in(data, name)
+    if place:
         raise BadFile(
             f"the formula in {place} of the sheet {name} has no result in the file: open it with a spreadsheet "
             "program, and save it there"
         )
+    if errors:
+        file_name = f" of {notes.file}" if notes.file else ""
+        notes.guess(f"read {counted(len(errors), 'error')} in the sheet {name}{file_name} as null, such as {errors[0]}")
     # A table may begin further to the right.
     left = min((column for cells in rows for column, cell in enumerate(cells) if cell != ""), default=0)
     return name, [Row(number, [_value(cell) for cell in cells[left:]]) for number, cells in enumerate(rows, 1)]

@@ -10,7 +10,7 @@ import pytest
 
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.tables import ROWS_BETWEEN_LOOKS
-from tests.cli.files.reading_files import read, written
+from tests.cli.files.reading_files import noted, read, written
 
 pytest.importorskip("python_calamine", reason="the extra `excel` is not installed")
 
@@ -65,6 +65,9 @@ def _cell(place: str, cell: str) -> str:
         case "=":
             formula, _, result = cell[1:].partition("=")
             return f'<c r="{place}"><f>{formula}</f>{result}</c>'
+        case "!":
+            formula, _, error = cell[1:].rpartition("=")
+            return f'<c r="{place}" t="e">{formula and f"<f>{formula}</f>"}<v>{error}</v></c>'
         case "@":
             return f'<c r="{place}" s="{DATE_STYLE}"><v>{cell[1:]}</v></c>'
         case _:
@@ -141,6 +144,15 @@ def test_a_zero_is_no_result_where_all_has_to_be_computed(tmp_path: Path) -> Non
     parts["xl/workbook.xml"] = book.replace(b"</sheets>", b'</sheets><calcPr fullCalcOnLoad="1"/>')
     with pytest.raises(BadFile, match="the formula in B2"):
         read(written(tmp_path, "b.xlsx", zipped(parts)))
+
+
+@pytest.mark.parametrize("formula", ["", "1/0"])
+def test_errors_become_null_and_are_told(tmp_path: Path, formula: str) -> None:
+    rows = [["_id", "n"], ["a", "#1"], ["b", f"!{formula}=#DIV/0!"], ["c", "!#N/A"]]
+    path = written(tmp_path, "a.xlsx", workbook(s=rows))
+    assert [document["n"] for document in read(path)] == [1, None, None]
+    assert noted(path).guesses == ["read 2 errors in the sheet s as null, such as #DIV/0! in B3"]
+    assert noted(written(tmp_path, "b.xlsx", workbook(s=rows[:2]))).guesses == []
 
 
 def test_a_book_that_is_not_quite_xml_is_read(tmp_path: Path) -> None:
