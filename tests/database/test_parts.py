@@ -223,6 +223,45 @@ async def test_a_retry_is_not_done_again_because_its_collection_was_dropped(
     assert sum(info.document_count for info in await world.database("n1").collections(world.request(), "shop")) == 0
 
 
+def with_fresh_key(world: World, key: str = "k") -> Request:
+    """Return a request whose key was made for it alone."""
+    request = world.request(key=key)
+    request.is_key_fresh = True
+    return request
+
+
+@pytest.mark.parametrize("lives", [({}, {"near": "-"}), ({"near": "-"}, {})], ids=["near", "spread"])
+async def test_what_a_part_remembers_of_other_documents_does_not_answer_a_bulk(
+    world: World, lives: tuple[dict[str, object], ...]
+) -> None:
+    """The retry is divided in another way, so a part gets more or fewer documents under the same key."""
+    database, items = world.database("n1"), [(id, orjson.dumps({"_id": id})) for id in IDS]
+    bulk = [BulkItem(id, update_steps.insert(id, text), None, 20) for id, text in items]
+
+    async def create() -> list[str]:
+        done = await database.create_documents(with_fresh_key(world, "c"), "shop", "orders", items, atomic=False)
+        return [outcome.code for outcome in done]
+
+    async def write() -> list[str]:
+        request = with_fresh_key(world, "w")
+        done = await database.write_bulk(request, "shop", "orders", bulk, mode=Mode.UNORDERED, bytes_max=MIB)
+        return [result.code for result in done.results]
+
+    first, second = lives
+    await database.create_collection(world.request(), "shop", "orders", first)
+    await create()
+    await write()
+    await database.drop_collection(world.request(), "shop", "orders")
+    await database.create_collection(world.request(), "shop", "orders", second)
+    for retry in (write, create):
+        if second:
+            with pytest.raises(KeyExpired, match="an earlier collection"):
+                await retry()
+        else:
+            codes = await retry()
+            assert (len(codes), "outcome_unknown" in codes) == (len(IDS), True)
+
+
 async def test_a_whole_collection_remembers_keys_at_home(world: World) -> None:
     await world.database("n1").create_collection(world.request(), "shop", "orders", {"whole": True})
     first = await put(world, "n2", "ada", world.request(key="k"))

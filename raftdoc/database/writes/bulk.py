@@ -141,6 +141,7 @@ def _split(outcome: Outcome, items: Items, names: dict[str, str]) -> list[Outcom
     if isinstance(outcome.data, dict):
         # Several groups did the write with this key: the collection was created again since then, in another form.
         raise KeyExpired(CLAIMED_EARLIER)
+    check_piece(outcome, len(outcome.data), len(items))
     assert len(outcome.data) == len(items), (len(outcome.data), len(items))
     return [
         Outcome(
@@ -148,6 +149,16 @@ def _split(outcome: Outcome, items: Items, names: dict[str, str]) -> list[Outcom
         )
         for code, revision, *rest in outcome.data
     ]
+
+
+def check_piece(outcome: Outcome, result_count: int, item_count: int) -> None:
+    """Refuse an answer that a part remembers of other documents of a bulk than it was sent now.
+
+    Raises:
+        KeyExpired: the collection was created again since then, and is divided among the parts in another way.
+    """
+    if outcome.replayed and result_count != item_count:
+        raise KeyExpired(CLAIMED_EARLIER)
 
 
 def _reason(code: str, told: str | None = None) -> dict[str, str] | None:

@@ -12,6 +12,7 @@ from raftdoc.database.writes.bulk import (
     CHUNK_BYTES,
     CHUNKS_IN_FLIGHT,
     check_atomic,
+    check_piece,
     chunk_key,
     done_count,
     error_of_all,
@@ -160,7 +161,10 @@ class _Job:
         outcome = await self._writes.write(
             self._request, self._database, command, collection=self._collection, items=ids
         )
-        return _Sent(decode_results(outcome.data["results"]), outcome, None)
+        results = decode_results(outcome.data["results"])
+        if mode == Mode.UNORDERED:
+            check_piece(outcome, len(results), len(chunk))
+        return _Sent(results, outcome, None)
 
     async def attempt(self, position: int, chunk: Sequence[BulkItem], mode: Mode) -> _Sent:
         """As `send`; an error is what became of every item of the chunk."""
