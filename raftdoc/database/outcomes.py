@@ -41,6 +41,7 @@ from raftdoc.statemachine.update_steps import error_of_reason
 ACCESS_MAX: Final = {"token": TOKENS_MAX, "role": ROLES_MAX, "user": USERS_MAX}
 """A token is named together with its user, so it comes first."""
 
+NO_COLLECTION: Final = "collection_not_found"
 CLAIMED_EARLIER: Final = (
     "the idempotency key was used for an earlier collection of this name, and what it did there is not known any more"
 )

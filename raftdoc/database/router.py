@@ -23,6 +23,7 @@ from raftdoc.errors import (
     Locked,
     Moved,
     NoLeader,
+    NotFound,
     NotHosted,
     NotLeader,
     OutcomeUnknown,
@@ -69,7 +70,7 @@ class FirstAttempt:
         deadline_ns: int,
         has_key: bool,
         accept: Callable[[Outcome], Outcome],
-        moved: Callable[[Moved], Awaitable[Outcome]] | None,
+        moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None,
         request: Request | None,
         future: asyncio.Future[Outcome],
     ) -> None:
@@ -90,7 +91,9 @@ class FirstAttempt:
         try:
             self.future.set_result(self._accept(result))
         except RaftdocError as error:
-            if isinstance(error, Moved) and self._moved is not None:
+            if self._moved is not None and (
+                isinstance(error, Moved) or (isinstance(error, NotFound) and error.what == "collection")
+            ):
                 self._leave_to(asyncio.ensure_future(self._moved(error)), self._finished)
             elif isinstance(error, Locked):
                 self.set_exception(error)
@@ -148,12 +151,12 @@ class Router:
         *,
         has_key: bool,
         accept: Callable[[Outcome], Outcome],
-        moved: Callable[[Moved], Awaitable[Outcome]] | None = None,
+        moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None = None,
         request: Request | None = None,
     ) -> asyncio.Future[Outcome]:
         """Begin a write as `write` does it; the future has what `accept` returns of its outcome, or raises.
 
-        If `accept` raises Moved, `moved` finishes the write elsewhere.
+        If `accept` raises Moved, or finds no collection, `moved` finishes the write: it may belong elsewhere.
 
         Nearly always the first attempt is the last: it is answered by the turn, without a task.
         """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 import orjson
@@ -223,11 +224,70 @@ async def test_a_retry_is_not_done_again_because_its_collection_was_dropped(
     assert sum(info.document_count for info in await world.database("n1").collections(world.request(), "shop")) == 0
 
 
+def away_from_near() -> str:
+    """Return an id that is in another part if its collection is `near`. The part of the near ones comes later."""
+    near = part_of(place_of(id_key(IDS[0]), "-"), PART_COUNT)
+    return next(id for id in IDS if part_of(place_of(id_key(id), None), PART_COUNT) < near)
+
+
 def with_fresh_key(world: World, key: str = "k") -> Request:
     """Return a request whose key was made for it alone."""
     request = world.request(key=key)
     request.is_key_fresh = True
     return request
+
+
+@pytest.mark.parametrize("options", [{"whole": True}, {"near": "-"}], ids=["whole", "near"])
+async def test_an_upsert_of_many_makes_a_collection_again_that_the_node_has_known_in_another_form(
+    world: World, options: dict[str, object]
+) -> None:
+    """The group that had the collection remembers under the key that nothing matched. That is not the whole write."""
+    database, id = world.database("n1"), away_from_near()
+    await database.create_collection(world.request(), "shop", "orders", options)
+    await put(world, "n1", id)
+    await database.drop_collection(world.request(), "shop", "orders")
+    wanted = Wanted(filter={"_id": id}, update={"$inc": {"n": 1}}, multi=True, upsert=True)
+    assert (await database.change_documents(with_fresh_key(world), "shop", "orders", wanted)).upserted_id == id
+
+
+@pytest.mark.parametrize("options", [{"whole": True}, {"near": "-"}], ids=["whole", "near"])
+async def test_a_retry_that_finds_no_collection_neither_denies_its_write_nor_does_it_again(
+    world: World, options: dict[str, object]
+) -> None:
+    """The retry goes to the part that would have the document of an ordinary collection. That does not know the key."""
+    id, text, change = away_from_near(), orjson.dumps({"_id": away_from_near()}), {"$inc": {"n": 1}}
+    where = "shop", "orders"
+    patch: dict[str, Any] = {"kind": ChangeKind.UPDATE, "body": change, "if_match": None, "bytes_max": MIB}
+    bulk: dict[str, Any] = {"mode": Mode.UNORDERED, "bytes_max": MIB}
+    insert = BulkItem(id, update_steps.insert(id, text), None, 20)
+    delete = BulkItem(id, update_steps.delete(id_key(id)), None, 20)
+    upsert = BulkItem(id, update_steps.replace(id_key(id), text, upsert=True), None, 20)
+    acts: dict[str, Callable[[Database, Request], Awaitable[Any]]] = {
+        "patch": lambda db, request: db.patch_document(request, *where, id, **patch),
+        "update": lambda db, request: db.change_documents(request, *where, Wanted(filter={"_id": id}, update=change)),
+        "delete": lambda db, request: db.delete_document(request, *where, id, if_match=None),
+        "insert in a bulk": lambda db, request: db.write_bulk(request, *where, [insert], **bulk),
+        "delete in a bulk": lambda db, request: db.write_bulk(request, *where, [delete], **bulk),
+        "create": lambda db, request: db.create_document(request, *where, id, text),
+        "transaction": lambda db, request: db.commit_transaction(
+            request, "shop", [], [TransactionWrite("orders", upsert)], bytes_max=MIB, answer=None
+        ),
+    }
+    await world.database("n1").create_collection(world.request(), *where, options)
+    await put(world, "n1", id)
+    for key, act in acts.items():
+        await act(world.database("n1"), with_fresh_key(world, key))
+    await world.database("n1").drop_collection(world.request(), *where)
+    for key, act in acts.items():
+        for node in ("n2", "n3"):
+            with suppress(KeyExpired):
+                assert (await act(world.database(node), with_fresh_key(world, key))).replayed, key
+        assert (await world.database("n4").request_outcome(world.request(), "shop", key)).outcome.is_ok, key
+    assert sum(info.document_count for info in await world.database("n1").collections(world.request(), "shop")) == 0
+    for node in ("n1", "n2"):
+        with pytest.raises(NotFound, match="collection") as missing:
+            await world.database(node).delete_document(with_fresh_key(world, node), "shop", "none", id, if_match=None)
+        assert not missing.value.replayed
 
 
 @pytest.mark.parametrize("lives", [({}, {"near": "-"}), ({"near": "-"}, {})], ids=["near", "spread"])

@@ -69,7 +69,7 @@ class PartBulks:
             return await self._bulk.create(asked, database, collection, piece, atomic=atomic)
 
         ids = [id for id, _ in items]
-        await self._home.learn(request, database, collection, creates=True)
+        await self._home.learn(request, database, collection, creates=True, ids=ids)
         try:
             answers = await self._do(request, database, collection, ids, create, are_joined=atomic)
         except _Divided:
@@ -105,8 +105,8 @@ class PartBulks:
             return await self._bulk_writes.write(asked, database, collection, piece, mode=mode, bytes_max=bytes_max)
 
         creates = any(creates_document(item.step) for item in items)
-        await self._home.learn(request, database, collection, creates=creates)
         ids = [item.id for item in items]
+        await self._home.learn(request, database, collection, creates=creates, ids=ids)
         try:
             answers = await self._do(request, database, collection, ids, write, are_joined=mode != Mode.UNORDERED)
         except _Divided:
@@ -150,7 +150,7 @@ class PartBulks:
                     raise
                 # The other parts may have the collection, and have done their share.
                 again = partial(act, part, positions)
-                return await self._home.follow(request, database, collection, again, moved)
+                return await self._home.follow(request, database, collection, again, moved, ids=ids)
 
         async def in_groups() -> list[tuple[Sequence[int], T | RaftdocError]]:
             pieces = self._pieces(database, collection, ids)
@@ -166,7 +166,7 @@ class PartBulks:
                 request.take_in(part)
             return list(zip(pieces.values(), _settled(answers), strict=True))
 
-        return await self._home.follow(request, database, collection, in_groups)
+        return await self._home.follow(request, database, collection, in_groups, ids=ids)
 
     def _pieces(self, database: str, collection: str, ids: Sequence[DocumentId]) -> dict[GroupId, list[int]]:
         """Return the positions of the documents that each group has."""

@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from raftdoc.cluster.directory import Directory, database_machine
 from raftdoc.database.calls.values import COLLECTION, COLLECTIONS, REQUEST, UNSETTLED, Unsettled
-from raftdoc.database.outcomes import CLAIMED_EARLIER, result_of
+from raftdoc.database.outcomes import CLAIMED_EARLIER, NO_COLLECTION, result_of
 from raftdoc.database.places import Places
 from raftdoc.database.request_fates import Fate
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.router import Router
+from raftdoc.database.together import together
+from raftdoc.document import DocumentId
 from raftdoc.errors import NOT_NOW, DeadlineExceeded, KeyExpired, KeysFull, Moved, NotFound, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
@@ -56,12 +58,16 @@ class Home:
         collection: str,
         act: Callable[[], Awaitable[T]],
         moved: Moved | None = None,
+        *,
+        ids: Sequence[DocumentId] = (),
     ) -> T:
         """Return the result of an act on a document, which is done again if its group says that it is elsewhere.
 
         A collection that a first write needs is created. `moved` is the refusal of an attempt before this call.
+        `ids` are those of the documents that the act writes.
 
         Raises:
+            KeyExpired: see `_is_done_at_home`.
             DeadlineExceeded: the groups do not agree in time.
         """
         attempt = 0
@@ -69,10 +75,10 @@ class Home:
             if moved is not None:
                 if attempt > 1:
                     await self._router.back_off(attempt, request.deadline_ns, moved)
-                if moved.is_missing:
-                    await self._create(request, database, collection)
-                else:
+                if not moved.is_missing:
                     self._places.learn(database, collection, moved)
+                elif not await self._is_done_at_home(request, database, collection, ids):
+                    await self._create(request, database, collection)
             try:
                 return await act()
             except Moved as refusal:
@@ -81,6 +87,39 @@ class Home:
                     raise
                 moved = refusal
                 attempt += 1
+
+    async def write(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        id: DocumentId,
+        act: Callable[[], Awaitable[T]],
+        refusal: Moved | NotFound | None = None,
+    ) -> T:
+        """Return the result of a write of one document: see `follow`. `refusal` is that of an attempt before this call.
+
+        Raises:
+            KeyExpired: the write was done in a collection that has been dropped, and its result is not known.
+        """
+        if refusal is None:
+            await self.claim(request, database, collection)
+        if not isinstance(refusal, NotFound):
+            try:
+                return await self.follow(request, database, collection, act, refusal, ids=[id])
+            except NotFound as error:
+                if error.what != "collection":
+                    raise
+                refusal = error
+        if not await self._is_done_at_home(request, database, collection, [id]):
+            raise refusal
+        try:
+            return await self.follow(request, database, collection, act, ids=[id])
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            # Another request has made this node forget again that the collection was whole.
+            raise KeyExpired(CLAIMED_EARLIER) from error
 
     async def claim(self, request: Request, database: str, collection: str, whole: Whole | None = None) -> None:
         """Have home remember a caller's own key, before other groups do the write.
@@ -133,15 +172,15 @@ class Home:
             return await self._remembered(request, database) is None
         return not is_claim(outcome.data)
 
-    async def _remembered(self, request: Request, database: str) -> Fate | None:
-        """Return what home remembers of the key of a request."""
+    async def _remembered(self, request: Request, database: str, part: GroupId | None = None) -> Fate | None:
+        """Return what home, or a part, remembers of the key of a request."""
         key = request.idempotency
         if key is None:
             return None
         record = await self._places.record(database, deadline_ns=request.deadline_ns)
         own = self._road.own_request(request.deadline_ns)
         try:
-            return await self._road.do_in(record.group, REQUEST, own, database, key.key)
+            return await self._road.do_in(record.group if part is None else part, REQUEST, own, database, key.key)
         except KeyExpired:
             return None
         except NotFound as error:
@@ -149,11 +188,16 @@ class Home:
                 raise
             return None
 
-    async def learn(self, request: Request, database: str, collection: str, *, creates: bool) -> CollectionInfo | None:
+    async def learn(
+        self, request: Request, database: str, collection: str, *, creates: bool, ids: Sequence[DocumentId] = ()
+    ) -> CollectionInfo | None:
         """Return a collection as home has it, and learn how it is spread.
 
         If it does not exist and documents are to be created in it, it is created, unless the request was done before.
-        Else the result is None.
+        Else the result is None. `ids` are those of the documents that the request is about to write in it.
+
+        Raises:
+            KeyExpired: see `_is_done_at_home`.
         """
         record = await self._places.record(database, deadline_ns=request.deadline_ns)
         own = self._road.own_request(request.deadline_ns)
@@ -163,27 +207,48 @@ class Home:
             if error.what != "collection":
                 raise
             self._places.learn(database, collection, Moved())
-            if not creates or not await self._create(request, database, collection):
+            if (ids and await self._is_done_at_home(request, database, collection, ids)) or not creates:
                 return None
-            return await self.learn(request, database, collection, creates=True)
+            await self._create(request, database, collection)
+            return await self.learn(request, database, collection, creates=True, ids=ids)
         moved = Moved(info.options.get("near"), is_whole=info.options.get("whole", False))
         self._places.learn(database, collection, moved)
         return info
 
-    async def _create(self, request: Request, database: str, collection: str) -> bool:
-        """Create a collection for a first write; return False if home has done this write before.
+    async def _is_done_at_home(
+        self, request: Request, database: str, collection: str, ids: Sequence[DocumentId]
+    ) -> bool:
+        """Return whether home has done a write before, whose collection is missing now.
 
-        The collection was whole then, and has been dropped. So home is asked to do it, and repeats its answer: a part
-        does not know the key, and would do it again.
+        If the key was made for this request alone, only the group that did the write knows it. That is home if the
+        collection was whole. Then this node takes it for whole again, and home repeats its answer.
+
+        Raises:
+            KeyExpired: a part has done the write, and `ids` do not lead there any more: the collection was `near`.
         """
-        deadline_ns = request.deadline_ns
-        done = await self._remembered(request, database) if request.is_key_fresh else None
-        if done is not None and is_decision(done.outcome.data):
+        if not request.is_key_fresh or request.idempotency is None:
+            return False
+        at_home = await self._remembered(request, database)
+        if at_home is not None and is_claim(at_home.outcome.data):
+            # Of a write of several groups, which `claim` judges.
+            return False
+        if at_home is not None and is_decision(at_home.outcome.data):
             # Of a transaction, which home decides again.
             request.is_key_fresh = False
-        elif done is not None and not is_claim(done.outcome.data):
-            self._places.learn(database, collection, Moved(is_whole=True))
             return False
+        if _is_done(at_home):
+            self._places.learn(database, collection, Moved(is_whole=True))
+            return True
+        record = await self._places.record(database, deadline_ns=request.deadline_ns)
+        groups = {self._places.of_document(database, collection, id).group for id in ids}
+        others = [part for part in record.parts if {part} != groups]
+        if any(map(_is_done, await together(self._remembered(request, database, part) for part in others))):
+            raise KeyExpired(CLAIMED_EARLIER)
+        return False
+
+    async def _create(self, request: Request, database: str, collection: str) -> None:
+        """Create a collection for a first write."""
+        deadline_ns = request.deadline_ns
         record = await self._places.record(database, deadline_ns=deadline_ns)
         command = commands.create_collection(collection)
         outcome = await self._router.write(record.group, command, deadline_ns, has_key=True)
@@ -191,7 +256,6 @@ class Home:
             # With other options, it was created by somebody else.
             result_of(outcome, {"database": database, "collection": collection})
         await self.settle(database, deadline_ns)
-        return True
 
     async def drop(
         self, request: Request, database: str, collection: str, drop: Callable[[], Awaitable[Outcome]]
@@ -287,3 +351,13 @@ class Home:
         replica = await self._router.read_barrier(request.part, request.deadline_ns)
         machine = database_machine(replica)
         return machine.applied_index, machine.unsettled(), machine.revisions_above
+
+
+def _is_done(fate: Fate | None) -> bool:
+    """Return whether a group has done a write, or a share of it.
+
+    A group that did not have the collection has done nothing. It may remember that, or that nothing has matched yet.
+    """
+    if fate is None or is_claim(fate.outcome.data) or fate.outcome.code == NO_COLLECTION:
+        return False
+    return fate.is_finished or bool(fate.done)

@@ -13,7 +13,7 @@ from raftdoc.database.calls import values as calls
 from raftdoc.database.calls.values import Kind
 from raftdoc.database.cuts.cuts import Cuts
 from raftdoc.database.indexes.indexes import IndexStatus, index_of, progress_of
-from raftdoc.database.outcomes import applied
+from raftdoc.database.outcomes import NO_COLLECTION, applied
 from raftdoc.database.parts.changes import together_changed
 from raftdoc.database.parts.home import Home
 from raftdoc.database.places import Places
@@ -126,13 +126,13 @@ class PartOperations:
         self, id: DocumentId, kind: Kind[T], request: Request, database: str, collection: str, *arguments: Any
     ) -> T:
         """Do an operation in the group that has a document."""
-        if kind.is_write:
-            await self._home.claim(request, database, collection)
 
         async def act() -> T:
             place = await self._places.find(database, collection, id, deadline_ns=request.deadline_ns)
             return await self._road.do_in(place.group, kind, request, database, collection, *arguments)
 
+        if kind.is_write:
+            return await self._home.write(request, database, collection, id, act)
         return await self._home.follow(request, database, collection, act)
 
     async def _at_home(self, kind: Kind[T], request: Request, database: str, collection: str, *arguments: Any) -> T:
@@ -259,7 +259,10 @@ class PartOperations:
         done = [fate for fate in fates if not is_claim(fate.outcome.data)]
         if not done:
             raise missing
-        return done[0] if claim is None or claim.groups is None else fate_of_parts(claim, done)
+        if claim is not None and claim.groups is not None:
+            return fate_of_parts(claim, done)
+        # After a drop, a retry may have come to another part than the one that did the write.
+        return min(done, key=lambda fate: fate.outcome.code == NO_COLLECTION)
 
     async def changes(self, request: Request, database: str) -> ChangesInfo:
         """Return the settings of the change logs, which are those of home, and the size of all."""

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftdoc.database.access.permits import as_told
-from raftdoc.database.outcomes import result_of, result_of_items
+from raftdoc.database.outcomes import NO_COLLECTION, result_of, result_of_items
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.database.transactions.asked import TransactionWrite
@@ -25,7 +25,7 @@ from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_commands import LIMIT_OF_ATOMIC, LIMIT_OF_BULK
 from raftdoc.statemachine.update_steps import MISSING, Mode, StepResult, decode_results
 
-REFUSALS: Final = frozenset(CATALOGUE) | {MISSING, "collection_not_found"}
+REFUSALS: Final = frozenset(CATALOGUE) | {MISSING, NO_COLLECTION}
 """All codes: a refusal of a line decides nothing before the lines in front of it are done."""
 TOO_MUCH: Final = frozenset(limit["detail"] for limit in (LIMIT_OF_ATOMIC.rest.reason, TOO_MANY_KEYS.reason) if limit)
 """What a line is refused for if those before it leave no room in the transaction."""

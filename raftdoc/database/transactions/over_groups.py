@@ -226,7 +226,8 @@ class GroupTransactions:
         created = {write.collection for write in writes if creates_document(write.item.step)}
         names = [check.collection for check in checks] + [write.collection for write in writes]
         for collection in dict.fromkeys(names):
-            await self._home.learn(request, database, collection, creates=collection in created)
+            ids = [write.item.id for write in writes if write.collection == collection]
+            await self._home.learn(request, database, collection, creates=collection in created, ids=ids)
 
     def _own_key(self) -> Idempotency:
         """Return a key for a request without one, so that its decision can be asked for twice."""

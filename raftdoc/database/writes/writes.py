@@ -35,15 +35,14 @@ class Home(Protocol):
         self, request: Request, database: str, collection: str, drop: Callable[[], Awaitable[Outcome]]
     ) -> Outcome: ...
 
-    async def claim(self, request: Request, database: str, collection: str) -> None: ...
-
-    async def follow(
+    async def write(
         self,
         request: Request,
         database: str,
         collection: str,
+        id: DocumentId,
         act: Callable[[], Awaitable[Outcome]],
-        moved: Moved | None = None,
+        refusal: Moved | NotFound | None = None,
     ) -> Outcome: ...
 
 
@@ -140,13 +139,13 @@ class Writes:
             return await self._send(request, newer.group, command, names)
 
     async def _write_in_parts(
-        self, request: Request, command: bytes, names: Names, moved: Moved | None = None
+        self, request: Request, command: bytes, names: Names, moved: Moved | NotFound | None = None
     ) -> Outcome:
         """Send a command to the group that has its document, or that decides about collections.
 
         `moved` is the refusal of the group that this node took for the right one.
         """
-        database, collection, *_ = names
+        database, collection, document, *_ = names
         if commands.is_about_collections(command):
             home = await self._places.record(database, deadline_ns=request.deadline_ns)
             act = partial(self._send, request, home.group, command, names)
@@ -157,14 +156,12 @@ class Writes:
             return outcome
         # What is not possible is refused before the key is used.
         self._places.known(*names[:3])
-        if moved is None:
-            await self._home.claim(request, database, collection)
 
         async def send() -> Outcome:
             place = await self._places.find(*names[:3], deadline_ns=request.deadline_ns)
             return await self._send(request, place.group, command, names)
 
-        return await self._home.follow(request, database, collection, send, moved)
+        return await self._home.write(request, database, collection, document, send, moved)
 
     def _send(
         self,
@@ -173,7 +170,7 @@ class Writes:
         command: bytes,
         names: Names,
         *,
-        moved: Callable[[Moved], Awaitable[Outcome]] | None = None,
+        moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None = None,
     ) -> asyncio.Future[Outcome]:
         return self._router.start(
             group,
