@@ -46,8 +46,8 @@ from raftdoc.storage.keyspace import GroupKeys, KeyKind
 LOCKED: Final = "locked"
 """The code for a command that met a lock."""
 BUSY: Final = "busy"
-"""The code for a PREPARE that was not tried, because a cut keeps all writes out of the group for a moment. Its sender
-must give up the locks that it has elsewhere: the cut waits for them."""
+"""The code for a PREPARE that was not tried, because a cut keeps all writes out of the group for a moment, or because a
+collection is about to be dropped. Its sender must give up the locks that it has elsewhere: both wait for them."""
 DEADLINE_BYTES: Final = 8
 PATIENCE_MS: Final = 1000
 """How much longer than others the second attempt at a slow transaction may wait; the next ones 3, 7 and 15 times as
@@ -224,7 +224,7 @@ def change_beside_locks(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlic
     """Return a handler that changes or drops collections, unless that concerns an open transaction.
 
     A collection is not dropped or renamed while something in it is locked, and gets no rule that a prepared document
-    breaks.
+    breaks. A collection that is to be closed takes no more locks even so: else there might always be some.
     """
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
@@ -238,8 +238,11 @@ def change_beside_locks(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlic
         for name in names:
             holder = _concerned(target, name, ids[name])
             if holder is not None:
+                closed = frozenset() if target.service is None else target.service.closed
                 target.roll_back(savepoint)
                 target.service = service
+                if service is not None and not closed <= service.closed:
+                    target.set_service(service._replace(closed=service.closed | closed))
                 raise _met(target, holder)
         return outcome
 

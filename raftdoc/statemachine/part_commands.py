@@ -17,7 +17,7 @@ from raftdoc.statemachine.commands import Described, Op
 from raftdoc.statemachine.database_slice import DatabaseSlice, documents_name
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.index_commands import add_index, create_index, remove_index
-from raftdoc.statemachine.locks import LOCKED
+from raftdoc.statemachine.locks import BUSY, LOCKED
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Undecided
 from raftdoc.statemachine.service import (
@@ -88,7 +88,7 @@ def _of_own(handler: Handler[DatabaseSlice], documents_of: Callable[[Command], D
             spread = PLAIN if collection is None else spread_of(collection.options)
             if not service.has(id_key, spread):
                 raise Undecided(Outcome(MOVED, data=spread, time_ms=target.staged.time_ms))
-            _check_open(target, collection)
+            _check_open(target, collection, command)
         return handler(target, command)
 
     return handle
@@ -106,17 +106,18 @@ def _of_own_collections(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlic
             spread = PLAIN if collection is None else spread_of(collection.options)
             if spread.is_whole != (service.span is None):
                 raise Undecided(Outcome(MOVED, data=spread, time_ms=target.staged.time_ms))
-            _check_open(target, collection)
+            _check_open(target, collection, command)
         return handler(target, command)
 
     return handle
 
 
-def _check_open(target: DatabaseSlice, collection: Collection | None) -> None:
+def _check_open(target: DatabaseSlice, collection: Collection | None, command: Command) -> None:
     """Raises: Undecided: the collection is about to be dropped."""
     assert target.service is not None
     if collection is not None and collection.name in target.service.closed:
-        raise Undecided(Outcome(LOCKED, time_ms=target.staged.time_ms))
+        # A transaction must not wait here with locks in other parts: they close the collection only without them.
+        raise Undecided(Outcome(BUSY if command[0] == Op.PREPARE else LOCKED, time_ms=target.staged.time_ms))
 
 
 def refuse_moved(target: DatabaseSlice, _: Command) -> Outcome:

@@ -412,6 +412,23 @@ def test_a_condition_about_a_collection_is_judged_where_its_documents_are() -> N
         assert (runner.one(condition).code != "moved") is is_there
 
 
+def test_transactions_do_not_keep_a_part_from_closing_a_collection() -> None:
+    """Those that have locks may end. New ones get none, and do not wait either: they may have locks in other parts."""
+    runner = Runner()
+    runner.one(commands.serve(spans(1)[0]))
+    opened, closed = ([("stock", (5, 1_000, b"{}", (), is_closed))] for is_closed in (False, True))
+    runner.one(commands.align(Index(1), opened))
+    assert runner.one(prepare(T, writes=[insert("ink")])).is_ok
+    assert runner.one(commands.align(Index(2), closed)).code == "locked"
+    assert runner.one(prepare(U, writes=[insert("pen")])).code == "busy"
+    assert is_sound(runner)
+    runner.one(commands.finish(T, is_committed=True))
+    assert runner.one(commands.align(Index(2), closed)).is_ok
+    assert runner.machine.get("stock", INK) is not None
+    runner.one(commands.align(Index(3), opened))
+    assert runner.one(prepare(V, writes=[insert("pen")])).is_ok
+
+
 def test_a_part_is_made_like_home_only_while_that_concerns_no_open_transaction() -> None:
     runner = Runner()
     runner.one(commands.serve(spans(1)[0]))
