@@ -659,6 +659,23 @@ async def test_no_document_is_lost_or_comes_back_though_parts_hear_late_of_a_dro
     assert (await world.database("n3").collection_info(world.request(), "shop", "orders")).document_count == 1
 
 
+async def test_a_drop_that_finds_no_collection_is_answered_when_no_part_has_it_either(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another drop was quicker, and has not reached the parts yet."""
+    await put(world, "n1", "ada")
+    lose_parts_when(world, monkeypatch, lambda home: not home.has_collection("orders"))
+    for outcome in ("applied", "not_applied"):
+        with pytest.raises(NoLeader) as late:
+            await world.database("n1").drop_collection(world.request(), "shop", "orders")
+        assert late.value.outcome == outcome
+    monkeypatch.undo()
+    with pytest.raises(NotFound, match="collection"):
+        await world.database("n1").drop_collection(world.request(), "shop", "orders")
+    with pytest.raises(NotFound, match="collection"):
+        await get(world, "n2", "ada")
+
+
 async def test_a_collection_is_opened_again_if_the_node_that_drops_it_is_lost(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -274,6 +274,10 @@ class Home:
             except Moved as moved:
                 # The collection is closed there, for the first time or again.
                 refusal = moved
+            except NotFound as missing:
+                if missing.what == "collection":
+                    await self._finish_drop(database, request.deadline_ns)
+                raise
             try:
                 if attempt:
                     await self._router.back_off(attempt, request.deadline_ns, refusal)
@@ -283,6 +287,14 @@ class Home:
                 error.outcome = "not_applied"
                 raise
             attempt += 1
+
+    async def _finish_drop(self, database: str, deadline_ns: int) -> None:
+        """Have the parts follow the drop of another request: else reads would find documents after this answer."""
+        try:
+            await self.settle(database, deadline_ns)
+        except RaftdocError as error:
+            error.outcome = "not_applied"
+            raise
 
     async def _open(self, database: str, collection: str) -> None:
         """Have home take back that a collection is about to be dropped. Its steward tells the parts."""
