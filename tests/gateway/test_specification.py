@@ -30,6 +30,7 @@ SCRIPT = next(
 )
 VERSION = "4.20.3"
 MODULE = "test_crud_unified"
+BUILD_TOOLS = ("hatchling", "hatch-requirements-txt", "setuptools>=77")
 
 NOT_THERE = {
     r"dollar-prefixed|DBRef-like": 20,  # names that begin with $
@@ -53,11 +54,35 @@ def port() -> Iterator[int]:
             node.kill()
 
 
+def prepared(home: Path) -> dict[str, str]:
+    """Give pymongo's tests an environment of their own; return the variables of the script that fills it.
+
+    The script downloads the source of pymongo, for its tests. pip would first build the build tools from their sources,
+    which takes minutes, so it gets them as wheels.
+    """
+    environment = os.environ | {
+        "JUDGE_HOME": str(home),
+        "LIMIT": "400",
+        # Only the tests of the source are used, so its C code is not compiled.
+        "NO_EXT": "1",
+        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "PIP_COMPILE": "false",
+        # In spite of the name, false switches the isolation off.
+        "PIP_NO_BUILD_ISOLATION": "false",
+    }
+    environment.pop("PYTHONPATH", None)
+    subprocess.run([sys.executable, "-m", "venv", home / "venv"], env=environment, check=True)
+    install = [home / "venv" / "bin" / "pip", "install", "--quiet", *BUILD_TOOLS]
+    run = subprocess.run(install, env=environment, capture_output=True, text=True, check=False)
+    if run.returncode:
+        pytest.skip(f"the specification tests cannot be installed: {run.stderr[-500:]}")
+    return environment
+
+
 def test_crud_is_as_the_drivers_expect_it(port: int, tmp_path: Path) -> None:
     if SCRIPT is None:
         pytest.skip("the script of the specification tests (shared/conformance/pymongo_unified.sh) is not there")
-    environment = {**os.environ, "JUDGE_HOME": str(tmp_path / "judge"), "LIMIT": "400"}
-    environment.pop("PYTHONPATH", None)  # pymongo's tests have an environment of their own
+    environment = prepared(tmp_path / "judge")
     run = subprocess.run(
         [SCRIPT, str(port), VERSION, MODULE], env=environment, capture_output=True, text=True, check=False, timeout=550
     )
