@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+import msgpack
+
 from raftdoc.errors import (
     CATALOGUE,
     DeadlineExceeded,
@@ -20,12 +22,13 @@ from raftdoc.errors import (
     Unavailable,
 )
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import ENTRY_BYTES_MAX, NS_PER_MS
 from raftdoc.node.admission import admit
 from raftdoc.node.proposals import Proposal, Waiter, cut
 from raftdoc.node.replica import Replica
-from raftdoc.statemachine.commands import is_known
+from raftdoc.statemachine.commands import Op, is_known
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.update_commands import Modify
 from raftdoc.wire.messages import Forward, Forwarded
 
 Answer = Callable[[NodeId, GroupId, Forwarded], None]
@@ -54,14 +57,14 @@ class Forwarding:
         self.waiting_count += 1
 
     def take(self, now_ns: int) -> list[tuple[NodeId, GroupId, Forward]]:
-        """Return the messages of this turn: one per leader and group, or more where their bytes are many."""
+        """Return the messages of this turn: one per leader and group, or more where they or their answers are long."""
         if not self._queued:
             return []
         queued, self._queued = self._queued, {}
         return [
             (peer, group, self._message(peer, group, proposals, now_ns))
             for (peer, group), waiting in queued.items()
-            for proposals in cut(waiting)
+            for proposals in cut(waiting, _weight)
         ]
 
     def _message(self, peer: NodeId, group: GroupId, proposals: list[Proposal], now_ns: int) -> Forward:
@@ -116,6 +119,20 @@ class Forwarding:
         for proposal in proposals:
             if not proposal.waiter.done():
                 proposal.waiter.set_exception(error)
+
+
+def _weight(command: bytes) -> int:
+    """Return what a command counts where messages are cut, in bytes.
+
+    One that answers with a document has a message of its own: the answers to a message have to fit into one frame.
+    """
+    size = len(command)
+    if size >= ENTRY_BYTES_MAX or command[1] not in (Op.MODIFY, Op.GUARDED):
+        return size
+    fields = msgpack.unpackb(command)
+    if fields[0] == Op.GUARDED:
+        fields = fields[-1]
+    return ENTRY_BYTES_MAX if fields[0] == Op.MODIFY and Modify(*fields).answer else size
 
 
 OUTCOME, ERROR = 0, 1

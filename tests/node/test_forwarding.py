@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from raftdoc.document import id_key
 from raftdoc.errors import (
     DeadlineExceeded,
     DiskFull,
@@ -17,9 +18,12 @@ from raftdoc.errors import (
     Unavailable,
 )
 from raftdoc.ids import GroupId, NodeId
+from raftdoc.limits import DOCUMENT_BYTES_CEILING, FRAME_BYTES_MAX
 from raftdoc.node.forwarding import Forwarding, Served
 from raftdoc.node.proposals import Proposal
+from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.update_steps import Answer
 from raftdoc.wire.messages import Forward, Forwarded
 
 LEADER, ASKER, GROUP = NodeId("n1"), NodeId("n2"), GroupId(4)
@@ -72,6 +76,21 @@ def test_all_commands_of_a_turn_travel_in_one_message_and_come_back_in_order() -
     forwarding.answered(answers[0])
     assert [waiter.answer for waiter in waiters] == outcomes
     assert forwarding.waiting_count == 0
+
+
+@pytest.mark.parametrize("guard", [None, b"{}"])
+@pytest.mark.parametrize("answer", Answer)
+def test_the_documents_that_answer_one_message_fit_into_a_frame(answer: Answer, guard: bytes | None) -> None:
+    modify = commands.modify("c", update_steps.delete(id_key("a")), answer=answer)
+    forwarding = Forwarding(1)
+    for _ in range(6):
+        forwarding.add(LEADER, GROUP, Proposal(commands.guarded(modify, lambda _: guard), Recorded(), 10))
+    counts = [len(message.commands) for _, _, message in forwarding.take(0)]
+    assert sum(counts) == 6
+    if answer is Answer.NONE:
+        assert counts == [6]
+    else:
+        assert max(counts) * DOCUMENT_BYTES_CEILING < FRAME_BYTES_MAX
 
 
 def test_an_outcome_has_the_fields_of_the_first_release_unless_it_says_more() -> None:
@@ -133,8 +152,8 @@ def test_an_answer_to_another_life_matches_nothing() -> None:
 def test_deadline_of_one_command_leaves_the_others_waiting() -> None:
     forwarding = Forwarding(1)
     hasty, patient = Recorded(), Recorded()
-    forwarding.add(LEADER, GROUP, Proposal(b"a", hasty, 10))
-    forwarding.add(LEADER, GROUP, Proposal(b"b", patient, 20))
+    forwarding.add(LEADER, GROUP, Proposal(b"c0", hasty, 10))
+    forwarding.add(LEADER, GROUP, Proposal(b"c1", patient, 20))
     ((_, _, message),) = forwarding.take(0)
     forwarding.sweep(10)
     assert hasty.answer.outcome == "unknown"
