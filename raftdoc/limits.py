@@ -252,6 +252,8 @@ CERTIFICATE_WARNING_DAYS: Final = 30
 FRAME_BYTES_MAX: Final = 64 * MIB
 PEER_QUEUE_BYTES_MAX: Final = 64 * MIB
 PEER_QUEUE_FRAMES_MAX: Final = 4096
+PEER_QUEUE_RESERVE_FACTOR: Final = 4
+"""Messages that nobody sends again may fill a queue to this multiple of its limits. Then the link is ended."""
 PEER_HEARTBEAT_QUEUE_BYTES_MAX: Final = 1 * MIB
 """Heartbeats and answers that wait longer than this many bytes last are of no use to anybody."""
 PEER_WRITE_BUFFER_BYTES_MAX: Final = 1 * MIB

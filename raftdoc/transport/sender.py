@@ -12,6 +12,8 @@ from random import Random
 from typing import Any, Final, Protocol
 
 from raftdoc.ids import NodeId
+from raftdoc.limits import PEER_QUEUE_RESERVE_FACTOR
+from raftdoc.telemetry.metrics import Counter
 from raftdoc.tls.failures import explain, is_plain
 from raftdoc.transport.encryption import PeerTls
 from raftdoc.transport.handshake import NONCE_BYTES, DiallerHandshake, Local
@@ -22,10 +24,15 @@ from raftdoc.transport.tasks import spawn
 from raftdoc.transport.transport import Lane, Peer, Refusal, parse_address
 from raftdoc.wire.codec import Item, encode_messages, spoken_at
 from raftdoc.wire.frames import FrameKind, encode_frame
+from raftdoc.wire.messages import AnswerPiece, AnswerTaken, CallCancelled, DatabaseCall, Forward, Forwarded
 
 log = logging.getLogger("raftdoc.transport")
 
 REPLACED: Final = "a new link has taken its place"
+ANSWERS: Final[frozenset[type]] = frozenset({Forwarded, AnswerPiece})
+"""They may reach a later life of the peer: their request ids match nothing there."""
+SENT_ONCE: Final[frozenset[type]] = ANSWERS | {Forward, DatabaseCall, AnswerTaken, CallCancelled}
+"""Nobody sends these messages again. A client waits for them until its deadline, unless the link breaks."""
 
 
 class FrameQueue:
@@ -42,9 +49,10 @@ class FrameQueue:
     def __len__(self) -> int:
         return len(self._frames)
 
-    def put(self, frame: bytes) -> bool:
-        """Queue a frame. Return False if there is no room; the frame is then dropped."""
-        if self._frames and (len(self._frames) >= self._frames_max or self.byte_count + len(frame) > self._bytes_max):
+    def put(self, frame: bytes, factor: int = 1) -> bool:
+        """Queue a frame within `factor` times the limits. Return False if there is no room for it."""
+        frames_max, bytes_max = factor * self._frames_max, factor * self._bytes_max
+        if self._frames and (len(self._frames) >= frames_max or self.byte_count + len(frame) > bytes_max):
             return False
         self._frames.append(frame)
         self.byte_count += len(frame)
@@ -81,7 +89,7 @@ class Sender:
     """Keeps a link to one peer, or tries to get one, from `start` to `end`.
 
     Frames queue during the first dial, and while the buffer of the link is full. After a failure, frames are dropped
-    until there is a link again: by then, old ones would be of no use.
+    until there is a link again: by then, old ones would be of no use. Only answers wait for the next dial.
     """
 
     def __init__(
@@ -134,8 +142,10 @@ class Sender:
     def send(self, items: list[Item]) -> None:
         """Send items as one frame, or as several if one would exceed the limit of a frame."""
         if self._is_down:
-            self._metrics.dropped_no_link.value += 1
-            return
+            # The peer may have its own link already, and ask. It would not learn that the answer is lost.
+            items = _only(ANSWERS, items, self._metrics.dropped_no_link)
+            if not items:
+                return
         self._take_version()
         items = spoken_at(self._version, items)
         if not items:
@@ -143,13 +153,15 @@ class Sender:
             return
         body = encode_messages(items, self._version)
         if len(body) <= self._settings.frame_bytes_max:
-            self._send_frame(encode_frame(FrameKind.MESSAGES, body))
+            self._send_frame(encode_frame(FrameKind.MESSAGES, body), items)
         elif len(items) > 1:
             middle = len(items) // 2
             self.send(items[:middle])
             self.send(items[middle:])
         else:
             self._metrics.dropped_too_large.value += 1
+            if type(items[0][1]) in SENT_ONCE:
+                self._tell_loss(f"a message of {len(body)} bytes is too large for a frame")
 
     def start(self) -> None:
         """Begin to dial."""
@@ -204,12 +216,28 @@ class Sender:
             if link is not None:
                 link.abort(reason)
 
-    def _send_frame(self, frame: bytes) -> None:
+    def _send_frame(self, frame: bytes, items: list[Item]) -> None:
         link = self._link
         if link is not None and link.is_open and not link.is_paused:
             self._write(link, frame)
         elif not self.queue.put(frame):
+            self._use_reserve(frame, items)
+
+    def _use_reserve(self, frame: bytes, items: list[Item]) -> None:
+        """Queue the messages that nobody sends again, of a frame for which the queue has no room."""
+        kept = _only(SENT_ONCE, items, self._metrics.dropped_queue_full)
+        if not kept:
+            return
+        if len(kept) < len(items):
+            frame = encode_frame(FrameKind.MESSAGES, encode_messages(kept, self._version))
+        if not self.queue.put(frame, PEER_QUEUE_RESERVE_FACTOR):
             self._metrics.dropped_queue_full.value += 1
+            self._tell_loss("too many requests and answers wait for the peer to read them")
+
+    def _tell_loss(self, reason: str) -> None:
+        """End the link, so that both nodes fail what waits for the other one now, and not at its deadline."""
+        if self.is_up:
+            self.abort(reason)
 
     def _drain(self) -> None:
         """Write the queued frames for as long as the link accepts them."""
@@ -326,3 +354,10 @@ class Sender:
             async with asyncio.timeout(self._random.uniform(0.5, 1) * (wait_ms - settings.backoff_ms_min) / 1000):
                 await self._kicked.wait()
         self._kicked.clear()
+
+
+def _only(kinds: frozenset[type], items: list[Item], dropped: Counter) -> list[Item]:
+    """Return the items of these kinds. If there are others, count a dropped frame."""
+    kept = [item for item in items if type(item[1]) in kinds]
+    dropped.value += len(kept) < len(items)
+    return kept

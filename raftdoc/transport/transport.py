@@ -49,7 +49,10 @@ class Transport(Protocol):
     """Sends frames to peers: unordered, lossy, at most once, and only to the current life of the peer.
 
     A frame arrives with all of its messages or not at all, except for messages that the link's wire version does not
-    have. No method blocks or raises because of the network.
+    have, and those below. No method blocks or raises because of the network.
+
+    Nobody sends forwarded commands, calls and their answers again. So they have a reserve in a full queue, and where
+    that does not help, the link is ended. An answer also waits for the next dial, which may reach a later life.
     """
 
     def send(self, peer: NodeId, lane: Lane, items: list[Item]) -> None:

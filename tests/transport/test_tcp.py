@@ -16,6 +16,7 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.ids import GroupId, Index, NodeId, Term
+from raftdoc.limits import PEER_QUEUE_RESERVE_FACTOR
 from raftdoc.raft.messages import AppendEntries, BootId, Entry
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.handshake import Local
@@ -24,6 +25,7 @@ from raftdoc.transport.settings import TcpSettings
 from raftdoc.transport.tcp import TcpTransport
 from raftdoc.transport.transport import Lane
 from raftdoc.wire.codec import Item, Versions, decode_messages
+from raftdoc.wire.messages import AnswerPiece, DatabaseCall, Forward, Forwarded
 
 from .conftest import PeerCertificates
 from .strangers import DeafPeer, Stranger, local_of
@@ -36,6 +38,22 @@ def bulk(number: int, size: int) -> list[Item]:
     """Return the items of a frame of about so many bytes."""
     entry = Entry(Index(number), Term(1), 1, 0, bytes(size))
     return [(GroupId(1), AppendEntries(Term(1), Index(0), Term(0), Index(0), (entry,), number, 0, BootId(1)))]
+
+
+def forward(number: int, size: int) -> Item:
+    return GroupId(1), Forward(number, GroupId(1), (bytes(size),), 1000)
+
+
+def forwarded(number: int, size: int) -> Item:
+    return GroupId(1), Forwarded(number, ((0, (bytes(size),)),))
+
+
+def call(number: int, size: int) -> Item:
+    return GroupId(1), DatabaseCall(number, bytes(size), 1000)
+
+
+def piece(number: int, size: int) -> Item:
+    return GroupId(1), AnswerPiece(number, 0, size, bytes(size))
 
 
 BOTH_WAYS = pytest.mark.parametrize("world", ["tcp", "tls"], indirect=True)
@@ -123,6 +141,71 @@ async def test_a_peer_that_does_not_read_costs_a_bounded_queue(frames_max: int, 
 
 def _items(frame: object) -> list[Item]:
     return decode_messages(frame.body)  # type: ignore[attr-defined]
+
+
+@pytest_asyncio.fixture
+async def narrow() -> AsyncIterator[TcpWorld]:
+    limits = {Lane.HEARTBEAT: QUEUE_BYTES_MAX, Lane.BULK: QUEUE_BYTES_MAX}
+    made = TcpWorld(TcpSettings(queue_bytes_max=limits, write_buffer_bytes_max=50_000, frame_bytes_max=100_000))
+    yield made
+    await made.close()
+
+
+async def _with_full_queue(world: TcpWorld) -> tuple[Endpoint, Endpoint]:
+    """Return two nodes. Until the next `await`, the first one's bulk lane has no room for 10,000 bytes."""
+    a, b = await world.start(N1), await world.start(N2)
+    await connect([a, b])
+    while not world.value(N1, 'raftdoc_peer_dropped_frames_total{reason="queue_full"}'):
+        a.transport.send(N2, Lane.BULK, bulk(0, 10_000))
+    a.reports.clear()
+    b.reports.clear()
+    return a, b
+
+
+async def _drained(world: TcpWorld, a: Endpoint, b: Endpoint) -> list[Item]:
+    """Return what has come of all that was sent on the bulk lane so far, without the entries."""
+    await until(lambda: a.is_connected(N2) and not world.value(N1, "raftdoc_peer_queued_bytes"))
+    a.send(N2, 1, Lane.BULK)
+    await until(lambda: b.frames and b.frames[-1][1] == [ping(1)])
+    return [item for _, items in b.frames[:-1] for item in items if type(item[1]) is not AppendEntries]
+
+
+async def test_a_full_queue_keeps_the_messages_that_nobody_sends_again(narrow: TcpWorld) -> None:
+    a, b = await _with_full_queue(narrow)
+    items = [make(1, 20_000) for make in (forward, forwarded, call, piece)]
+    a.transport.send(N2, Lane.BULK, [*bulk(1, 10_000), *items[:2]])
+    a.transport.send(N2, Lane.BULK, items[2:])
+    assert await _drained(narrow, a, b) == items
+    assert a.reports == b.reports == []
+
+
+@pytest.mark.parametrize(("count", "size"), [(1, 200_000), (40, 50_000)], ids=["too_large", "too_many"])
+async def test_a_message_that_nobody_sends_again_is_lost_only_with_its_link(
+    narrow: TcpWorld, count: int, size: int
+) -> None:
+    a, b = await _with_full_queue(narrow)
+    for number in range(count):
+        a.transport.send(N2, Lane.BULK, [forwarded(number, size)])
+        assert narrow.value(N1, "raftdoc_peer_queued_bytes") <= PEER_QUEUE_RESERVE_FACTOR * QUEUE_BYTES_MAX
+    assert not a.is_connected(N2)
+    await until(lambda: N2 in a.reports and N1 in b.reports)
+    await until(lambda: a.is_connected(N2))
+
+
+async def test_an_answer_waits_for_the_next_dial(narrow: TcpWorld) -> None:
+    """After a break, the peer may have its link first, and ask again."""
+    a, b = await narrow.start(N1), await narrow.start(N2)
+    await connect([a, b])
+    answers = [forwarded(2, 1), piece(3, 1)]
+
+    def answer_without_link(peer: NodeId) -> None:
+        assert not a.is_connected(peer)
+        a.transport.send(peer, Lane.BULK, [ping(2), forward(4, 1), *answers])
+
+    a.transport.set_receiver(lambda *_: None, answer_without_link)
+    # A message that is too large ends the link.
+    a.transport.send(N2, Lane.BULK, [forwarded(1, 200_000)])
+    assert await _drained(narrow, a, b) == answers
 
 
 async def test_a_full_bulk_lane_does_not_stop_heartbeats() -> None:
