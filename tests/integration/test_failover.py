@@ -175,7 +175,8 @@ async def test_what_another_node_has_asked_of_a_node_that_stops_is_done_and_answ
         async def begun() -> asyncio.Task[Any]:
             """Begin an update of all documents, and return it when the first one is changed."""
             before = (await cluster.request(leader, "GET", f"{DOCS}/0"))[1]
-            updating = asyncio.create_task(cluster.request(away, "POST", DOCS.replace("docs", "update"), body=change))
+            path, patience = DOCS.replace("docs", "update"), {"Raftdoc-Timeout": "60s"}
+            updating = asyncio.create_task(cluster.request(away, "POST", path, body=change, headers=patience))
 
             async def has_begun() -> bool:
                 return updating.done() or (await cluster.request(leader, "GET", f"{DOCS}/0"))[1] != before
