@@ -1,8 +1,8 @@
 """Long answers in pieces, with flow control. Pure: what comes in, what is to be sent.
 
 A peer link also carries the log, so that no answer may fill it: a few pieces of one answer are on their way at a time,
-and a few answers for one peer. A piece that is lost with its link ends the call; one that is lost alone, from a queue
-that was full, lets it run into its deadline. So nothing is sent twice, and an answer is let go of with its last piece.
+and a few answers for one peer. A piece is lost only with its link, which ends the call. So nothing is sent twice, and
+an answer is let go of with its last piece.
 """
 
 from __future__ import annotations
