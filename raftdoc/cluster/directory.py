@@ -135,6 +135,10 @@ class Directory:
         """Add peers that this node learned of before it had a catalog."""
         self._peers.update(addresses)
 
+    def forget(self, node: NodeId) -> None:
+        """Do not dial a peer that the settings name, unless it is registered later."""
+        self._peers.pop(node, None)
+
     def hear(self, node: NodeId, address: str) -> bool:
         """Note where a peer that has just dialled in says it is dialled; return whether that is news.
 

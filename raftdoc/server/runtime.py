@@ -23,7 +23,7 @@ from raftdoc.api.settings import HttpSettings
 from raftdoc.cluster.admission import Admission, Starts
 from raftdoc.cluster.factory import RaftTuning
 from raftdoc.database.assembly import Assembly, NodeSettings, Platform
-from raftdoc.errors import AddressUnusable, DiskFailed, DiskFull, InvalidSettings, NodeRemoved, WrongCluster, WrongStore
+from raftdoc.errors import AddressUnusable, DiskFailed, DiskFull, InvalidSettings, NodeRemoved, WrongStore
 from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, NodeId
 from raftdoc.levels import LEVELS
 from raftdoc.limits import NS_PER_MS, NS_PER_S
@@ -204,7 +204,6 @@ class Runtime:
         """Join the other nodes and serve.
 
         Raises:
-            WrongCluster: `peers` names other nodes, but this node has founded a cluster without them.
             WrongStore: a peer knows this node's id with another data directory.
             DiskFailed: the log of a new node cannot be noted.
             AddressUnusable: an address cannot be listened on.
@@ -212,7 +211,9 @@ class Runtime:
         settings = self._settings
         for peer in sorted(settings.peers):
             if self._has_founded_without(peer):
-                raise WrongCluster(lone_founding_of(settings.node, peer))
+                log.warning("a peer is left out node=%s reason=%s", peer, lone_founding_of(settings.node, peer))
+                # Else it would remember this data directory, and refuse the empty one that mends the mistake.
+                self._directory.forget(peer)
         with _listening("peer", settings.peer):
             await self._assembly.connect()
         if CATALOG_GROUP not in self.node.replicas:

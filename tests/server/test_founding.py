@@ -8,7 +8,6 @@ from typing import NoReturn
 
 import pytest
 
-from raftdoc.errors import WrongCluster
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.server.config import load_settings
 from raftdoc.server.runtime import Runtime
@@ -41,7 +40,9 @@ class Founders:
         return Runtime.open(load_settings(values), on_fatal=fail)
 
 
-async def test_the_other_first_nodes_wait_and_are_told_why_until_the_mistake_is_mended(tmp_path: Path) -> None:
+async def test_the_other_first_nodes_wait_and_are_told_why_until_the_mistake_is_mended(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     founders = Founders(tmp_path)
     alone, other = founders.open(N2, has_peers=False), founders.open(N1, has_peers=True)
     await alone.start()
@@ -58,8 +59,9 @@ async def test_the_other_first_nodes_wait_and_are_told_why_until_the_mistake_is_
 
         again = founders.open(N2, has_peers=True)
         try:
-            with pytest.raises(WrongCluster, match="has founded a cluster of its own, which n1 has not joined"):
-                await again.start()
+            await again.start()
+            assert "has founded a cluster of its own, which n1 has not joined" in caplog.text
+            assert N1 not in again._directory.addresses()
         finally:
             await again.close()
 
