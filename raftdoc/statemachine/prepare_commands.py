@@ -35,7 +35,7 @@ from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Undecided
 from raftdoc.statemachine.service import MOVED
 from raftdoc.statemachine.transaction_commands import Transaction, begin, do_writes, judge
-from raftdoc.statemachine.update_steps import StepKind, creates_document
+from raftdoc.statemachine.update_steps import creates_document
 from raftdoc.storage.keyspace import KeyKind
 
 ABORTED: Final = "aborted"
@@ -59,22 +59,23 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
     refusal = judge(target, fields) or _refuse_collections(target, fields)
     if refusal is not None:
         return renumbered(refusal, numbers)
-    kinds = {(fields.collections[collection], step[1]): step[0] for collection, step in fields.writes}
-    old = {document: stored(target, document) for document in kinds}
+    written = {(fields.collections[collection], step[1]): runs[collection] for collection, step in fields.writes}
+    old = {document: stored(target, document) for document in written}
     savepoint = target.savepoint()
     write = partial(do_writes, target, fields, runs)
-    outcome = write_beside_locks(target, kinds, write) if staged.progress.prepared_count else write()
+    outcome = write_beside_locks(target, written, write) if staged.progress.prepared_count else write()
     if not outcome.is_ok:
         return renumbered(outcome, numbers)
-    new = {document: stored(target, document) for document in kinds}
+    new = {document: stored(target, document) for document in written}
     # The revisions are given out for good. Only the writes are taken back.
     ordinal = staged.ordinal
     target.roll_back(savepoint)
     staged.ordinal = ordinal
     locks = _checked(fields, id)
-    for document, kind in kinds.items():
+    for document, run in written.items():
+        operation = REPLACE if document[1] in run.replaced else UPDATE
         is_changed = new[document] != old[document]
-        locks[document] = _lock(target, id, kind, new[document]) if is_changed else Lock((id,))
+        locks[document] = _lock(target, id, operation, new[document]) if is_changed else Lock((id,))
     collections = {
         name: None if (found := target.collection(name)) is None else found.id for name in fields.collections
     }
@@ -99,11 +100,10 @@ def _refuse_collections(target: DatabaseSlice, fields: Transaction) -> Outcome |
     return None
 
 
-def _lock(target: DatabaseSlice, id: bytes, kind: int, new: bytes | None) -> Lock:
+def _lock(target: DatabaseSlice, id: bytes, operation: int, new: bytes | None) -> Lock:
     if new is None:
         return Lock((id,), target.staged.next_revision())
     revision, _, _ = DOCUMENT_HEADER.unpack_from(new)
-    operation = UPDATE if kind == StepKind.UPDATE else REPLACE
     return Lock((id,), revision, operation, new[DOCUMENT_HEADER.size :])
 
 

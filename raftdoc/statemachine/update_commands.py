@@ -94,6 +94,8 @@ class Run:
         self._keys_before = target.staged.work_keys
         self.holder: bytes | None = None
         """The id key of the document that has the key in a unique index for which the last step was refused."""
+        self.replaced: set[bytes] = set()
+        """The id keys of the documents that a step has created or replaced, and not only updated."""
 
     @property
     def work_bytes(self) -> int:
@@ -187,6 +189,8 @@ class Run:
         if collection is None:
             return StepResult("limit_reached")
         revision = write_document(target, collection, id_key, document, old, operation)
+        if operation == REPLACE:
+            self.replaced.add(id_key)
         self._target.staged.work_bytes += max(0, len(document) - (0 if old is None else len(old)))
         return StepResult(OK, Flag.MODIFIED if old is not None else Flag.CREATED, revision)
 

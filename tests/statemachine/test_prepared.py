@@ -352,6 +352,34 @@ def test_the_change_log_has_a_prepared_write_when_it_becomes_visible_with_its_re
     assert (ink.old, ink.document) == (b'{"_id":"ink","qty":5}', b'{"_id":"ink","qty":2}')
 
 
+PUT: tuple[str, Step] = ("stock", update_steps.replace(INK, b'{"_id":"ink","qty":9}'))
+PUT_BY_CHANGE: tuple[str, Step] = ("stock", update_steps.update(INK, change=1))
+PUT_IN_VAIN: tuple[str, Step] = ("stock", update_steps.replace(INK, b'{"_id":"ink","qty":2}'))
+DELETED: tuple[str, Step] = ("stock", update_steps.delete(INK))
+UPSERTED: tuple[str, Step] = ("stock", update_steps.update(INK, base=b'{"_id":"ink"}'))
+
+
+@pytest.mark.parametrize(
+    ("writes", "operation"),
+    [
+        ([TAKEN, TAKEN], "update"),
+        ([TAKEN, PUT_IN_VAIN], "update"),
+        ([PUT_BY_CHANGE], "replace"),
+        ([PUT, TAKEN], "replace"),
+        ([TAKEN, PUT], "replace"),
+        ([DELETED, UPSERTED], "replace"),
+    ],
+)
+def test_prepared_writes_are_told_as_replace_if_one_of_them_has_replaced_the_document(
+    runner, writes: Sequence[tuple[str, Step]], operation: str
+) -> None:
+    changes = [TAKE, update_steps.change(ChangeKind.UPDATE, {"qty": 9})]
+    assert runner.one(commands.prepare(T, part(writes=writes)._replace(changes=changes))).is_ok
+    runner.one(commands.finish(T, is_committed=True))
+    with runner.machine.change_view() as view:
+        assert [change.operation for change in view.read(view.first, 1 << 20)] == [operation]
+
+
 def test_locks_are_in_the_state_and_their_loss_is_found(runner) -> None:
     runner.one(prepare(T, since(runner, {"qty": 1})))
     for kind in (KeyKind.PREPARED, KeyKind.LOCK, KeyKind.CONDITION):
