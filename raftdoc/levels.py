@@ -70,6 +70,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "writes: an atomic command that changes more than 100,000 documents and entries of indexes is refused",
                 "changes: the command SET_CHANGES, and the change log that it switches on",
                 "collections: the command RENAME_COLLECTION, and its record in the change log",
+                "changes: the step UPDATED, by which the result of an update is told as an update",
                 "changes: feeds, and the call by which a node without a replica reads them",
                 "peers: a follower with readers of feeds asks its leader to tell it of commits at once",
                 "indexes: a unique one that is being built fails for duplicates that are still there at its end",

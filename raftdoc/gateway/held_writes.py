@@ -155,7 +155,7 @@ def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem]]:
         if wanted.is_delete:
             items.append(BulkItem(id, update_steps.delete(id_key(id)), None, 0))
         elif (after := with_id(plan.changed(document), id)) != before:
-            step = update_steps.update(id_key(id)) if changes else update_steps.replace(id_key(id), after)
+            step = update_steps.update(id_key(id)) if changes else plan.result_step(id_key(id), after)
             items.append(BulkItem(id, step, changes[0] if changes else None, len(after)))
         shown = after if wanted.answer == Answer.AFTER else before
         plan.rest()

@@ -100,11 +100,13 @@ from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.update_steps import (
     ATOMIC_STEPS_MAX,
     STEPS_MAX,
+    UPDATED_LEVEL,
     Aim,
     Answer,
     EncodedChange,
     Mode,
     Step,
+    StepKind,
     creates_document,
 )
 
@@ -219,6 +221,8 @@ def _level_for(key: bytes) -> int:
 
 
 def _level_of(step: Step) -> int:
+    if step[0] == StepKind.UPDATED:
+        return UPDATED_LEVEL
     return 2 if step[1][0] == OBJECT and creates_document(step) else LEVEL_MIN
 
 

@@ -32,6 +32,7 @@ from raftdoc.statemachine.update_steps import (
     Step,
     StepKind,
     StepResult,
+    creates_document,
     encode_results,
     reason_of,
 )
@@ -124,7 +125,7 @@ class Run:
         self._target.staged.work_bytes += 0 if old is None else len(old)
         guards = self._target.guards
         if guards is not None and kind != StepKind.INSERT and guards.hides(self._name, old):
-            if kind == StepKind.DELETE or not step[4]:
+            if not creates_document(step):
                 return NOT_FOUND, None
             # An upsert: it found no document to change, but its id is taken.
             guards.check(self._name, old, None)
@@ -134,21 +135,23 @@ class Run:
         if expected is not None and expected != revision_of(old):
             return STALE, None
         if kind == StepKind.REPLACE:
-            return self._replace(id_key, old, argument, answer, upsert=step[4])
+            return self._replace(id_key, old, argument, answer, REPLACE, upsert=step[4])
+        if kind == StepKind.UPDATED:
+            return self._replace(id_key, old, argument, answer, UPDATE, upsert=False)
         if kind == StepKind.UPDATE:
             return self._update(id_key, old, argument, answer, base=step[4])
         assert kind == StepKind.DELETE, kind
         return self._delete(collection, id_key, old, argument, answer)
 
     def _replace(
-        self, id_key: bytes, old: bytes | None, document: bytes, answer: Answer, *, upsert: bool
+        self, id_key: bytes, old: bytes | None, document: bytes, answer: Answer, operation: int, *, upsert: bool
     ) -> tuple[StepResult, bytes | None]:
         if old is None and not upsert:
             return NOT_FOUND, None
         if old is not None and _body(old) == document:
             return StepResult(OK, 0, revision_of(old)), self._shown(answer, old, document)
         shown = self._shown(answer, old, document)
-        return self._write(id_key, document, old), shown
+        return self._write(id_key, document, old, operation), shown
 
     def _update(
         self, id_key: bytes, old: bytes | None, number: int, answer: Answer, *, base: bytes | None

@@ -4,6 +4,7 @@
     REPLACE  [1, id key, expected, document, upsert]
     UPDATE   [2, id key, expected, change, base or nil]            change: position in the command's list of changes
     DELETE   [3, id key, expected, change or -1]                   only the guard of the change is used
+    UPDATED  [4, id key, expected, document]                       from level 2 on: see `updated`
 
     change   [kind, body (JSON), array filters (JSON) or nil, guard (JSON) or nil]
 
@@ -46,6 +47,8 @@ ATOMIC_STEPS_MAX: Final = 4096
 REASON_TEXT_MAX: Final = 200
 """The number of characters of one text in a reason."""
 NO_CHANGE: Final = -1
+UPDATED_LEVEL: Final = 2
+"""From this level on, there are steps of the kind UPDATED."""
 MISSED: Final = frozenset({"precondition_failed", "document_not_found"})
 """The codes for a step whose document was written after it was found. The proposer examines the document again."""
 
@@ -55,11 +58,12 @@ class StepKind(IntEnum):
     REPLACE = 1
     UPDATE = 2
     DELETE = 3
+    UPDATED = 4
 
 
 def creates_document(step: Step) -> bool:
     """Return whether a step may create its document."""
-    return step[0] == StepKind.INSERT or (step[0] != StepKind.DELETE and bool(step[-1]))
+    return step[0] == StepKind.INSERT or (step[0] in (StepKind.REPLACE, StepKind.UPDATE) and bool(step[4]))
 
 
 class ChangeKind(IntEnum):
@@ -167,6 +171,21 @@ def replace(key: bytes, document: bytes, *, expected: int | None = None, upsert:
 
 def update(key: bytes, *, expected: int | None = None, change: int = 0, base: bytes | None = None) -> Step:
     return int(StepKind.UPDATE), key, expected, change, base
+
+
+def updated(key: bytes, document: bytes, *, expected: int | None = None) -> Step:
+    """Return the step that stores the result of an update, which the proposer has worked out.
+
+    It does what a REPLACE does, but the change log tells it as an update.
+    """
+    return int(StepKind.UPDATED), key, expected, document
+
+
+def at_level(level: int, step: Step) -> Step:
+    """Return a step as all nodes of a cluster at this level know it. Level 1 has no UPDATED, and no change log."""
+    if level < UPDATED_LEVEL and step[0] == StepKind.UPDATED:
+        return replace(step[1], step[3], expected=step[2])
+    return step
 
 
 def delete(key: bytes, *, expected: int | None = None, change: int = NO_CHANGE) -> Step:

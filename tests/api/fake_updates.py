@@ -38,6 +38,7 @@ from raftdoc.statemachine.update_steps import (
     StepKind,
     StepResult,
     change,
+    creates_document,
     decode_results,
     encode_results,
     reason_of,
@@ -83,8 +84,8 @@ class Documents:
             return StepResult("ok", Flag.CREATED, self.store(key, step[2]))
         if step[2] is not None and step[2] != (old.revision if old else 0):
             raise PreconditionFailed("it is at another revision")
-        if kind == StepKind.REPLACE:
-            return self._put(key, step[3] if old or step[4] else None, old)
+        if kind in (StepKind.REPLACE, StepKind.UPDATED):
+            return self._put(key, step[3] if old or creates_document(step) else None, old)
         change = None if step[3] < 0 else Change(changes[step[3]], bytes_max=bytes_max, now_ms=TIME_MS)
         if old is not None and change is not None and not change.matches(orjson.loads(old.body)):
             raise NotFound("document", "")

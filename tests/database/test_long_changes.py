@@ -11,6 +11,8 @@ import pytest
 import pytest_asyncio
 from world import World
 
+from raftdoc.database.feeds.scope import Scope, Subject
+from raftdoc.database.feeds.token import encode_token
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.errors import NotFound, PreconditionFailed, UpdateRefused
@@ -83,6 +85,36 @@ async def test_apply_gets_the_result_of_a_long_patch_also_in_a_part(world: World
             request, "spread", "c", "long", kind=ChangeKind.UPDATE, body=PULL, if_match=None, bytes_max=BYTES_MAX
         )
         assert (outcome.replayed, entries_beside(world)) == (replayed, before)
+
+
+async def test_a_feed_tells_a_long_patch_as_update(world: World) -> None:
+    database, scope = world.database("n1"), Scope(Subject("c"))
+    told = await database.follow(world.request(), "shop", scope, "now", wait_ms=0)
+    patches: dict[ChangeKind, Any] = {
+        ChangeKind.UPDATE: PULL,
+        ChangeKind.MERGE_PATCH: {"b": list(range(30))},
+        ChangeKind.JSON_PATCH: [{"op": "add", "path": "/c", "value": list(range(30))}],
+    }
+    for kind, body in patches.items():
+        since, request = encode_token(told.life, scope.name, told.batch.reached), world.request(timeout_ms=60_000)
+        await database.patch_document(
+            request, "shop", "c", "long", kind=kind, body=body, if_match=None, bytes_max=BYTES_MAX
+        )
+        told = await database.follow(request, "shop", scope, since, wait_ms=30_000)
+        assert [event.operation for event in told.batch.events] == ["update"], kind
+    assert entries_beside(world) == 0
+
+
+async def test_results_are_stored_also_in_a_cluster_of_the_first_release() -> None:
+    """Its nodes refuse to propose a step that the first release does not know."""
+    async with World(1, old=["n1"]) as world:
+        await world.create("shop")
+        body = orjson.dumps({"_id": "long", "n": 0, "a": list(range(ELEMENTS))})
+        await world.database("n1").create_document(world.request(), "shop", "c", "long", body)
+        await patch(world, PULL)
+        for more in ({}, {"multi": True}, {"multi": True, "atomic": True}):
+            await change(world, filter={}, update=[{"$set": {"n": {"$add": ["$n", 1]}}}], **more)
+        assert (world.database("n1").level, (await stored(world))["n"]) == (1, 4)
 
 
 async def test_a_retry_under_the_same_key_does_not_do_it_twice(world: World) -> None:

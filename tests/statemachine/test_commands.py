@@ -237,6 +237,13 @@ def test_what_creates_a_document_with_an_object_as_its_id_needs_level_2(command:
     assert command[2] == level
 
 
+def test_the_result_of_an_update_needs_level_2_and_is_a_replacement_below_it() -> None:
+    step = update_steps.updated(id_key("a"), b"{}", expected=7)
+    assert commands.modify("c", step)[2] == commands.write_many("c", [step], mode=Mode.UNORDERED)[2] == 2
+    assert update_steps.at_level(2, step) == (4, id_key("a"), 7, b"{}")
+    assert update_steps.at_level(1, step) == (1, id_key("a"), 7, b"{}", False)
+
+
 def test_the_command_that_raises_the_level_is_the_only_one_that_comes_before_it() -> None:
     commands.refuse_early(commands.raise_level(LEVEL_MAX), LEVEL_MAX - 1)
 

@@ -194,7 +194,8 @@ class Merging:
         if new.id is None or id_key(new.id) != id_key(old["_id"]):
             at = f"{output.pointer}/whenMatched"
             raise UpdateRefused("whenMatched cannot change the _id", pointer=at, mongo_code=IMMUTABLE_FIELD)
-        step = update_steps.replace(id_key(new.id), new.normal, expected=stored.revision)
+        store = update_steps.replace if output.matched == "replace" else update_steps.updated
+        step = store(id_key(new.id), new.normal, expected=stored.revision)
         return BulkItem(new.id, step, None, len(new.normal))
 
     def _merged(self, old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:

@@ -37,32 +37,20 @@ class Modification(NamedTuple):
     collection: str
     document: DocumentId
     step: Step
-    """Of the kind UPDATE or DELETE."""
     changes: Sequence[EncodedChange]
     answer: Answer
     bytes_max: int
     aim: Aim
 
-    def command(self, request: Request) -> bytes:
-        """Return the command that does it at apply."""
+    def command(self, request: Request, level: int) -> bytes:
+        """Return the command that does it, in a cluster at this level."""
         return commands.modify(
             self.collection,
-            self.step,
+            update_steps.at_level(level, self.step),
             self.changes,
             answer=self.answer,
             bytes_max=self.bytes_max,
             aim=self.aim,
-            idempotency=request.idempotency,
-        )
-
-    def result(self, request: Request, document: bytes, revision: int) -> bytes:
-        """Return the command that stores what became of the document at a revision."""
-        return commands.modify(
-            self.collection,
-            update_steps.replace(self.step[1], document, expected=revision),
-            answer=self.answer,
-            bytes_max=self.bytes_max,
-            aim=Aim.FOUND,
             idempotency=request.idempotency,
         )
 
@@ -77,7 +65,7 @@ class LongChanges:
         """Change a document; the awaitable has the outcome, which is ok."""
         if self._is_long(request, database, wanted):
             return self._modify_long(request, database, wanted)
-        return self._propose(request, database, wanted, wanted.command(request))
+        return self._propose(request, database, wanted)
 
     def _is_long(self, request: Request, database: str, wanted: Modification) -> bool:
         """Estimate by the document as this node has it: a little old, perhaps, and good enough."""
@@ -94,28 +82,30 @@ class LongChanges:
             stored = self._reads.stored_here(reading, database, wanted.collection, wanted.step[1])
             if stored is None or wanted.step[2] not in (None, stored.revision):
                 break
-            document = await self._queries.aside(_changed, wanted, stored, self._reads.wall_ms())
-            if document is None:
+            result = await self._queries.aside(_result, wanted, stored, self._reads.wall_ms())
+            if result is None:
                 break
             try:
-                command = wanted.result(request, document, stored.revision)
-                return await self._propose(request, database, wanted, command)
+                return await self._propose(request, database, result)
             except (NotFound, PreconditionFailed):
                 # Another write came between, which decides nothing; or this is what a first attempt was answered.
                 continue
-        return await self._propose(request, database, wanted, wanted.command(request))
+        return await self._propose(request, database, wanted)
 
-    def _propose(self, request: Request, database: str, wanted: Modification, command: bytes) -> Awaitable[Outcome]:
+    def _propose(self, request: Request, database: str, wanted: Modification) -> Awaitable[Outcome]:
+        command = wanted.command(request, self._writes.level)
         return self._writes.write(request, database, command, collection=wanted.collection, document=wanted.document)
 
 
-def _changed(wanted: Modification, stored: StoredDocument, now_ms: int) -> bytes | None:
-    """Return what the change makes of a document; None: it is for apply to say what becomes of it."""
+def _result(wanted: Modification, stored: StoredDocument, now_ms: int) -> Modification | None:
+    """Return the write of what the change makes of a document; None: it is for apply to say what becomes of it."""
     try:
         change = Change(wanted.changes[wanted.step[3]], bytes_max=wanted.bytes_max, now_ms=now_ms)
         document = orjson.loads(stored.body)
         if not change.matches(document):
             return None
-        return change.changed(document, is_insert=False) or stored.body
+        changed = change.changed(document, is_insert=False) or stored.body
     except RaftdocError:
         return None
+    store = update_steps.replace if change.is_replacement else update_steps.updated
+    return wanted._replace(step=store(wanted.step[1], changed, expected=stored.revision), changes=(), aim=Aim.FOUND)

@@ -230,10 +230,15 @@ class Plan:
             if found.effort > STEP_EFFORT_MAX:
                 with suppress(RaftdocError):
                     # What the document does not take is for apply to refuse.
-                    changed = self._changed(found.document, is_insert=False)
-                    return update_steps.replace(found.key, changed, expected=found.revision)
+                    return self.result_step(found.key, self.changed(found.document), expected=found.revision)
             return update_steps.update(found.key, expected=found.revision)
-        return update_steps.replace(found.key, self._changed(found.document, is_insert=False), expected=found.revision)
+        return self.result_step(found.key, self.changed(found.document), expected=found.revision)
+
+    def result_step(self, key: bytes, changed: bytes, *, expected: int | None = None) -> Step:
+        """Return the step that stores a document as it was changed here. Feeds tell it as the change itself."""
+        assert self._update is not None
+        store = update_steps.replace if self._update.is_replacement else update_steps.updated
+        return store(key, changed, expected=expected)
 
     def upsert_step(self) -> tuple[Step, DocumentId]:
         """Return the step that makes the new document, unless there is one of its id by then; and that id.
@@ -266,7 +271,7 @@ class Plan:
         if self._update is None:
             return update_steps.delete(found.key, expected=found.revision), id_, b"null"
         after = self._changed(found.document, is_insert=False)
-        return update_steps.replace(found.key, after, expected=found.revision), id_, after
+        return self.result_step(found.key, after, expected=found.revision), id_, after
 
     def _base(self) -> dict[str, JsonValue]:
         """Return what the new document starts from, with the `_id` that it will have."""

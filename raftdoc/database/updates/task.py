@@ -285,7 +285,7 @@ class UpdateTask:
         level = self._writes.level
         command = commands.write_many(
             self._collection,
-            steps,
+            [update_steps.at_level(level, step) for step in steps],
             self._plan.changes(),
             mode=mode,
             resume=resume.encode(level),
