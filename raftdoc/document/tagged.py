@@ -115,9 +115,21 @@ def binary_of(value: dict[str, JsonValue]) -> tuple[int, bytes]:
     if not isinstance(encoded, str) or not encoded.isascii():
         raise _invalid("$binary", "given standard base64")
     try:
-        return int(subtype, 16), binascii.a2b_base64(encoded, strict_mode=True)
+        return int(subtype, 16), decode_base64(encoded)
     except binascii.Error:
         raise _invalid("$binary", "given standard base64") from None
+
+
+def decode_base64(text: str) -> bytes:
+    """Return the bytes of standard base64, with the same result in every Python.
+
+    Padding after a complete group is accepted. Python 3.13 refuses it, but nodes with 3.11 have stored such values.
+
+    Raises:
+        ValueError: the text is not valid.
+    """
+    bare = text.rstrip("=")
+    return binascii.a2b_base64(bare if bare and len(bare) % 4 == 0 else text, strict_mode=True)
 
 
 def date_ms_of(value: dict[str, JsonValue]) -> int:

@@ -206,3 +206,15 @@ def test_tagged_scalar_that_is_not_what_its_tag_says_is_refused(reader, value) -
 )
 def test_decimals_within_decimal128_are_accepted(text) -> None:
     assert decimal_of({"$numberDecimal": text}) == Decimal(text)
+
+
+@pytest.mark.parametrize("padding", ["", "=", "==", "====="])
+def test_every_python_reads_base64_with_padding_after_a_complete_group(padding: str) -> None:
+    """Nodes with Python 3.11 have stored such values, and apply reads them on every replica."""
+    assert binary_of({"$binary": {"base64": f"aGkh{padding}", "subType": "00"}}) == (0, b"hi!")
+
+
+@pytest.mark.parametrize("text", ["=", "====", "aGk==", "aA=", "aA===", "aGkh=aGkh", "aGk=aGkh="])
+def test_every_python_refuses_other_wrong_padding(text: str) -> None:
+    with pytest.raises(InvalidDocument):
+        binary_of({"$binary": {"base64": text, "subType": "00"}})

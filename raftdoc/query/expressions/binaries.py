@@ -9,7 +9,7 @@ import struct
 from typing import Any, Final, NamedTuple
 
 from raftdoc.document.path import MISSING
-from raftdoc.document.tagged import binary_of
+from raftdoc.document.tagged import binary_of, decode_base64
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.query.expressions.scope import fault
 from raftdoc.query.values.numbers import as_whole, is_number
@@ -90,7 +90,7 @@ def binary_from_text(text: str, form: Form, pointer: str) -> dict[str, Any]:
 
 def _decoded(text: str, name: str) -> bytes:
     if name == "base64":
-        return binascii.a2b_base64(text, strict_mode=True)
+        return decode_base64(text)
     if name == "base64url":
         if _BASE64URL.fullmatch(text) is None:
             raise ValueError(text)
