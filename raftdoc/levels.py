@@ -89,6 +89,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "access: the commands SET_USER, SET_ROLE, ADD_TOKEN and DROP_ACCESS",
                 "updates: the refusal of a failed `test` in a JSON Patch says so",
                 "updates: the refusal of a reserved name in a patch says what it is reserved for",
+                "updates: the text of a refusal is the same in every version of Python",
                 "updates: a `test` in a JSON Patch compares dates, decimals and their like by value",
                 "updates: a merge patch replaces dates, decimals and their like as a whole",
                 "peers: calls by which nodes tell about themselves",

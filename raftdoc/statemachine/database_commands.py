@@ -27,7 +27,7 @@ from raftdoc.statemachine.refusal import Refused
 from raftdoc.statemachine.service import Service
 from raftdoc.statemachine.transaction_commands import transact
 from raftdoc.statemachine.update_commands import UPDATE_HANDLERS
-from raftdoc.statemachine.update_steps import reason_of
+from raftdoc.statemachine.update_steps import stored_reason
 
 
 def create_collection(target: DatabaseSlice, command: Command) -> Outcome:
@@ -52,7 +52,7 @@ def set_collection(target: DatabaseSlice, command: Command) -> Outcome:
     try:
         options = merged_options(orjson.loads(collection.options), orjson.loads(changes))
     except InvalidRequest as error:
-        return Outcome(error.code, data=reason_of(error), time_ms=time_ms)
+        return Outcome(error.code, data=stored_reason(error, target.staged.progress.feature_level), time_ms=time_ms)
     encoded = encode_options(options)
     if encoded != collection.options:
         collection.set_options(encoded)

@@ -21,7 +21,7 @@ from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.effort import effort_of_change
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_commands import LIMIT_OF_ATOMIC, Run, do_all
-from raftdoc.statemachine.update_steps import EncodedChange, Step, reason_of
+from raftdoc.statemachine.update_steps import EncodedChange, Step, stored_reason
 
 CONFLICT: Final = "transaction_conflict"
 
@@ -80,7 +80,7 @@ def judge(target: DatabaseSlice, fields: Transaction) -> Outcome | None:
             if staged.work_bytes > stop_bytes:
                 raise TooLarge("what the checks of a transaction read", limit=LIMIT_OF_ATOMIC.work_bytes)
         except InvalidRequest as error:
-            reason = reason_of(error) | {"pointer": f"/checks/{position}{error.pointer or ''}"}
+            reason = stored_reason(error, fields.level) | {"pointer": f"/checks/{position}{error.pointer or ''}"}
             return Outcome(error.code, data=reason, time_ms=staged.time_ms)
     if queries:
         failed |= outdated(target, queries)

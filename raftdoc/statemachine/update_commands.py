@@ -35,6 +35,7 @@ from raftdoc.statemachine.update_steps import (
     creates_document,
     encode_results,
     reason_of,
+    stored_reason,
 )
 
 ANSWERED_BYTES_MAX: Final = 60 * 1024
@@ -116,7 +117,7 @@ class Run:
             self.holder = refusal.holder
             return StepResult(refusal.outcome.code, 0, 0, _bounded(refusal.outcome.data)), None
         except (InvalidRequest, PatchConflict) as error:
-            return StepResult(error.code, 0, 0, reason_of(error)), None
+            return StepResult(error.code, 0, 0, stored_reason(error, self._target.staged.progress.feature_level)), None
 
     def _do(self, step: Step, answer: Answer) -> tuple[StepResult, bytes | None]:
         kind, id_key = step[:2]

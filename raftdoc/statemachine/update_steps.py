@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum, IntFlag
+from stringprep import in_table_a1
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -46,6 +47,8 @@ STEPS_MAX: Final = 128
 ATOMIC_STEPS_MAX: Final = 4096
 REASON_TEXT_MAX: Final = 200
 """The number of characters of one text in a reason."""
+ESCAPING_LEVEL: Final = 2
+"""From this level on, the text of a refusal by apply is the same in every Python."""
 NO_CHANGE: Final = -1
 UPDATED_LEVEL: Final = 2
 """From this level on, there are steps of the kind UPDATED."""
@@ -203,6 +206,19 @@ def reason_of(error: RaftdocError) -> dict[str, Any]:
         reason["limit"] = error.limit
     if isinstance(error, SchemaViolation):
         reason["rule"] = error.rule
+    return reason
+
+
+def stored_reason(error: RaftdocError, level: int) -> dict[str, Any]:
+    """Return the reason of a refusal by apply, which every replica has to store alike.
+
+    Messages show names by `repr`, which escapes the characters that are too new for its Python. So all characters are
+    escaped that Unicode 3.2 does not have: every Python has the table of that version.
+    """
+    reason = reason_of(error)
+    if level >= ESCAPING_LEVEL and not reason["detail"].isascii():
+        escaped = [ascii(char)[1:-1] if in_table_a1(char) else char for char in reason["detail"]]
+        reason["detail"] = "".join(escaped)[:REASON_TEXT_MAX]
     return reason
 
 

@@ -6,11 +6,14 @@ from typing import Any
 
 import pytest
 
+from raftdoc.document import id_key
 from raftdoc.errors import PatchConflict, RaftdocError
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
-from raftdoc.statemachine import update_steps
+from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.update_changes import Change
 from raftdoc.statemachine.update_steps import ChangeKind
+
+from .histories import Runner
 
 DOCUMENT = {"_id": 1, "text": "x", "list": [1, 2], "large": (1 << 63) - 1}
 LEVELS = range(LEVEL_MIN, LEVEL_MAX + 1)
@@ -75,3 +78,18 @@ def test_the_refusal_of_a_reserved_name_says_what_it_is_for_from_level_2_on(leve
     error = refusal(ChangeKind.MERGE_PATCH, {"schema": {"$ref": "#/a"}}, level)
     assert error.detail == f"the field name '$ref' is reserved{text}"
     assert error.pointer == "/schema/$ref"
+
+
+@pytest.mark.parametrize(("level", "shown"), [(1, "é名😀"), (2, r"é名\U0001f600")])
+def test_a_stored_text_does_not_depend_on_the_unicode_of_python_from_level_2_on(level: int, shown: str) -> None:
+    """`repr` escapes the characters that its Python does not know, and each Python knows more of them."""
+    runner = Runner(level=level)
+    runner.one(commands.put("c", "a", b'{"_id":"a"}'))
+    change = update_steps.change(ChangeKind.JSON_PATCH, [{"op": "remove", "path": "/é名😀"}])
+    outcome = runner.one(commands.modify("c", update_steps.update(id_key("a")), [change]))
+    assert outcome.data["detail"] == f"the document has no place '/{shown}'"
+
+
+def test_a_stored_text_is_cut_at_the_same_place_whether_python_has_escaped_a_character_or_not() -> None:
+    known, unknown = (PatchConflict(character * 300, pointer="") for character in ("\U0001fa77", r"\U0001fa77"))
+    assert update_steps.stored_reason(known, 2) == update_steps.stored_reason(unknown, 2)
