@@ -87,6 +87,8 @@ def test_a_fault_names_the_place_the_rule_and_the_value(schema: Any, document: A
         ({"pattern": "(?=a)"}, "/schema/pattern", "looks around"),
         ({"pattern": r"\p{L}"}, "/schema/pattern", "depends on the version of Unicode"),
         ({"$ref": "#/$defs/none"}, "/schema/$ref", "there is nothing at #/$defs/none"),
+        # Which other characters are digits depends on the version of Python.
+        ({"allOf": [{}], "$ref": "#/allOf/٠"}, "/schema/$ref", "there is nothing at #/allOf/٠"),
         ({"$ref": "https://example.org/a"}, "/schema/$ref", "leads into the same schema"),
         ({"$ref": "#"}, "/schema", "leads back to itself"),
         ({"$defs": {"a": {"anyOf": [{"$ref": "#/$defs/a"}]}}}, "/schema/$defs/a", "leads back to itself"),
