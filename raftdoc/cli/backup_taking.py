@@ -241,7 +241,9 @@ class Taking:
                 while True:
                     try:
                         # Not line by line: to wait takes longer than to read a document.
-                        lines = await asyncio.wait_for(anext(pieces), silent_s)
+                        # The `wait_for` of Python 3.11 would lose a cancellation that comes together with a piece.
+                        async with asyncio.timeout(silent_s):
+                            lines = await anext(pieces)
                     except (StopAsyncIteration, TimeoutError):
                         break
                     except RaftdocError as error:

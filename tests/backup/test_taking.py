@@ -169,3 +169,32 @@ class _Dropping:
 async def test_a_collection_that_is_dropped_at_the_end_of_a_backup_does_not_break_it() -> None:
     end = await Taking(cast(AsyncClient, _Dropping()), "shop").end()
     assert ([each.name for each in end.collections], end.state) == (["orders"], "7:1")
+
+
+class _Interrupted:
+    """A cluster whose piece of a feed arrives at the moment at which the reader is cancelled."""
+
+    def __init__(self) -> None:
+        self.reading: asyncio.Task[None] | None = None
+
+    async def call(self, *_: Any) -> Answer:
+        return Answer(200, {}, orjson.dumps(_cluster()))
+
+    async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+        assert self.reading is not None
+        asyncio.get_running_loop().call_soon(self.reading.cancel)
+        yield b'{"op":"token","at":"home:1","token":"a"}\n'
+        await asyncio.sleep(0)
+        yield b'{"$error":{"status":410,"code":"database_replaced","outcome":"not_applied"}}\n'
+
+
+async def test_a_reader_that_is_cancelled_while_a_piece_arrives_ends() -> None:
+    cluster = _Interrupted()
+
+    async def read() -> None:
+        async for _ in Taking(cast(AsyncClient, cluster), "shop").records():
+            pass
+
+    cluster.reading = asyncio.create_task(read())
+    with pytest.raises(asyncio.CancelledError):
+        await cluster.reading
