@@ -40,7 +40,7 @@ async def write_backups(
         return await process.wait()
     finally:
         feeding.cancel()
-        await _end(process)
+        await end_process(process, END_S)
 
 
 async def _feed(stream: asyncio.StreamWriter, news: AsyncIterator[dict[str, Any]]) -> None:
@@ -51,13 +51,13 @@ async def _feed(stream: asyncio.StreamWriter, news: AsyncIterator[dict[str, Any]
             await stream.drain()
 
 
-async def _end(process: Process) -> None:
+async def end_process(process: Process, patience_s: float) -> None:
     """Let a process tidy up, which begins when its input ends."""
     assert process.stdin is not None
     process.stdin.close()
-    try:
-        async with asyncio.timeout(END_S):
-            await process.wait()
-    except TimeoutError:
+    # In a task that was cancelled, the `asyncio.timeout` of Python 3.11.2 raises no TimeoutError.
+    ending = asyncio.create_task(process.wait())
+    await asyncio.wait([ending], timeout=patience_s)
+    if process.returncode is None:
         process.kill()
-        await process.wait()
+    await ending
