@@ -12,6 +12,7 @@ from ipaddress import ip_address
 from socket import SOCK_STREAM
 
 from raftdoc.client.connection import Connection
+from raftdoc.client.timeouts import timeout_at
 
 
 class Dialler:
@@ -30,13 +31,13 @@ class Dialler:
             OSError: it refused, or its handshake of TLS failed.
         """
         until_s = self._loop.time() + timeout_s
-        async with asyncio.timeout_at(until_s):
+        async with timeout_at(until_s):
             addresses = await self._addresses()
         while True:
             address = addresses.pop(0)
             now_s = self._loop.time()
             try:
-                async with asyncio.timeout_at(now_s + (until_s - now_s) / (len(addresses) + 1)):
+                async with timeout_at(now_s + (until_s - now_s) / (len(addresses) + 1)):
                     _, connection = await self._loop.create_connection(
                         lambda: Connection(self._loop),
                         address,

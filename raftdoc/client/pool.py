@@ -13,6 +13,7 @@ from raftdoc.client.dialling import Dialler
 from raftdoc.client.errors import InvalidUse, RaftdocError, Unreachable
 from raftdoc.client.nodes import NodeState
 from raftdoc.client.options import ClientOptions
+from raftdoc.client.timeouts import timeout_at
 from raftdoc.client.trust import Trust, untrusted
 
 IDLE_S_MAX: Final = 30.0
@@ -57,7 +58,7 @@ class Pool:
         """
         until_s = self._loop.time() + timeout_s
         try:
-            async with asyncio.timeout_at(until_s):
+            async with timeout_at(until_s):
                 connection = self.take()
                 while connection is None and is_bounded and self._is_full():
                     connection = await self._turn()

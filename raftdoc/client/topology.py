@@ -18,6 +18,7 @@ from raftdoc.client.nodes import NodeState
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.client.pool import Pool
 from raftdoc.client.pulse import Pulse, probe
+from raftdoc.client.timeouts import timeout_at
 
 PROBE_TIMEOUT_S = 2.0
 STRAGGLER_S = 0.25
@@ -94,7 +95,7 @@ class Topology:
         self._start()
         if self.cluster_id is None or self._fault is not None:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(deadline_s):
+                async with timeout_at(deadline_s):
                     await self._told.wait()
         if self.cluster_id is None and self._refusal is not None:
             raise copy(self._refusal)

@@ -1,0 +1,27 @@
+"""A timeout that also works while a cancelled task tidies up."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+
+@asynccontextmanager
+async def timeout_at(until_s: float) -> AsyncIterator[None]:
+    """Do the same as `asyncio.timeout_at`. That of Python 3.11.2 raises CancelledError if the task was ever cancelled.
+
+    Raises:
+        TimeoutError: the time has expired, and nobody has cancelled the task within the block.
+    """
+    task = asyncio.current_task()
+    assert task is not None
+    earlier_count = task.cancelling()
+    timeout = asyncio.timeout_at(until_s)
+    try:
+        async with timeout:
+            yield
+    except asyncio.CancelledError:
+        if timeout.expired() and task.cancelling() <= earlier_count:
+            raise TimeoutError from None
+        raise

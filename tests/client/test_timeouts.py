@@ -1,0 +1,43 @@
+"""A program that tidies up after it was cancelled gets the same timeouts as any other."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from contextlib import suppress
+
+import pytest
+
+from raftdoc.client.dialling import Dialler
+from raftdoc.client.timeouts import timeout_at
+
+
+async def test_a_silent_node_is_a_timeout_also_in_a_task_that_was_cancelled() -> None:
+    """After a timeout the client asks the next node. A cancellation would end the call without a word."""
+
+    async def tidy_up(port: int) -> None:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)
+        with pytest.raises(TimeoutError):
+            await Dialler(asyncio.get_running_loop(), "127.0.0.1", port).dial(
+                0, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            )
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        task = asyncio.create_task(tidy_up(silent.getsockname()[1]))
+        await asyncio.wait([task])
+    assert not task.cancelled()
+    task.result()
+
+
+async def test_a_cancellation_that_comes_together_with_the_timeout_is_not_lost() -> None:
+    async def wait() -> None:
+        async with timeout_at(0):
+            task.cancel()
+            await asyncio.Event().wait()
+
+    task = asyncio.create_task(wait())
+    await asyncio.wait([task])
+    assert task.cancelled()
