@@ -32,6 +32,8 @@ from .strangers import DeafPeer, Stranger, local_of
 from .worlds import N1, N2, N3, SECRET, Endpoint, TcpWorld, connect, ping, tcp_transport, until
 
 QUEUE_BYTES_MAX = 200_000
+PATIENT_MS = 600_000
+"""A link to a peer that does not read stays open for this long: a loaded machine needs seconds to fill its queue."""
 
 
 def bulk(number: int, size: int) -> list[Item]:
@@ -115,6 +117,7 @@ async def test_a_peer_that_does_not_read_costs_a_bounded_queue(frames_max: int, 
         queue_frames_max=frames_max,
         queue_bytes_max={Lane.HEARTBEAT: 1_000, Lane.BULK: QUEUE_BYTES_MAX},
         write_buffer_bytes_max=50_000,
+        silence_ms_max=PATIENT_MS,
     )
     async with deaf_server() as (address, peers):
         caller = Caller(address, settings)
@@ -210,7 +213,7 @@ async def test_an_answer_waits_for_the_next_dial(narrow: TcpWorld) -> None:
 
 async def test_a_full_bulk_lane_does_not_stop_heartbeats() -> None:
     async with deaf_server() as (address, peers):
-        caller = Caller(address, TcpSettings(write_buffer_bytes_max=50_000))
+        caller = Caller(address, TcpSettings(write_buffer_bytes_max=50_000, silence_ms_max=PATIENT_MS))
         await caller.transport.start()
         await until(lambda: caller.transport.connected(N2))
         while not caller.value("raftdoc_peer_queued_bytes"):
