@@ -21,7 +21,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.cluster.directory import Directory, database_machine
 from raftdoc.database.access.permits import reads_all
 from raftdoc.database.fingerprints import is_of
-from raftdoc.database.outcomes import error_of
+from raftdoc.database.outcomes import NO_COLLECTION, error_of
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import OperationInfo, Request
 from raftdoc.database.router import Router
@@ -64,6 +64,16 @@ class Fate(NamedTuple):
     @property
     def is_finished(self) -> bool:
         return self.outcome.code != UNFINISHED
+
+
+def is_done(fate: Fate | None) -> bool:
+    """Return whether a group has done a write, or a share of it.
+
+    A group that did not have the collection has done nothing. It may remember that, or that nothing has matched yet.
+    """
+    if fate is None or is_claim(fate.outcome.data) or fate.outcome.code == NO_COLLECTION:
+        return False
+    return fate.is_finished or bool(fate.done)
 
 
 class _Tally(NamedTuple):

@@ -248,6 +248,8 @@ async def test_an_upsert_of_many_makes_a_collection_again_that_the_node_has_know
     await database.drop_collection(world.request(), "shop", "orders")
     wanted = Wanted(filter={"_id": id}, update={"$inc": {"n": 1}}, multi=True, upsert=True)
     assert (await database.change_documents(with_fresh_key(world), "shop", "orders", wanted)).upserted_id == id
+    fate = await database.request_outcome(world.request(), "shop", "k")
+    assert (fate.outcome.code, fate.done) == ("ok", 1)
 
 
 @pytest.mark.parametrize("options", [{"whole": True}, {"near": "-"}], ids=["whole", "near"])

@@ -15,9 +15,9 @@ from weakref import WeakValueDictionary
 
 from raftdoc.cluster.directory import Directory, database_machine
 from raftdoc.database.calls.values import COLLECTION, COLLECTIONS, REQUEST, UNSETTLED, Unsettled
-from raftdoc.database.outcomes import CLAIMED_EARLIER, NO_COLLECTION, result_of
+from raftdoc.database.outcomes import CLAIMED_EARLIER, result_of
 from raftdoc.database.places import Places
-from raftdoc.database.request_fates import Fate
+from raftdoc.database.request_fates import Fate, is_done
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.router import Router
@@ -236,13 +236,13 @@ class Home:
             # Of a transaction, which home decides again.
             request.is_key_fresh = False
             return False
-        if _is_done(at_home):
+        if is_done(at_home):
             self._places.learn(database, collection, Moved(is_whole=True))
             return True
         record = await self._places.record(database, deadline_ns=request.deadline_ns)
         groups = {self._places.of_document(database, collection, id).group for id in ids}
         others = [part for part in record.parts if {part} != groups]
-        if any(map(_is_done, await together(self._remembered(request, database, part) for part in others))):
+        if any(map(is_done, await together(self._remembered(request, database, part) for part in others))):
             raise KeyExpired(CLAIMED_EARLIER)
         return False
 
@@ -363,13 +363,3 @@ class Home:
         replica = await self._router.read_barrier(request.part, request.deadline_ns)
         machine = database_machine(replica)
         return machine.applied_index, machine.unsettled(), machine.revisions_above
-
-
-def _is_done(fate: Fate | None) -> bool:
-    """Return whether a group has done a write, or a share of it.
-
-    A group that did not have the collection has done nothing. It may remember that, or that nothing has matched yet.
-    """
-    if fate is None or is_claim(fate.outcome.data) or fate.outcome.code == NO_COLLECTION:
-        return False
-    return fate.is_finished or bool(fate.done)

@@ -13,12 +13,12 @@ from raftdoc.database.calls import values as calls
 from raftdoc.database.calls.values import Kind
 from raftdoc.database.cuts.cuts import Cuts
 from raftdoc.database.indexes.indexes import IndexStatus, index_of, progress_of
-from raftdoc.database.outcomes import NO_COLLECTION, applied
+from raftdoc.database.outcomes import applied
 from raftdoc.database.parts.changes import together_changed
 from raftdoc.database.parts.home import Home
 from raftdoc.database.places import Places
 from raftdoc.database.reads import Reads
-from raftdoc.database.request_fates import Fate, fate_of_parts, progress_of_change
+from raftdoc.database.request_fates import Fate, fate_of_parts, is_done, progress_of_change
 from raftdoc.database.requests import OperationInfo, PartInfo, Request
 from raftdoc.database.road import Road
 from raftdoc.database.together import together
@@ -261,8 +261,8 @@ class PartOperations:
             raise missing
         if claim is not None and claim.groups is not None:
             return fate_of_parts(claim, done)
-        # After a drop, a retry may have come to another part than the one that did the write.
-        return min(done, key=lambda fate: fate.outcome.code == NO_COLLECTION)
+        # After a drop, a first step or a retry may have come to another group than the one that did the write.
+        return max(done, key=is_done)
 
     async def changes(self, request: Request, database: str) -> ChangesInfo:
         """Return the settings of the change logs, which are those of home, and the size of all."""
