@@ -123,6 +123,25 @@ def test_change_that_changes_nothing_keeps_the_revision(runner: Runner) -> None:
     assert (outcome.code, outcome.revision, outcome.data["modified"]) == ("ok", 1 << 20, False)
 
 
+@pytest.mark.parametrize(("level", "is_modified"), [(1, True), (2, False)])
+@pytest.mark.parametrize("element", [100_000, 1.5, "text", {"x": [1]}])
+def test_push_that_leaves_the_same_elements_changes_nothing_from_level_2_on(
+    element: Any, level: int, is_modified: bool
+) -> None:
+    """At level 1 only the elements count as the same that Python keeps as one object, such as small integers."""
+    runner = Runner(level=level)
+    runner.one(commands.put("c", "a", orjson.dumps({"_id": "a", "last": [element]})))
+    outcome = changed(runner, ChangeKind.UPDATE, {"$push": {"last": {"$each": [element], "$slice": -1}}})
+    assert (outcome.data["modified"], outcome.revision != 1 << 20) == (is_modified, is_modified)
+
+
+@pytest.mark.parametrize("element", [1.0, True])
+def test_push_of_an_equal_element_of_another_type_is_a_change(runner: Runner, element: Any) -> None:
+    changed(runner, ChangeKind.UPDATE, {"$set": {"last": [1]}})
+    changed(runner, ChangeKind.UPDATE, {"$push": {"last": {"$each": [element], "$slice": -1}}})
+    assert repr(stored(runner)["last"]) == repr([element])
+
+
 @pytest.mark.parametrize(
     ("kind", "body", "code", "reason"),
     [

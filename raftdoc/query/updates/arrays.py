@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from operator import is_
 from typing import Final
 
 from raftdoc.document.path import MISSING, Reached, get_path, is_object
@@ -13,10 +14,15 @@ from raftdoc.query.filters.allowance import value_count
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.sort import SORT_FIELDS_MAX
 from raftdoc.query.updates.moment import Moment
+from raftdoc.query.updates.numbers import is_identical
 from raftdoc.query.updates.tree import Act
 from raftdoc.query.values.type_names import type_name
 
 _CLAUSES: Final = frozenset({"$each", "$position", "$slice", "$sort"})
+
+SAME_ELEMENTS_LEVEL: Final = 2
+"""From this level on, a `$push` changes nothing if it leaves elements that are stored as the same bytes. Below it, they
+have to be the same objects, which depends on the version of Python."""
 
 Check = Callable[[JsonValue, str], None]
 IsUnwanted = Callable[[JsonValue, Moment], bool]
@@ -92,15 +98,15 @@ def _push(each: list[JsonValue], position: int | None, rearrange: Sequence[Rearr
         new[at:at] = each
         for step in rearrange:
             new = step(new, moment)
-        # The elements are the very same objects, so comparing them by identity is exact and cheap.
-        is_same = value is not MISSING and len(new) == len(old) and all(map(_is, new, old))
+        same = _is_same if moment.level >= SAME_ELEMENTS_LEVEL else is_
+        is_same = value is not MISSING and len(new) == len(old) and all(map(same, new, old))
         return value if is_same else new
 
     return act
 
 
-def _is(left: JsonValue, right: JsonValue) -> bool:
-    return left is right
+def _is_same(left: JsonValue, right: JsonValue) -> bool:
+    return left is right or is_identical(left, right)
 
 
 def _parse_sort(argument: JsonValue, pointer: str) -> Rearrange:
