@@ -44,6 +44,9 @@ ANSWERED_BYTES_MAX: Final = 60 * 1024
 REASONS_BYTES_MAX: Final = 24 * 1024
 """The size of all reasons in one answer."""
 
+SAME_BYTES_LEVEL: Final = 2
+"""From this level on, a change whose result is the stored document writes nothing, like a result that a node sends."""
+
 NOT_FOUND: Final = StepResult("document_not_found")
 STALE: Final = StepResult("precondition_failed")
 TAKEN: Final = StepResult("duplicate_key")
@@ -166,7 +169,7 @@ class Run:
             # A document has this id, so an upsert could only create a second one.
             return (NOT_FOUND if base is None else TAKEN), None
         after = change.changed(document, is_insert=False)
-        if after is None:
+        if after is None or (after == _body(old) and self._target.staged.progress.feature_level >= SAME_BYTES_LEVEL):
             return StepResult(OK, 0, revision_of(old)), self._shown(answer, old, _body(old))
         shown = self._shown(answer, old, after)
         return self._write(id_key, after, old, REPLACE if change.is_replacement else UPDATE), shown

@@ -124,6 +124,25 @@ def test_change_that_changes_nothing_keeps_the_revision(runner: Runner) -> None:
 
 
 @pytest.mark.parametrize(("level", "is_modified"), [(1, True), (2, False)])
+@pytest.mark.parametrize(
+    ("kind", "body"),
+    [
+        (ChangeKind.UPDATE, {"n": 2, "_id": 1}),
+        (ChangeKind.UPDATE, {"$set": {"_id": 1.0}}),
+        (ChangeKind.MERGE_PATCH, {"_id": 1.0}),
+        (ChangeKind.JSON_PATCH, [{"op": "replace", "path": "", "value": {"n": 2, "_id": 1}}]),
+    ],
+)
+def test_change_that_only_writes_the_id_another_way_keeps_the_revision_from_level_2_on(
+    kind: ChangeKind, body: Any, level: int, is_modified: bool
+) -> None:
+    runner = Runner(level=level)
+    runner.one(commands.put("c", 1, b'{"_id":1,"n":2}'))
+    outcome = runner.one(commands.modify("c", update_steps.update(id_key(1)), [update_steps.change(kind, body)]))
+    assert (outcome.data["modified"], outcome.revision != 1 << 20) == (is_modified, is_modified)
+
+
+@pytest.mark.parametrize(("level", "is_modified"), [(1, True), (2, False)])
 @pytest.mark.parametrize("element", [100_000, 1.5, "text", {"x": [1]}])
 def test_push_that_leaves_the_same_elements_changes_nothing_from_level_2_on(
     element: Any, level: int, is_modified: bool
