@@ -21,7 +21,7 @@ from raftdoc.errors import NotFound, OnePartOnly, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.command import Command, shown_bson
 from raftdoc.gateway.databases import in_database
-from raftdoc.gateway.failures import CommandRefused, is_for_all
+from raftdoc.gateway.failures import CommandRefused, describe_write, is_for_all
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.held_writes import HeldWrites
 from raftdoc.gateway.hints import Hints
@@ -42,6 +42,18 @@ def error_in(result: Result) -> RaftdocError | None:
     if isinstance(result, RaftdocError):
         return result
     return result.errors[0].error if result.refused else None
+
+
+def describe_failure(result: Result, position: int) -> Body | None:
+    """Return what is told of a statement that failed; None: it did not."""
+    error = error_in(result)
+    if error is None:
+        return None
+    told = describe_write(error, position)
+    if isinstance(result, Changed):
+        # For `update_many`, drivers show the error without the counts.
+        told["errmsg"] += f"; {result.refused} documents did not take the update, {result.modified} were changed"
+    return told
 
 
 class Statement(NamedTuple):

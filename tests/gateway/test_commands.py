@@ -545,3 +545,16 @@ async def test_nobody_writes_to_a_database_that_is_being_restored(client: Any, w
     for database, command in ((client.shop, {"drop": "orders"}), (client.admin, bulk), (client.admin, rename)):
         with pytest.raises(OperationFailure, match="does not have all its documents yet"):
             await database.command(command)
+
+
+async def test_an_update_of_many_that_a_document_refuses_tells_what_it_has_changed(client: Any, orders: Any) -> None:
+    await orders.insert_many([{"_id": 1, "qty": 0}, {"_id": 2, "qty": "none"}, {"_id": 3, "qty": 0}])
+    more, told = {"$inc": {"qty": 1}}, "1 documents did not take the update, 2 were changed"
+    with pytest.raises(WriteError, match=told):
+        await orders.update_many({}, more)
+    with pytest.raises(ClientBulkWriteException) as failed:
+        await client.bulk_write([UpdateMany({}, more, namespace="shop.orders")])
+    (error,) = failed.value.write_errors
+    assert (error["code"], error["n"], error["nModified"]) == (14, 3, 2)
+    assert told in error["errmsg"]
+    assert [document["qty"] async for document in orders.find({})] == [2, "none", 2]

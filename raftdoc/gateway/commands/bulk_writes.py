@@ -15,11 +15,11 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.command import Command, Row, flag_of, integer_of, parse_namespace, shown_bson
 from raftdoc.gateway.commands.writes import check_members, wanted_deletion, wanted_update
 from raftdoc.gateway.cursors import Batch, Cursors
-from raftdoc.gateway.failures import CommandRefused, describe_write
+from raftdoc.gateway.failures import CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.inserts import Inserts
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.statements import Result, Statements, error_in, told_of_each
+from raftdoc.gateway.statements import Result, Statements, describe_failure, error_in, told_of_each
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of
 from raftdoc.node.parser import Parser
@@ -128,10 +128,10 @@ class BulkWrites:
 
 def _line(operation: Operation, result: Result) -> Body:
     """Return what is told of one operation."""
-    error = error_in(result)
-    if error is not None:
-        told = describe_write(error, operation.position)
-        return {"ok": 0.0, "idx": told.pop("index"), "n": 0, **told}
+    told = describe_failure(result, operation.position)
+    if told is not None:
+        counts = {"n": result.matched, "nModified": result.modified} if isinstance(result, Changed) else {"n": 0}
+        return {"ok": 0.0, "idx": told.pop("index"), **counts, **told}
     assert isinstance(result, Changed)
     line: Body = {"ok": 1.0, "idx": operation.position, "n": result.modified}
     if operation.kind == "update":

@@ -21,7 +21,7 @@ from raftdoc.gateway.hints import Hints, in_order
 from raftdoc.gateway.inserts import Inserts
 from raftdoc.gateway.retries import keyed_request, object_id
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.statements import Result, Statements, Want, error_in
+from raftdoc.gateway.statements import Result, Statements, Want, describe_failure
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of
 from raftdoc.gateway.variables import Variables
@@ -204,8 +204,8 @@ def check_members(place: str, asked: Body, known: Collection[str], needed: Seque
 
 
 def _errors_of(results: Sequence[Result]) -> list[Body]:
-    errors = {position: error_in(result) for position, result in enumerate(results)}
-    return [describe_write(error, position) for position, error in errors.items() if error is not None]
+    told = [describe_failure(result, position) for position, result in enumerate(results)]
+    return [each for each in told if each is not None]
 
 
 def _written(totals: Body, errors: list[Body]) -> Body:
