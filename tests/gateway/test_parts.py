@@ -181,3 +181,8 @@ async def test_the_total_of_a_bank_stays_while_many_move_money_and_a_node_is_los
             await asyncio.gather(lose(), *map(move, range(4)))
             assert [each["sum"] async for each in accounts.find({})] == [100] * 6
         await server.close(drain_s=5)
+
+
+async def test_an_id_that_no_document_can_have_finds_nothing(spread: Any) -> None:
+    await spread.insert_one({"_id": 1})
+    assert await spread.find_one({"_id": ""}) is None

@@ -13,7 +13,6 @@ from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.document import DocumentId, JsonValue, encode_json
-from raftdoc.document.tagged import tag_of
 from raftdoc.errors import AccessDenied, InvalidCursor, NotFound
 from raftdoc.errors.mongo_codes import INVALID_NAMESPACE, TYPE_MISMATCH
 from raftdoc.gateway.change_streams import STAGE, ChangeStream
@@ -387,10 +386,7 @@ def _id_alone(command: Command, filter: JsonValue) -> DocumentId | None:
     asked = NEEDS_PLAN & body.keys()
     if asked and (any(body[option] for option in asked - {"batchSize"}) or _size(body) == 0):
         return None
-    id = filter["_id"]
-    if isinstance(id, dict) and tag_of(id) is None:
-        return named_id(filter)
-    return None if isinstance(id, list) else id
+    return named_id(filter)
 
 
 def _with_source(command: Command, pipeline: list[Any]) -> list[Any]:
