@@ -99,3 +99,10 @@ async def test_merge_finds_documents_by_several_fields(sales: Any, report: Any) 
         await sales.aggregate([*totals, {"$merge": {"into": "report", "on": ["sku", "shop.name"]}}])
     assert [found["qty"] for found in await report.find({}).sort("sku").to_list()] == [6, 9]
     assert await report.find_one({"sku": "a"}) == {"_id": 1, "sku": "a", "shop": {"name": "x"}, "qty": 6}
+
+
+async def test_merge_keeps_the_order_of_keys_that_are_equal_in_another_type(client: Any, report: Any) -> None:
+    await report.create_index("year", unique=True)
+    made = [{"year": kind(year), "is_last": kind is float} for year in range(8) for kind in (int, float)]
+    await client.shop.aggregate([{"$documents": made}, {"$merge": {"into": "report", "on": "year"}}])
+    assert [found["is_last"] async for found in report.find({})] == [True] * 8

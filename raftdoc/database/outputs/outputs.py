@@ -24,7 +24,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.store import Store
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.document import DocumentId, document_of, encode_json, id_key, id_text, with_id
+from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
 from raftdoc.errors import DuplicateKey, NotFound, PreconditionFailed, RaftdocError
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, KIB, LIST_LIMIT_MAX, MIB
 from raftdoc.query.reads import answers, requests
@@ -258,7 +258,8 @@ async def _made(
         parsed = document_of(value, bytes_max=bytes_max)
         id = new_id(position) if parsed.id is None else parsed.id
         if not output.is_by_id:
-            key = encode_json(key_of(output, value))
+            # Not as JSON: 1 and 1.0 find the same document, so they have to keep their order.
+            key = encode_key(key_of(output, value))
         elif parsed.id is None:
             # Each attempt gives it another id, but its place has to stay the same, whatever else the pipeline returns
             # by then. No key of an id begins so.
