@@ -24,6 +24,7 @@ from raftdoc.gateway.command import Command
 from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions, encode_pending, refused_write, seeing
+from raftdoc.limits import LIST_BYTES_MAX, MIB
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
 from raftdoc.query.reads import answers, requests
@@ -94,7 +95,8 @@ class HeldWrites:
         finally:
             transaction.note_read(collection, wanted.filter, request)
         if wanted.multi and page.after is not None:
-            raise TooLarge("what a transaction changes", limit=ATOMIC_STEPS_MAX, unit="documents")
+            unit = f"documents, or {LIST_BYTES_MAX // MIB} MiB of them"
+            raise TooLarge("what a transaction changes", limit=ATOMIC_STEPS_MAX, unit=unit)
         return page.documents
 
     async def _refused(

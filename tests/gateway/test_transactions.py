@@ -23,6 +23,7 @@ from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.pending import FEW
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.limits import LIST_BYTES_MAX
 from raftdoc.statemachine.checks import CHECKS_MAX
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
@@ -537,3 +538,12 @@ async def test_a_commit_that_got_lost_is_never_done(
         refused = await wire.command("admin", **commit)
         assert refused.get("errorLabels") == [TRANSIENT], refused
     assert await shop.orders.count_documents({}) == 0
+
+
+async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_many(client: Any, shop: Any) -> None:
+    length = 1_000_000
+    await shop.scans.insert_many([{"image": "x" * length} for _ in range(LIST_BYTES_MAX // length + 2)])
+    async with client.start_session() as session:
+        await session.start_transaction()
+        with pytest.raises(OperationFailure, match="4096 documents, or 16 MiB of them"):
+            await shop.scans.delete_many({}, session=session)
