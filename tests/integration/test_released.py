@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -19,10 +20,21 @@ pytestmark = [
     pytest.mark.skipif(not RELEASES, reason=f"there is no data of released versions at {COMPAT}"),
 ]
 
+WITHOUT_FILTERS = """
+import os, runpy, sys, tarfile
+extract = tarfile.TarFile.extractall
+tarfile.TarFile.extractall = lambda archive, path, filter: extract(archive, path)
+sys.argv.pop(0)
+sys.path[0] = os.path.dirname(sys.argv[0])
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+"""Runs a program that unpacks its own archives with a filter, which Python has only from 3.11.4 on."""
+PYTHON = [sys.executable] if hasattr(tarfile, "data_filter") else [sys.executable, "-c", WITHOUT_FILTERS]
+
 
 def run(program: str, *arguments: str) -> str:
     """Return what a program of the folder says that it found, and its exit code."""
-    command = [sys.executable, str(COMPAT / program), *arguments]
+    command = [*PYTHON, str(COMPAT / program), *arguments]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
     return f"{ended.stdout}{ended.stderr}exit code {ended.returncode}"
 
