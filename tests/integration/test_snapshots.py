@@ -16,6 +16,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 MIB = 1 << 20
 SMALL_LOG = ["--log-segment-bytes", "4MiB", "--log-bytes-max", "16MiB"]
+ATTEMPTS_MAX = 20
+"""On a busy machine, a node with so short an election timeout refuses writes now and then."""
 
 
 async def write(cluster: Cluster, node: NodeProcess, first: int, stop: int) -> None:
@@ -23,10 +25,15 @@ async def write(cluster: Cluster, node: NodeProcess, first: int, stop: int) -> N
     for start in range(first, stop, 80):
         lines = [json.dumps({"_id": f"d{n}", "pad": f"{n:06d}" * 16_000}) for n in range(start, min(start + 80, stop))]
         headers = {"Content-Type": "application/x-ndjson", "Idempotency-Key": f"from-{start}", "Raftdoc-Timeout": "60s"}
-        body = io.BytesIO("\n".join(lines).encode())
-        async with cluster.session.post(node.url + DOCS, data=body, headers=headers) as answer:
-            assert answer.status == 200, await answer.text()
-            assert json.loads((await answer.text()).splitlines()[-1]).get("failed", 0) == 0
+        for _ in range(ATTEMPTS_MAX):
+            body = io.BytesIO("\n".join(lines).encode())
+            async with cluster.session.post(node.url + DOCS, data=body, headers=headers) as answer:
+                status, text = answer.status, await answer.text()
+            if '"code":"unavailable"' not in text:
+                break
+            await cluster.leader("shop")
+        assert status == 200, text
+        assert json.loads(text.splitlines()[-1]).get("failed", 0) == 0
 
 
 async def applied(cluster: Cluster, asked: NodeProcess) -> dict[str, int]:
