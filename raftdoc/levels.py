@@ -91,6 +91,8 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "updates: the refusal of a reserved name in a patch says what it is reserved for",
                 "updates: the text of a refusal is the same in every version of Python",
                 "updates: a `test` in a JSON Patch compares dates, decimals and their like by value",
+                "updates: a `$push` that leaves the same elements changes nothing, in every version of Python",
+                "updates: a change whose result is the stored document keeps its revision",
                 "updates: a merge patch replaces dates, decimals and their like as a whole",
                 "peers: calls by which nodes tell about themselves",
                 "databases: parts, each with a group of its own, and the commands for them",
