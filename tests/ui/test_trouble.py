@@ -242,3 +242,20 @@ def test_a_user_who_is_changed_keeps_the_digits_of_the_rights(browser: Browser, 
         assert client.user("bob")["grants"][0]["verbs"] == own
     page.context.close()
     assert look.faults == []
+
+
+def test_a_new_password_brings_no_rights_back_that_were_taken(browser: Browser, locked: LocalCluster) -> None:
+    with Client(locked.urls, user="ada", password="correct horse") as client:
+        client.create_user("cid", roles=["read"], grants=[{"database": "shop", "verbs": ["write"]}])
+        look = look_at(browser, locked.urls[0])
+        page = look.at("operations/users")
+        log_in(page, "correct horse")
+        page.get_by_role("button", name="Change the user cid").click()
+        client.change_user("cid", roles=[], grants=[])
+        page.get_by_label("Password").fill("battery staple")
+        page.get_by_role("button", name="Change", exact=True).click()
+        expect(page.get_by_role("dialog")).to_have_count(0)
+        user = client.user("cid")
+        assert (user["has_password"], user["roles"], user["grants"]) == (True, [], [])
+    page.context.close()
+    assert look.faults == []

@@ -3,7 +3,7 @@
 import * as api from "../../core/api.js";
 import * as store from "../../core/store.js";
 import { h, show } from "../../core/dom.js";
-import { parse, pretty, write } from "../../core/json.js";
+import { parse, pretty, same, write } from "../../core/json.js";
 import { confirm, note, noteProblem, openForm } from "../../widgets/dialog.js";
 import { field, listing, namesIn } from "./common.js";
 
@@ -122,7 +122,9 @@ function editUser(user, isFirst, look) {
       !isFirst && field("Rights of their own (JSON)", grants, GRANTS_HELP),
     ],
     submit: async () => {
-      const body = { roles: namesIn(roles.value), grants: readGrants(grants.value), ...(password.value ? { password: password.value } : {}) };
+      // Rights that were not edited are not sent: somebody else may have taken them since the list was read.
+      const rights = Object.entries({ roles: namesIn(roles.value), grants: readGrants(grants.value) }).filter(([member, value]) => !user || !same(value, user[member]));
+      const body = { ...Object.fromEntries(rights), ...(password.value ? { password: password.value } : {}) };
       tellPending(await api.call(user ? "PATCH" : "PUT", api.path("users", user?.name ?? name.value.trim()), body));
       if (isFirst) store.set({ me: await api.get("/v1/me") });
       await look();
