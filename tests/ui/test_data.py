@@ -29,6 +29,13 @@ def text_of(page: Page) -> Any:
     return page.get_by_label("Document as JSON")
 
 
+def hold_first(page: Page, pattern: str) -> list[Any]:
+    """Return a list that gets the first request that matches, which then waits. Later ones pass."""
+    held: list[Any] = []
+    page.route(pattern, lambda route: route.continue_() if held else held.append(route))
+    return held
+
+
 def test_a_database_is_created_renamed_filled_and_deleted(look: Look, raftdoc_database: Any) -> None:
     page = look.at("data")
     name = f"{raftdoc_database.name}-two"
@@ -230,6 +237,21 @@ def test_a_document_can_be_changed_when_it_is_there_and_not_before(
     answer.value.finished()
     expect(text_of(page)).to_be_editable()
     expect(text_of(page)).to_have_value(re.compile("Ink"))
+
+
+def test_a_document_stays_open_until_its_change_is_answered(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods?id=%22pen%22")
+    expect(text_of(page)).to_have_value(re.compile("Pen"))
+    held = hold_first(page, "**/docs/pen")
+    page.get_by_role("button", name="Delete", exact=True).click()
+    page.get_by_role("button", name="ink").click()
+    while not held:
+        page.wait_for_timeout(10)
+    held[0].continue_()
+    assert page.get_by_text("is deleted.").inner_text() == "pen is deleted."
+    page.get_by_role("button", name="Undo").click()
+    expect(page.get_by_role("button", name="pen")).to_be_visible()
+    assert goods.get("pen") == {"_id": "pen", "name": "Pen", "stock": 7, "barcode": 12}
 
 
 def test_a_collection_is_renamed(look: Look, raftdoc_database: Any, goods: Any) -> None:

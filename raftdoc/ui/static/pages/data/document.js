@@ -68,6 +68,11 @@ export class DocumentPanel {
 
   /** Ask whether a change that is not saved may be lost. */
   async mayLeave() {
+    if (this.isBusy) {
+      // The answer is taken for that of the document that is open when it comes.
+      note("The last change is still under way. Wait for its answer.");
+      return false;
+    }
     if (!this.element.isConnected || !this.isChanged) return true;
     return confirm({ title: "Close without saving?", text: h("p", null, "What you changed in this document is not saved."), action: "Close it" });
   }
