@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
+import socket
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from .conftest import Look, expect
+from .conftest import PATIENCE_MS, Look, expect
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
@@ -293,6 +294,87 @@ def test_an_import_says_which_documents_may_be_there(look: Look, raftdoc_databas
     dialog.get_by_role("button", name="Import").click()
     expect(dialog.get_by_text("0 documents created, 1,000 not written")).to_be_visible()
     expect(dialog.get_by_text("Documents 1 to 2,000 of this file may be there")).to_be_visible()
+
+
+def lose_an_answer_and_refuse_the_retry(page: Page) -> None:
+    """Let the node do the next write. The page gets no answer, and its retry is refused."""
+
+    def lose(route: Any) -> None:
+        route.fetch()
+        route.abort()
+
+    refusal = {"code": "access_denied", "outcome": "not_applied", "detail": "Not any more."}
+    # The newest route comes first. One stays: without any, Playwright lets go of a request that is under way.
+    page.route("**/goods/docs", lambda route: route.continue_())
+    page.route("**/goods/docs", lambda route: route.fulfill(status=403, json=refusal), times=1)
+    page.route("**/goods/docs", lose, times=1)
+
+
+def import_a_cap(page: Page) -> None:
+    with page.expect_file_chooser() as chooser:
+        page.get_by_role("button", name="Import").click()
+    chooser.value.set_files({"name": "cap.ndjson", "mimeType": "application/x-ndjson", "buffer": b'{"name": "Cap"}'})
+    page.get_by_role("dialog").get_by_role("button", name="Import").click()
+
+
+def result_of_import(page: Page) -> str:
+    expect(page.get_by_role("button", name="Done")).to_be_visible()
+    return page.get_by_role("dialog").inner_text()
+
+
+def test_a_refused_retry_does_not_tell_that_nothing_was_imported(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    lose_an_answer_and_refuse_the_retry(page)
+    import_a_cap(page)
+    told = result_of_import(page)
+    assert goods.count_documents({"name": "Cap"}) == 1
+    assert "may be there" in told
+    assert "not written" not in told
+
+
+def test_an_import_is_sent_again_if_a_proxy_gives_up(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    def give_up(route: Any) -> None:
+        route.fetch()
+        route.fulfill(status=504, body="Gateway Time-out")
+
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    page.route("**/goods/docs", lambda route: route.continue_())
+    page.route("**/goods/docs", give_up, times=1)
+    import_a_cap(page)
+    assert "1 document created" in result_of_import(page)
+    assert goods.count_documents({"name": "Cap"}) == 1
+
+
+def test_an_import_is_sent_again_if_its_answer_breaks_off(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    held = hold_first(page, "**/goods/docs")
+    import_a_cap(page)
+    while not held:
+        page.wait_for_timeout(10)
+    held[0].fetch()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(PATIENCE_MS / 1000)
+        held[0].continue_(url=f"http://127.0.0.1:{server.getsockname()[1]}/")
+        with server.accept()[0] as connection:
+            connection.recv(65536)
+            connection.sendall(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n{\r\n")
+            connection.shutdown(socket.SHUT_WR)
+            assert "1 document created" in result_of_import(page)
+    assert goods.count_documents({"name": "Cap"}) == 1
+
+
+def test_a_document_that_may_be_there_is_not_created_twice(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    lose_an_answer_and_refuse_the_retry(page)
+    page.get_by_role("button", name="New document").click()
+    text_of(page).fill('{"name": "Cap"}')
+    page.get_by_role("button", name="Create", exact=True).click()
+    expect(page.get_by_text("Not any more.")).to_be_visible()
+    told = page.locator(".panel").inner_text()
+    page.get_by_role("button", name="Create", exact=True).click()
+    expect(page.get_by_text("Saved", exact=True)).to_be_visible()
+    assert goods.count_documents({"name": "Cap"}) == 1
+    assert "may have been done" in told
 
 
 def test_rules_are_suggested_and_older_documents_checked(look: Look, raftdoc_database: Any, goods: Any) -> None:

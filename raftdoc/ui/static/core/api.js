@@ -12,6 +12,7 @@ import { idText, parse, plain, write } from "./json.js";
 const RETRY_MS = 60_000;
 const PAUSE_MS = 300;
 const PAUSE_MAX_MS = 3_000;
+const REMEMBERED_STATUSES = [404, 409, 412, 422];
 
 /** An answer with an error, or none at all (`status` 0). */
 export class Problem extends Error {
@@ -36,12 +37,22 @@ export class Problem extends Error {
 }
 
 /**
+ * Return whether the cluster keeps a refusal under the key of its write. It then holds for earlier attempts, too.
+ *
+ * @param {Problem} refusal
+ */
+export function isRemembered(refusal) {
+  return REMEMBERED_STATUSES.includes(refusal.status);
+}
+
+/**
  * @typedef {object} Options
  * @property {any} [body] a Json or plain value; a string or a Blob is sent as it is
  * @property {string} [type] media type of the body
  * @property {Record<string, string>} [headers]
  * @property {AbortSignal | null} [signal]
  * @property {boolean} [once] do the write exactly once, however often it has to be sent
+ * @property {string} [key] with `once`: the idempotency key, if the caller may send the same write again later
  * @property {(why: Problem) => void} [onWait] told before a write is sent again
  * @property {string[]} [exact] members of the answer that stay Json: what users wrote, with every digit and in its order
  * @property {boolean} [noLogin] fail with 401 instead of asking for a login
@@ -77,13 +88,22 @@ export async function send(method, path, options = {}) {
     if (typeof body !== "string" && !(body instanceof Blob)) body = write(body);
   }
   if (!options.once) return attempt(method, path, headers, body, options);
-  headers["Idempotency-Key"] = freshKey();
+  headers["Idempotency-Key"] = options.key ?? freshKey();
+  let wasUnknown = false;
   const until = performance.now() + RETRY_MS;
   for (let pause = PAUSE_MS; ; pause = Math.min(2 * pause, PAUSE_MAX_MS)) {
     try {
-      return await attempt(method, path, headers, body, options);
+      const answer = await attempt(method, path, headers, body, options);
+      // An answer that breaks off does not tell what was written.
+      await textOf(answer.clone(), options.signal);
+      return answer;
     } catch (error) {
-      const mayRetry = error instanceof Problem && (error.status === 0 || error.isRetryable || error.outcome === "unknown");
+      if (!(error instanceof Problem)) throw error;
+      // A broken connection and a proxy that gives up name no outcome.
+      if (error.status === 0 || error.status >= 500) error.outcome ??= "unknown";
+      const mayRetry = error.isRetryable || error.outcome === "unknown";
+      wasUnknown ||= error.outcome === "unknown";
+      if (wasUnknown && error.outcome !== "applied" && !isRemembered(error)) error.outcome = "unknown";
       if (!mayRetry || error.code === "key_expired" || performance.now() > until) throw error;
       options.onWait?.(error);
       await sleep(Math.max(pause, Math.min(error.retryAfterMs, PAUSE_MAX_MS)), options.signal);
@@ -219,7 +239,7 @@ export async function* lines(path, options = {}) {
 }
 
 /** Make an idempotency key. (`crypto.randomUUID` is missing on pages without TLS.) */
-function freshKey() {
+export function freshKey() {
   const bytes = crypto.getRandomValues(new Uint8Array(16));
   return `page-${[...bytes].map((byte) => byte.toString(16).padStart(2, "0")).join("")}`;
 }

@@ -40,6 +40,8 @@ export class DocumentPanel {
     this.asked = /** @type {object | null} */ (null);
     /** What is being saved; who types on meanwhile loses nothing. */
     this.sent = "";
+    /** A new document that may have been created. It keeps its idempotency key, so another try does not double it. */
+    this.unsettled = /** @type {{body: string, key: string} | null} */ (null);
     this.title = h("h2", { tabindex: "-1" });
     this.told = h("p", { class: "muted" });
     this.status = h("div", { class: "panel-status", role: "status" });
@@ -141,7 +143,7 @@ export class DocumentPanel {
   }
 
   create() {
-    this.asked = null;
+    this.asked = this.unsettled = null;
     this.id = undefined;
     this.etag = "";
     this.trouble.replaceChildren();
@@ -194,7 +196,7 @@ export class DocumentPanel {
       await act();
     } catch (error) {
       if (this.signal.aborted) return;
-      this.status.textContent = "";
+      this.status.textContent = error instanceof api.Problem && error.outcome === "unknown" ? "Your change may have been done all the same." : "";
       this.showProblem(error);
     } finally {
       this.isBusy = false;
@@ -216,7 +218,14 @@ export class DocumentPanel {
   /** @param {Map<string, any>} document */
   async insert(document) {
     const path = api.collectionPath(this.place.database, this.place.name, "docs");
-    const answer = await api.send("POST", path, { body: document, once: true, onWait: this.waits, signal: this.signal });
+    const body = write(document);
+    const key = this.unsettled?.body === body ? this.unsettled.key : api.freshKey();
+    const answer = await api.send("POST", path, { body, once: true, key, onWait: this.waits, signal: this.signal }).catch((error) => {
+      if (error instanceof api.Problem && error.outcome === "unknown") this.unsettled = { body, key };
+      // The cluster would give the same refusal again for this key, even if its reason is gone.
+      else if (error instanceof api.Problem && api.isRemembered(error)) this.unsettled = null;
+      throw error;
+    });
     const { _id: id } = Object.fromEntries(parse(await answer.text()));
     this.id = id;
     show(this.title, idText(id));
