@@ -106,8 +106,8 @@ async function offerFile(place, file, done) {
       onsubmit: async (/** @type {SubmitEvent} */ event) => {
         event.preventDefault();
         start.disabled = true;
-        const { created, replaced, failed, errors } = await send(place, lines, replaces.checked, stopping.signal, (sent) => (told.textContent = `${count(sent)} of ${count(lines.length)} are written…`));
-        const result = [`${things(created, "document")} created`, replaced ? `${count(replaced)} replaced` : "", failed ? `${count(failed)} not written` : ""].filter(Boolean).join(", ");
+        const { created, replaced, unknown, failed, errors } = await send(place, lines, replaces.checked, stopping.signal, (sent) => (told.textContent = `${count(sent)} of ${count(lines.length)} are written…`));
+        const result = [`${things(created, "document")} created`, replaced ? `${count(replaced)} replaced` : "", unknown ? `${count(unknown)} may be there` : "", failed ? `${count(failed)} not written` : ""].filter(Boolean).join(", ");
         if (stopping.signal.aborted) {
           note(`The import was stopped: ${result}. What was under way may be there, too.`);
           done();
@@ -159,7 +159,7 @@ function linesOf(text, isTable, isTyped) {
  * @param {(sent: number) => void} tell
  */
 async function send(place, lines, replaces, signal, tell) {
-  const result = { created: 0, replaced: 0, failed: 0, errors: /** @type {string[]} */ ([]) };
+  const result = { created: 0, replaced: 0, unknown: 0, failed: 0, errors: /** @type {string[]} */ ([]) };
   let begin = 0;
   while (begin < lines.length && !signal.aborted) {
     const chunk = chunkFrom(lines, begin);
@@ -198,14 +198,15 @@ function asReplacement(line) {
 }
 
 /**
- * @param {{created: number, replaced: number, failed: number, errors: string[]}} result
+ * @param {{created: number, replaced: number, unknown: number, failed: number, errors: string[]}} result
  * @param {any} line
  */
 function tally(result, line) {
   if (line.status === 201) result.created++;
   else if (line.status < 300) result.replaced++;
   else {
-    result.failed++;
+    if (line.error?.outcome === "unknown") result.unknown++;
+    else result.failed++;
     if (result.errors.length < ERRORS_SHOWN) result.errors.push(`${idText(line._id)}: ${line.error?.detail ?? line.error?.title ?? line.status}`);
   }
 }
