@@ -250,7 +250,12 @@ async def test_a_query_of_a_collection_that_a_part_does_not_have_yet_ends_at_its
     async def ask_each(*_: Any) -> None:
         raise NotFound("collection", "orders")
 
+    async def is_missing(*_: Any) -> bool:
+        # If the other parts were asked, the deadline could pass on the way to them, with another message.
+        return False
+
     monkeypatch.setattr(PartQueries, "_ask_each", ask_each)
+    monkeypatch.setattr(PartQueries, "_is_missing", is_missing)
     with pytest.raises(DeadlineExceeded, match="orders"):
         await ask(world, "n1", "shop", "orders/count", {}, request=world.request(timeout_ms=300))
 
