@@ -12,7 +12,7 @@ from jepsen_lite.faults import upgrade
 from jepsen_lite.faults.upgrade import Upgrade
 
 NODES = "n1", "n2", "n3"
-EMPTY_ARCHIVE = bytes(10240)
+EMPTY_ARCHIVE = b"PK\x05\x06" + bytes(18)
 
 
 class Cluster:
