@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from random import SystemRandom
 from typing import TYPE_CHECKING
@@ -49,8 +49,11 @@ from raftdoc.transport.handshake import (
     WIRE_VERSION,
     WRONG_CLUSTER,
     Local,
+    digest_of,
+    late_founding_of,
     lone_founding_of,
     old_copy_of,
+    other_founders_of,
     predecessor_of,
     removal_of,
     successor_of,
@@ -89,7 +92,7 @@ class Runtime:
         self._admission = Admission(data.known_stores(), data.save_known_stores)
         self._starts = Starts(data.known_starts(), data.save_known_starts)
         self._transport = TcpTransport(
-            _local(settings, data, self._boot_id),
+            _local(settings, data, self._boot_id, self._founders),
             listen=str(settings.peer),
             admit=self._admit,
             random=random,
@@ -313,9 +316,9 @@ class Runtime:
     def _admit(self, peer: Peer) -> Refusal | None:
         if self._directory.is_removed(peer.node):
             return Refusal(REMOVED, removal_of(peer.node))
-        if self._has_founded_without(peer.node):
+        if (detail := self._second_cluster(peer)) is not None:
             # Safety: the peer would found a second cluster with this node as a voter, and Raft would mix the two logs.
-            return Refusal(WRONG_CLUSTER, lone_founding_of(self.node.node, peer.node))
+            return Refusal(WRONG_CLUSTER, detail)
         level = self.node.level
         if peer.wire_version < LEVELS[level].wire_version:
             release = LEVELS[level].release
@@ -333,6 +336,24 @@ class Runtime:
             # Not now: the transport is in the middle of this peer's handshake.
             asyncio.get_running_loop().call_soon(self._assembly.reconciler.dial)
         return None
+
+    def _founders(self) -> Collection[NodeId]:
+        """Return the first nodes of the cluster, for as long as this node is about to found it."""
+        return () if self._settings.join or CATALOG_GROUP in self.node.replicas else self._settings.peers.keys()
+
+    def _second_cluster(self, peer: Peer) -> str | None:
+        """Return why a peer is about to found another cluster than this node's, or None if it is not."""
+        me = self.node.node
+        if self._has_founded_without(peer.node):
+            return lone_founding_of(me, peer.node)
+        if not peer.founders:
+            return None
+        if founders := self._founders():
+            return None if peer.founders == digest_of(founders) else other_founders_of(me, founders, peer.node)
+        # Every first node has compared its `peers` with this node's before this one went on.
+        catalog = self.node.replicas.get(CATALOG_GROUP)
+        is_member = catalog is not None and peer.node in catalog.core.configuration.members()
+        return None if is_member or self._directory.store_of(peer.node) else late_founding_of(me, peer.node)
 
     def _has_founded_without(self, peer: NodeId) -> bool:
         """Return whether this node has always been the only one of its cluster, and the peer has not asked to join."""
@@ -381,7 +402,9 @@ def _open_log(settings: Settings, data: DataDirectory) -> SharedLog:
     )
 
 
-def _local(settings: Settings, data: DataDirectory, boot_id: BootId) -> Local:
+def _local(
+    settings: Settings, data: DataDirectory, boot_id: BootId, founders: Callable[[], Collection[NodeId]]
+) -> Local:
     """Return how this node identifies itself to peers."""
     return Local(
         settings.cluster_id,
@@ -390,6 +413,7 @@ def _local(settings: Settings, data: DataDirectory, boot_id: BootId) -> Local:
         boot_id,
         settings.secret,
         settings.peer_advertise,
+        founders=founders,
     )
 
 

@@ -13,11 +13,17 @@ below it (`encryption`), everything is encrypted, and each side must have a cert
 network between the nodes has to be trusted.
 
 The dialled side chooses the highest wire version that both support. The link keeps this version until it ends.
+
+A node that is about to found a cluster sends FounderProof in the place of Proof. It says with whom, so that the dialled
+side can refuse a founder of another cluster of the same name.
 """
 
 from __future__ import annotations
 
+import hashlib
 import hmac
+import textwrap
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -26,9 +32,11 @@ from raftdoc.ids import BootId, ClusterId, NodeId, StoreId
 from raftdoc.transport.transport import Lane, Peer, Refusal, parse_address
 from raftdoc.wire.codec import SPOKEN, Body, Handshake, VersionMismatch, Versions, decode_handshake, encode_handshake
 from raftdoc.wire.frames import WireError
-from raftdoc.wire.messages import Challenge, Hello, Proof, Refuse, Welcome
+from raftdoc.wire.messages import FOUNDER_PROOF_SINCE, Challenge, FounderProof, Hello, Proof, Refuse, Welcome
 
 NONCE_BYTES: Final = 32
+NAMES_LENGTH_MAX: Final = 500
+"""Of a list of nodes in a refusal, which has to fit into a frame of the handshake."""
 
 MALFORMED: Final = "malformed"
 WIRE_VERSION: Final = "wire_version"
@@ -91,6 +99,8 @@ class Local:
     """The address at which this node is dialled. The nodes that it dials are told, because they may know an older
     one."""
     versions: Versions = SPOKEN
+    founders: Callable[[], Collection[NodeId]] = tuple
+    """Returns the first nodes of the cluster for as long as this node is about to found it, and none after that."""
 
 
 class DiallerHandshake:
@@ -135,7 +145,9 @@ class DiallerHandshake:
             raise _refused(WIRE_VERSION, f"wire version {challenge.version} was chosen, which is not spoken here")
         self.peer = Peer(challenge.node, challenge.store_id, challenge.boot_id, wire_version=challenge.version)
         self._transcript = self._hello + bytes(body)
-        return encode_handshake(Proof(_mac(self._local.secret, _DIALLER, self._transcript)), self._local.versions)
+        founders = digest_of(self._local.founders()) if challenge.version >= FOUNDER_PROOF_SINCE else b""
+        mac = _mac(self._local.secret, _DIALLER, self._transcript + founders)
+        return encode_handshake(FounderProof(mac, founders) if founders else Proof(mac), self._local.versions)
 
 
 class DialledHandshake:
@@ -164,8 +176,11 @@ class DialledHandshake:
         _, version_max, message = _decode(body, self._local.versions)
         if isinstance(message, Hello) and self.peer is None:
             return self._take_hello(message, body, min(version_max, self._local.versions.highest))
-        if isinstance(message, Proof) and self._transcript is not None and not self.is_proven:
-            _verify(self._local.secret, _DIALLER, self._transcript, message.mac)
+        if isinstance(message, Proof | FounderProof) and self._transcript is not None and not self.is_proven:
+            assert self.peer is not None
+            founders = message.founders if isinstance(message, FounderProof) else b""
+            _verify(self._local.secret, _DIALLER, self._transcript + founders, message.mac)
+            self.peer = self.peer._replace(founders=founders)
             self.is_proven = True
             return None
         raise _refused(MALFORMED, f"{type(message).__name__} is not what comes next")
@@ -197,6 +212,11 @@ class DialledHandshake:
         return challenge
 
 
+def digest_of(founders: Collection[NodeId]) -> bytes:
+    """Return what stands for the first nodes in a handshake, which has no room for many names; nothing for none."""
+    return hashlib.sha256(",".join(sorted(founders)).encode()).digest() if founders else b""
+
+
 def removal_of(node: NodeId) -> str:
     """Return the detail of the refusal for a node that was removed from its cluster."""
     return f"node {node} was removed from this cluster; start a new node under another id"
@@ -208,6 +228,23 @@ def lone_founding_of(node: NodeId, stranger: NodeId) -> str:
         f"node {node} was first started without other nodes in `peers`, so it has founded a cluster of its own, which "
         f"{stranger} has not joined. To keep its data, leave `peers` out, and start new nodes with `join`. If it has "
         f"no data that you need, start {node} with an empty data directory and the same `peers` as the others"
+    )
+
+
+def other_founders_of(node: NodeId, founders: Collection[NodeId], stranger: NodeId) -> str:
+    """Return why a first node refuses another one before the cluster exists."""
+    names = textwrap.shorten(", ".join(sorted(founders)), NAMES_LENGTH_MAX)
+    return (
+        f"node {node} has {names} in `peers`, but {stranger} has other nodes there. All first nodes need the same "
+        "`peers`: correct the setting, and start the node again"
+    )
+
+
+def late_founding_of(node: NodeId, stranger: NodeId) -> str:
+    """Return why a node of a cluster refuses one that is about to found a cluster with it."""
+    return (
+        f"node {node} belongs to a cluster that was founded without {stranger}. To add the node to this cluster, start "
+        f"{stranger} with `join` instead of `peers`"
     )
 
 

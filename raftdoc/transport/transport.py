@@ -30,6 +30,8 @@ class Peer(NamedTuple):
     """The address at which it says that it is dialled. Empty: it has not said so."""
     wire_version: int = WIRE_VERSION_MAX
     """The highest wire version that both this node and the peer support."""
+    founders: bytes = b""
+    """A digest of the nodes with which it is about to found a cluster. Empty: it is not, or it has not said so."""
 
 
 class Refusal(NamedTuple):

@@ -65,6 +65,15 @@ class Proof(NamedTuple):
     mac: bytes
 
 
+class FounderProof(NamedTuple):
+    """Message 3 from a node that is about to found a cluster, on a link of FOUNDER_PROOF_SINCE or higher."""
+
+    mac: bytes
+    """As in `Proof`, with `founders` behind the two bodies."""
+    founders: bytes
+    """A digest of the ids of all first nodes."""
+
+
 class Welcome(NamedTuple):
     """Message 4, from the dialled to the dialling node: the same from the other side. Frames of messages may follow."""
 
@@ -308,7 +317,7 @@ class LevelAnswer(NamedTuple):
     """The format of its data directory, durably."""
 
 
-HandshakeMessage: TypeAlias = Hello | Challenge | Proof | Welcome | Refuse
+HandshakeMessage: TypeAlias = Hello | Challenge | Proof | FounderProof | Welcome | Refuse
 
 MESSAGE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(
     {
@@ -364,6 +373,9 @@ MESSAGE_VERSIONS: Final[Mapping[type[tuple[Any, ...]], int]] = MappingProxyType(
 """The wire version that introduced a message, if it is not the first."""
 
 HANDSHAKE_NUMBERS: Final[Mapping[int, type[tuple[Any, ...]]]] = MappingProxyType(
-    {1: Hello, 2: Challenge, 3: Proof, 4: Welcome, 5: Refuse}
+    {1: Hello, 2: Challenge, 3: Proof, 4: Welcome, 5: Refuse, 6: FounderProof}
 )
 """The messages that a frame of the handshake may contain."""
+
+FOUNDER_PROOF_SINCE: Final = 2
+"""The wire version that introduced FounderProof."""

@@ -1,8 +1,9 @@
-"""A first node that was started without `peers` founds a cluster of its own, which never mixes with another one."""
+"""First nodes that disagree about `peers` never found two clusters whose logs mix."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
@@ -10,11 +11,12 @@ import pytest
 
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.server.config import load_settings
-from raftdoc.server.runtime import Runtime
+from raftdoc.server.runtime import POLL_INTERVAL_S, Runtime
 from raftdoc.transport.handshake import WRONG_CLUSTER
+from raftdoc.transport.transport import Refusal
 from tests.integration.processes import free_port
 
-N1, N2 = NodeId("n1"), NodeId("n2")
+N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 
 
 def fail(error: BaseException) -> NoReturn:
@@ -24,9 +26,9 @@ def fail(error: BaseException) -> NoReturn:
 class Founders:
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._peers = {node: f"127.0.0.1:{free_port()}" for node in (N1, N2)}
+        self._peers = {node: f"127.0.0.1:{free_port()}" for node in (N1, N2, N3)}
 
-    def open(self, node: NodeId, *, has_peers: bool, data: str = "") -> Runtime:
+    def open(self, node: NodeId, *, peers: Sequence[NodeId] = (), data: str = "") -> Runtime:
         values = {
             "node": node,
             "cluster_id": "c",
@@ -35,20 +37,27 @@ class Founders:
             "peer": self._peers[node],
             "log_segment_bytes": "1MiB",
         }
-        if has_peers:
-            values["peers"] = ",".join(f"{id}={address}" for id, address in self._peers.items())
+        if peers:
+            values["peers"] = ",".join(f"{id}={self._peers[id]}" for id in peers)
         return Runtime.open(load_settings(values), on_fatal=fail)
+
+
+async def refusal_by(peer: NodeId, runtime: Runtime, starting: asyncio.Future[None]) -> Refusal | None:
+    """Return why a peer refuses a node that starts, or None if it accepts the node."""
+    transport = runtime._transport
+    while not (transport.refusal(peer) or transport.connected(peer) or starting.done()):  # noqa: ASYNC110  # no event
+        await asyncio.sleep(POLL_INTERVAL_S)
+    return transport.refusal(peer)
 
 
 async def test_the_other_first_nodes_wait_and_are_told_why_until_the_mistake_is_mended(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     founders = Founders(tmp_path)
-    alone, other = founders.open(N2, has_peers=False), founders.open(N1, has_peers=True)
+    alone, other = founders.open(N2), founders.open(N1, peers=[N1, N2])
     await alone.start()
     starting = asyncio.ensure_future(other.start())
-    while not (refusal := other._transport.refusal(N2)) and not starting.done():  # noqa: ASYNC110  # no event tells
-        await asyncio.sleep(0)
+    refusal = await refusal_by(N2, other, starting)
     has_founded = CATALOG_GROUP in other.node.replicas
     await alone.close()
     try:
@@ -57,7 +66,7 @@ async def test_the_other_first_nodes_wait_and_are_told_why_until_the_mistake_is_
         assert refusal.code == WRONG_CLUSTER
         assert "node n2 was first started without other nodes in `peers`" in refusal.detail
 
-        again = founders.open(N2, has_peers=True)
+        again = founders.open(N2, peers=[N1, N2])
         try:
             await again.start()
             assert "has founded a cluster of its own, which n1 has not joined" in caplog.text
@@ -65,9 +74,48 @@ async def test_the_other_first_nodes_wait_and_are_told_why_until_the_mistake_is_
         finally:
             await again.close()
 
-        empty = founders.open(N2, has_peers=True, data="empty")
+        empty = founders.open(N2, peers=[N1, N2], data="empty")
         await asyncio.gather(empty.start(), starting)
         await empty.close()
     finally:
         starting.cancel()
         await other.close()
+
+
+async def test_first_nodes_with_different_peers_found_nothing_until_they_agree(tmp_path: Path) -> None:
+    founders = Founders(tmp_path)
+    one, mistaken = founders.open(N1, peers=[N1, N2]), founders.open(N2, peers=[N1, N2, N3])
+    starting, waiting = asyncio.ensure_future(one.start()), asyncio.ensure_future(mistaken.start())
+    try:
+        refusal = await refusal_by(N2, one, starting)
+        waiting.cancel()
+        await mistaken.close()
+        assert refusal is not None
+        assert refusal.code == WRONG_CLUSTER
+        assert "node n2 has n1, n2, n3 in `peers`, but n1 has other nodes there" in refusal.detail
+        assert CATALOG_GROUP not in one.node.replicas
+
+        mended = founders.open(N2, peers=[N2, N1])
+        await asyncio.gather(mended.start(), starting)
+        await mended.close()
+    finally:
+        starting.cancel()
+        await one.close()
+
+
+async def test_a_new_node_with_peers_instead_of_join_is_refused_and_told_to_join(tmp_path: Path) -> None:
+    founders = Founders(tmp_path)
+    first = [founders.open(node, peers=[N1, N2]) for node in (N1, N2)]
+    await asyncio.gather(*[runtime.start() for runtime in first])
+    late = founders.open(N3, peers=[N1, N2, N3])
+    starting = asyncio.ensure_future(late.start())
+    try:
+        refusal = await refusal_by(N1, late, starting)
+        assert refusal is not None
+        assert refusal.code == WRONG_CLUSTER
+        assert "start n3 with `join` instead of `peers`" in refusal.detail
+        assert CATALOG_GROUP not in late.node.replicas
+    finally:
+        starting.cancel()
+        for runtime in (late, *first):
+            await runtime.close()

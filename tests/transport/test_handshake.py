@@ -15,11 +15,12 @@ from raftdoc.transport.handshake import (
     DiallerHandshake,
     Local,
     Refused,
+    digest_of,
     encode_refusal,
 )
 from raftdoc.transport.transport import Lane, Peer, Refusal
 from raftdoc.wire.codec import Versions, decode_handshake, encode_handshake
-from raftdoc.wire.messages import Challenge, Hello, Proof, Welcome
+from raftdoc.wire.messages import Challenge, FounderProof, Hello, Proof, Welcome
 
 SECRET = b"correct horse"
 NONCE_A, NONCE_B = b"a" * 32, b"b" * 32
@@ -157,6 +158,29 @@ def test_a_dialled_node_without_the_secret_is_found_out() -> None:
     ours.receive(challenge)
     with pytest.raises(Refused, match="wrong_secret"):
         ours.receive(encode_handshake(Welcome(b"\x00" * 32)))
+
+
+FOUNDER = replace(local("n1"), founders=lambda: [NodeId("n1"), NodeId("n2")])
+
+
+@pytest.mark.parametrize(("version", "told"), [(2, [NodeId("n2"), NodeId("n1")]), (1, [])])
+def test_a_founder_tells_the_first_nodes_to_a_node_that_understands_it(version: int, told: list[NodeId]) -> None:
+    theirs = DialledHandshake(replace(local("n2"), versions=Versions(1, version)), NONCE_B)
+    run(dialler(FOUNDER), theirs)
+    assert theirs.peer is not None
+    assert theirs.peer.founders == digest_of(told)
+
+
+def test_the_proof_of_a_founder_does_not_hold_without_its_first_nodes() -> None:
+    ours, theirs = dialler(FOUNDER), DialledHandshake(local("n2"), NONCE_B)
+    challenge = theirs.receive(ours.hello())
+    assert challenge is not None
+    proof = ours.receive(challenge)
+    assert proof is not None
+    message = decode_handshake(proof).message
+    assert isinstance(message, FounderProof)
+    with pytest.raises(Refused, match="wrong_secret"):
+        theirs.receive(encode_handshake(Proof(message.mac)))
 
 
 def test_a_proof_sent_back_is_no_welcome() -> None:

@@ -297,5 +297,5 @@ def test_a_handshake_of_another_form_is_refused(body: bytes) -> None:
 
 
 def test_node_ids_pass_as_text() -> None:
-    assert len(HANDSHAKE_NUMBERS) == 5
+    assert len(HANDSHAKE_NUMBERS) == 6
     assert decode_handshake(encode_handshake(Refuse(NodeId("nœud"), "日本"))).message == Refuse("nœud", "日本")
