@@ -340,7 +340,15 @@ async def test_a_port_that_never_answers_is_given_up_and_reported(caplog: pytest
     server.close()
 
 
-@pytest.mark.parametrize("address", ["no-such-host.invalid:80", "a..b:80", "127.0.0.1:0", "[::ffff:0:0]:9"])
+NO_HOST = "x." * 130 + "invalid"
+"""Too long for a question to a name server, so it fails on this machine."""
+
+
+@pytest.mark.parametrize(
+    "address",
+    [f"{NO_HOST}:80", "a..b:80", "127.0.0.1:0", "[::1]:0"],
+    ids=["an unknown name", "no name", "no port", "no port of IPv6"],
+)
 async def test_an_address_that_leads_nowhere_is_tried_again(address: str) -> None:
     caller = Caller(address, TcpSettings(backoff_ms_min=1, backoff_ms_max=2))
     await caller.transport.start()
