@@ -65,7 +65,11 @@ def pytest_collection_finish() -> None:
 
     Each time it took a third of a second, and nodes in the same process elect another leader after half of that.
     """
-    gc.collect()
+    from hypothesis.internal.entropy import deterministic_PRNG
+
+    # At its first use, hypothesis asks the collector who holds its generator. In Python 3.14 it misses a frozen holder.
+    with deterministic_PRNG():
+        gc.collect()
     gc.freeze()
 
 

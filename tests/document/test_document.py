@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 
 import pytest
 from hypothesis import given, settings
@@ -124,7 +125,7 @@ def test_integers_reach_to_the_ends_of_int64(limit) -> None:
         (b"", "line 1, column 1"),
         (b"{", "line 1, column 2"),
         (b'{"a":1} x', "line 1, column 9: Extra data"),
-        (b'{"a":1,}', "line 1, column 8"),
+        (b'{"a":1,}', "line 1, column 7" if sys.version_info >= (3, 13) else "line 1, column 8"),
         (b'{"a":"\n"}', "line 1, column 7: Invalid control character"),
         (b"{'a':1}", "line 1, column 2"),
         (b'{"a":01}', "line 1, column 7"),
