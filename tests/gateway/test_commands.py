@@ -453,6 +453,7 @@ async def test_an_option_that_changes_nothing_is_accepted(client: Any, orders: A
     more = {
         "aggregate": {"pipeline": [], "cursor": {}},
         "createIndexes": {"indexes": [{"key": {"a": 1}, "name": "a"}]},
+        "insert": {"documents": [{}]},
     }
     database = client.admin if command == "listDatabases" else client.shop
     body = {command: arguments.get(command, "orders"), **more.get(command, {}), name: True}

@@ -164,3 +164,9 @@ async def test_a_write_concern_by_tags_is_refused_as_one_by_a_name_is(client: An
         command = {"insert": "orders", "documents": [{}], "writeConcern": {"w": mode}}
         assert await refusal(client.shop, command) == 79
     assert await orders.count_documents({}) == 0
+
+
+async def test_an_insert_as_mongorestore_sends_it_is_done(client: Any, orders: Any) -> None:
+    command = {"insert": "orders", "documents": DOCUMENTS, "ordered": False, "bypassEmptyTsReplacement": True}
+    assert (await client.shop.command(command))["n"] == len(DOCUMENTS)
+    assert await orders.find().to_list() == DOCUMENTS
