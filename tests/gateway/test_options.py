@@ -170,3 +170,14 @@ async def test_an_insert_as_mongorestore_sends_it_is_done(client: Any, orders: A
     command = {"insert": "orders", "documents": DOCUMENTS, "ordered": False, "bypassEmptyTsReplacement": True}
     assert (await client.shop.command(command))["n"] == len(DOCUMENTS)
     assert await orders.find().to_list() == DOCUMENTS
+
+
+async def test_only_an_empty_object_takes_a_schema_away(client: Any) -> None:
+    """The driver for JavaScript sends null for an option that is undefined."""
+    validator = {"$jsonSchema": {"required": ["name"]}}
+    people = await client.shop.create_collection("people", validator=validator)
+    await client.shop.command({"collMod": "people", "validator": None})
+    await client.shop.command({"collMod": "people", "validator": None, "validationAction": "warn"})
+    for wrong in ([], False, ""):
+        assert await refusal(client.shop, {"collMod": "people", "validator": wrong}) == 14
+    assert await people.options() == {"validator": validator, "validationLevel": "strict", "validationAction": "warn"}

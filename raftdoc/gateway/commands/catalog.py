@@ -192,7 +192,7 @@ class Catalog:
     async def modify(self, command: Command) -> Body:
         """Change the rules of a collection: with an empty validator it has none any more."""
         collection, options = command.collection(), _rules(command)
-        if "validator" in command.body and "schema" not in options:
+        if command.body.get("validator") == {}:
             # What becomes of a document that breaks a rule is nothing to say then.
             options = {"schema": None}
         try:
@@ -362,12 +362,14 @@ def _rules(command: Command) -> dict[str, object]:
         raise CommandRefused(f"validationAction must be error or warn, not {shown_bson(action)}", BAD_VALUE)
     options: dict[str, object] = {}
     validator = command.json("validator")
+    if validator is not None and not isinstance(validator, dict):
+        raise CommandRefused(f"validator must be an object, not {shown_bson(validator)}", TYPE_MISMATCH)
     if action == "warn" and not validator and command.name == "create":
         raise CommandRefused("validationAction: warn needs a validator, which collMod can set with it", INVALID_OPTIONS)
     if action is not None and (validator or command.name == "collMod"):
         options["on_violation"] = ACTIONS[action]
     if validator:
-        if not isinstance(validator, dict) or validator.keys() != {"$jsonSchema"}:
+        if validator.keys() != {"$jsonSchema"}:
             raise CommandRefused("a validator can only have a $jsonSchema", INVALID_OPTIONS)
         options["schema"] = validator["$jsonSchema"]
     return options
