@@ -181,3 +181,16 @@ async def test_only_an_empty_object_takes_a_schema_away(client: Any) -> None:
     for wrong in ([], False, ""):
         assert await refusal(client.shop, {"collMod": "people", "validator": wrong}) == 14
     assert await people.options() == {"validator": validator, "validationLevel": "strict", "validationAction": "warn"}
+
+
+@pytest.mark.parametrize(("index", "number"), [({"n": 1}, 181), (["once", "mistyped"], 27)])
+async def test_no_index_is_dropped_unless_the_command_says_which(
+    client: Any, orders: Any, index: Any, number: int
+) -> None:
+    await orders.create_index("n", name="once", unique=True)
+    await orders.create_index("n", name="some", partialFilterExpression={"open": True})
+    assert await refusal(client.shop, {"dropIndexes": "orders", "index": index}) == number
+    assert [*await orders.index_information()] == ["_id_", "once", "some"]
+    await client.shop.command({"dropIndexes": "orders", "index": ["some"]})
+    await client.shop.command({"dropIndexes": "orders", "index": {"n": 1}})
+    assert [*await orders.index_information()] == ["_id_"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -20,7 +20,13 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, INVALID_O
 from raftdoc.gateway.collations import Collation
 from raftdoc.gateway.command import Command, Row, checked_namespace, parse_namespace, shown_bson
 from raftdoc.gateway.databases import in_database
-from raftdoc.gateway.failures import ILLEGAL_OPERATION, NAMESPACE_NOT_FOUND, NOT_IN_TRANSACTIONS, CommandRefused
+from raftdoc.gateway.failures import (
+    ILLEGAL_OPERATION,
+    INDEX_NOT_FOUND,
+    NAMESPACE_NOT_FOUND,
+    NOT_IN_TRANSACTIONS,
+    CommandRefused,
+)
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.sizes import collection_stats
 from raftdoc.gateway.transactions import Transactions
@@ -33,6 +39,7 @@ from raftdoc.statemachine.outcome import Outcome
 
 INDEX_OPTIONS_CONFLICT: Final = 85
 NAMESPACE_EXISTS: Final = 48
+AMBIGUOUS_INDEX_KEY: Final = 181
 BUILD_LOOK_S: Final = 0.01
 BUILD_LOOK_S_MAX: Final = 0.5
 SIZED_AT_ONCE: Final = 64
@@ -381,18 +388,30 @@ def _missing(specifications: Iterable[dict[str, Any] | None], found: Iterable[In
     return sum([each is not None and each.get("name") not in names for each in specifications])
 
 
-def _names(wanted: object, found: Iterable[IndexDefinition]) -> list[str]:
-    """Return the names of the indexes that a command drops: a name, several, or the fields of one."""
+def _names(wanted: object, found: Sequence[IndexDefinition]) -> list[str]:
+    """Return the names of the indexes that a command drops: a name, several, or the fields of one.
+
+    Raises:
+        CommandRefused: one of them is not there, or several indexes have the fields.
+    """
     if isinstance(wanted, dict):
         fields = tuple(wanted.items())
-        wanted = next((each.name for each in found if each.fields == fields), None)
-        if wanted is None:
-            raise CommandRefused(f"can't find index with key: {dict(fields)}", 27)
+        alike = [each.name for each in found if each.fields == fields]
+        if not alike:
+            raise CommandRefused(f"can't find index with key: {wanted}", INDEX_NOT_FOUND)
+        if len(alike) > 1:
+            detail = f"the indexes {', '.join(alike)} have the key {wanted}: name the one to drop"
+            raise CommandRefused(detail, AMBIGUOUS_INDEX_KEY)
+        return alike
     names = [wanted] if isinstance(wanted, str) else wanted
     if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
         raise CommandRefused(f"index must be a name, an array of names, or an object, not {shown_bson(wanted)}")
     if ID_INDEX_NAME in names:
         raise CommandRefused("cannot drop _id index", INVALID_OPTIONS)
+    known = {each.name for each in found}
+    for name in names:
+        if name not in known:
+            raise CommandRefused(f"index not found with name [{name}]", INDEX_NOT_FOUND)
     return names
 
 
