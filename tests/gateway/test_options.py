@@ -194,3 +194,9 @@ async def test_no_index_is_dropped_unless_the_command_says_which(
     await client.shop.command({"dropIndexes": "orders", "index": ["some"]})
     await client.shop.command({"dropIndexes": "orders", "index": {"n": 1}})
     assert [*await orders.index_information()] == ["_id_"]
+
+
+@pytest.mark.parametrize("option", ["unique", "sparse"])
+async def test_a_text_is_no_truth_value_of_an_index(client: Any, option: str) -> None:
+    index = {"key": {"n": 1}, "name": "n", option: "false"}
+    assert await refusal(client.shop, {"createIndexes": "orders", "indexes": [index]}) == 14

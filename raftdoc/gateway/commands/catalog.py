@@ -18,7 +18,7 @@ from raftdoc.document import JsonValue, encode_json
 from raftdoc.errors import NOT_NOW, Conflict, DuplicateKey, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.collations import Collation
-from raftdoc.gateway.command import Command, Row, checked_namespace, parse_namespace, shown_bson
+from raftdoc.gateway.command import Command, Row, checked_namespace, flag_of, parse_namespace, shown_bson
 from raftdoc.gateway.databases import in_database
 from raftdoc.gateway.failures import (
     ILLEGAL_OPERATION,
@@ -440,7 +440,7 @@ def _specification(given: Any) -> dict[str, Any] | None:
     specification["fields"] = fields
     for name in ("unique", "sparse"):
         if name in specification:
-            specification[name] = bool(specification[name])
+            specification[name] = flag_of(given, name)
     if isinstance(specification.get("expire_after_s"), float):
         specification["expire_after_s"] = int(specification["expire_after_s"])
     return specification
