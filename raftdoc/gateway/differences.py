@@ -23,7 +23,7 @@ def difference(before: dict[str, Any], after: dict[str, Any], path: str = "") ->
             found.updated[place] = value
             continue
         old = before[name]
-        if is_object(old) and is_object(value):
+        if is_object(old) and is_object(value) and _can_paths_tell(old, value):
             below = difference(old, value, f"{place}.")
             found.updated.update(below.updated)
             found.removed.extend(below.removed)
@@ -32,3 +32,19 @@ def difference(before: dict[str, Any], after: dict[str, Any], path: str = "") ->
             found.updated[place] = value
     found.removed.extend([path + name for name in before if name not in after])
     return found
+
+
+def _can_paths_tell(before: dict[str, Any], after: dict[str, Any]) -> bool:
+    """Return whether a reader that sets and removes the changed members by their paths gets the new object.
+
+    A path cannot have a name that is empty or has a dot. It cannot move a member either, and objects whose members have
+    another order are not equal.
+    """
+    kept = [name for name in before if name in after]
+    if [*after][: len(kept)] != kept:
+        return False
+    return all(
+        name in before and name in after and encode_json(before[name]) == encode_json(after[name])
+        for name in before.keys() | after.keys()
+        if not name or "." in name
+    )

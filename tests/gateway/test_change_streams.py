@@ -218,3 +218,23 @@ def test_a_difference_names_paths() -> None:
     updated, removed = difference(before, after)
     assert updated == {"a": 1.0, "b.x": 2, "e": [1, 2], "f": {"$oid": "1" * 24}, "g": True, "h": [False]}
     assert removed == ["b.d"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ({}, {"example.com": 1}),
+        ({"example.com": 1}, {"example.com": 2}),
+        ({"example.com": {"n": 1}}, {"example.com": {"n": 2}}),
+        ({"example.com": 1, "n": 1}, {"n": 1}),
+        ({"": 1}, {"": 2}),
+        ({"x": 1, "y": 2}, {"y": 2, "x": 1}),
+        ({"y": 2}, {"x": 1, "y": 2}),
+    ],
+)
+def test_an_object_is_told_as_a_whole_if_paths_would_make_another_one(old: Any, new: Any) -> None:
+    assert difference({"a": {"b": old}}, {"a": {"b": new}}) == ({"a.b": new}, [])
+
+
+def test_a_name_with_a_dot_that_has_not_changed_leaves_the_paths_as_they_are() -> None:
+    assert difference({"a": {"x.y": 1, "n": 1}}, {"a": {"x.y": 1, "n": 2}}) == ({"a.n": 2}, [])
