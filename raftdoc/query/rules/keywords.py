@@ -81,6 +81,9 @@ def bson_type_check(value: JsonValue, at: str) -> Check:
         if name not in TYPE_NAMES:
             refuse(f"there is no bsonType {name[:60]!r}; there is: {', '.join(sorted(TYPE_NAMES))}", at)
     accepted = frozenset(names) | (NUMBER_TYPES if "number" in names else frozenset())
+    if "long" in names:
+        # A document does not keep whether a small integer was written as a long.
+        accepted |= {"int"}
     return _type_check([f"of the type {name}" for name in names], accepted, frozenset(), at, takes_whole=False)
 
 
