@@ -7,6 +7,9 @@
                                            of the filter: no document at all. An earlier database of the name was
                                            another group: what was read there is no longer so
 
+A filter that names ids is checked only in the parts of these. So SINCE ends with the `near` of its collection, if the
+proposer has chosen the parts by one: a group that knows better refuses the command.
+
 In the command, each check is preceded by the position of its collection. A filter consists of comparisons and logic,
 which every replica evaluates alike: see `query.filters.portable`.
 """
@@ -43,3 +46,8 @@ def matches(key: bytes, filter: JsonValue) -> Check:
 
 def unchanged(filter: JsonValue, indexes: Iterable[tuple[GroupId, Index]]) -> Check:
     return int(CheckKind.SINCE), None if filter is None else encode_json(filter), tuple(indexes)
+
+
+def placed(check: Check, near: str | None) -> Check:
+    """Return a check as it goes to the groups that were chosen by this `near` of its collection."""
+    return (*check, near) if check[0] == CheckKind.SINCE and near is not None else check

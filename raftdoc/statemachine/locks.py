@@ -162,7 +162,7 @@ def judge_beside_locks(target: DatabaseSlice, fields: Transaction) -> None:
     Raises:
         Undecided: one of them does.
     """
-    for number, kind, subject, _ in fields.checks:
+    for number, kind, subject, *_ in fields.checks:
         name = fields.collections[number]
         if kind != CheckKind.SINCE:
             lock = lock_of(target.staged, (name, subject))

@@ -28,6 +28,7 @@ from raftdoc.statemachine.service import (
     NONE,
     PLAIN,
     Service,
+    Spread,
     spread_of,
 )
 
@@ -95,16 +96,16 @@ def _of_own(handler: Handler[DatabaseSlice], documents_of: Callable[[Command], D
 
 
 def _of_own_collections(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
-    """Return a handler that refuses checks of whole collections of which this group never has a document."""
+    """Return a handler that refuses checks of queries if their proposer is wrong about where the documents are."""
 
     def handle(target: DatabaseSlice, command: Command) -> Outcome:
         service = target.service
         assert service is not None, command[0]
         _, _, _, names, checks, *_ = command
-        for name in [names[check[0]] for check in checks if check[1] == CheckKind.SINCE]:
-            collection = target.collection(name)
+        for number, _, _, _, *near in [check for check in checks if check[1] == CheckKind.SINCE]:
+            collection = target.collection(names[number])
             spread = PLAIN if collection is None else spread_of(collection.options)
-            if spread.is_whole != (service.span is None):
+            if spread != Spread(near[0] if near else None, is_whole=service.span is None):
                 raise Undecided(Outcome(MOVED, data=spread, time_ms=target.staged.time_ms))
             _check_open(target, collection, command)
         return handler(target, command)

@@ -109,7 +109,7 @@ def _lock(target: DatabaseSlice, id: bytes, operation: int, new: bytes | None) -
 
 def _checked(fields: Transaction, id: bytes) -> dict[Document, Lock]:
     """Return the locks for the documents that were checked."""
-    checks = [(fields.collections[number], id_key) for number, kind, id_key, _ in fields.checks if kind != SINCE]
+    checks = [(fields.collections[number], id_key) for number, kind, id_key, *_ in fields.checks if kind != SINCE]
     return dict.fromkeys(checks, Lock((id,)))
 
 
@@ -123,7 +123,7 @@ def _hold(target: DatabaseSlice, id: bytes, locks: dict[Document, Lock], fields:
         staged.put_meta(lock_key(staged.keys, document), msgpack.packb(shared))
         byte_count += len(lock.document or b"")
     conditions: dict[str, list[bytes | None]] = {}
-    for number, kind, filter, _ in fields.checks:
+    for number, kind, filter, *_ in fields.checks:
         if kind == SINCE:
             conditions.setdefault(fields.collections[number], []).append(filter)
     for name, filters in conditions.items():

@@ -71,7 +71,7 @@ def judge(target: DatabaseSlice, fields: Transaction) -> Outcome | None:
     failed, queries = set[int](), []
     stop_bytes = staged.work_bytes + LIMIT_OF_ATOMIC.work_bytes
     for position, (collection, *check) in enumerate(fields.checks):
-        name, (kind, subject, argument) = fields.collections[collection], check
+        name, (kind, subject, argument, *_) = fields.collections[collection], check
         try:
             if kind == CheckKind.SINCE:
                 queries.append(query_of(position, name, subject, dict(argument).get(staged.keys.group)))

@@ -21,6 +21,7 @@ from raftdoc.database.transactions.bulks import JoinedBulks
 from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import JsonValue, id_key, with_id
+from raftdoc.document.place import part_of, place_of
 from raftdoc.errors import AccessDenied, DuplicateKey, KeyExpired, TooLarge, TransactionConflict
 from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, TRANSACTION_MS
@@ -290,6 +291,35 @@ async def commit_what_was_read(world: World, asked: Asked[Any], filter: JsonValu
             assert tries_left
         else:
             return
+
+
+def part(id: str, near: str | None = None) -> int:
+    return part_of(place_of(id_key(id), near), 3)
+
+
+def near_ids(name: str) -> list[str]:
+    """Return ids that are in the part of an account only if their collection is `near`."""
+    return [id for number in range(20) if part(id := f"{name}/{number}") != part(name)]
+
+
+async def test_a_query_is_checked_where_its_documents_are_also_by_a_node_that_does_not_know_them_as_near(
+    world: World,
+) -> None:
+    """The answer to a join names all parts, and that to a query by id only one."""
+    first, id = world.database("n1"), near_ids(NAMES[0])[0]
+    await first.create_collection(world.request(), "bank", "loans", {"near": "/"})
+    await commit_what_was_read(world, Asked.of(parse_find({}), find_work), {})
+
+    async def read(*stages: JsonValue) -> list[TransactionCheck]:
+        seen, pipeline = world.request(), parse_aggregate({"pipeline": [{"$match": {"_id": id}}, *stages]})
+        await first.run_query(seen, "bank", "loans", Asked.of(pipeline, aggregate_work), max_time_ms=None)
+        return [TransactionCheck("loans", None, checks.unchanged({"_id": id}, seen.indexes))]
+
+    no_loan, writes = await read({"$unionWith": "accounts"}), [add(NAMES[0], 1)]
+    await first.commit_transaction(world.request(), "bank", no_loan, [*writes, insert("loans", id)], bytes_max=MIB)
+    with pytest.raises(TransactionConflict):
+        await world.database("n2").commit_transaction(world.request(), "bank", no_loan, writes, bytes_max=MIB)
+    await world.database("n3").commit_transaction(world.request(), "bank", await read(), writes, bytes_max=MIB)
 
 
 class MovedClock(SystemClock):

@@ -34,7 +34,7 @@ from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spread.targets import parts_for
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.checks import CheckKind
+from raftdoc.statemachine.checks import CheckKind, placed
 from raftdoc.statemachine.commands import Part
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.service import is_claim
@@ -198,8 +198,10 @@ class GroupTransactions:
         for position, (collection, item) in enumerate(writes):
             if position not in refused:
                 written.setdefault(self._group(database, collection, item.id), []).append(position)
+        spread = partial(self._places.spread, database)
+        sent = [each._replace(check=placed(each.check, spread(each.collection).near)) for each in checks]
         return {
-            group: _part(checks, writes, checked.get(group, ()), written.get(group, ()))
+            group: _part(sent, writes, checked.get(group, ()), written.get(group, ()))
             for group in sorted({*checked, *written})
         }
 
