@@ -15,6 +15,7 @@ from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.prepare_commands import ABORTED, end, is_over, renumbered
 from raftdoc.statemachine.refusal import Undecided
+from raftdoc.statemachine.transaction_commands import Transaction, judge
 from raftdoc.storage.keyspace import KeyKind
 
 
@@ -23,6 +24,9 @@ def decide(target: DatabaseSlice, command: Command) -> Outcome:
     staged = target.staged
     if refusal is not None:
         # Another group has refused its part. The key remembers that, unless it remembers a commit.
+        conflict = judge(target, Transaction(*transaction))
+        if conflict is not None:
+            return renumbered(conflict, numbers)
         code, data = refusal
         return Outcome(code, data=data, time_ms=staged.time_ms)
     decision = staged.keys.transaction(KeyKind.DECISION, id)

@@ -81,6 +81,15 @@ async def sums(world: World, on: str) -> list[int]:
     return [(await get(world, on, "accounts", name))["sum"] for name in NAMES]
 
 
+def part(id: str) -> int:
+    """Return the part of a document of an ordinary collection."""
+    return part_of(place_of(id_key(id), None), 3)
+
+
+def one_of_each_part() -> list[str]:
+    return list({part(name): name for name in NAMES}.values())
+
+
 def is_at_rest(world: World) -> bool:
     machines = [replica.machine for process in world.processes.values() for replica in process.node.replicas.values()]
     return not any(getattr(machine, "transactions", None) for machine in machines)
@@ -112,6 +121,24 @@ async def test_a_refusal_names_the_check_or_the_write_and_nothing_is_done(world:
     assert taken.value.detail.startswith("write 9, document account-5 of accounts")
     assert taken.value.pointer == "/writes/8/insert"
     assert await sums(world, "n2") == before
+
+
+async def test_checks_that_do_not_hold_come_before_a_write_that_is_refused_whichever_groups_have_them(
+    world: World,
+) -> None:
+    """A program reads a counter, and inserts a document with the next number. If another one was quicker, it is to
+    read again."""
+    database = world.database("n1")
+    await database.create_collection(world.request(), "bank", "counters", {"whole": True})
+    in_home = TransactionCheck("counters", "next", checks.revision(id_key("next"), 1))
+    in_parts = [has(name, START + 1) for name in one_of_each_part()]
+    for taken in one_of_each_part():
+        for wrong in [*in_parts, in_home]:
+            with pytest.raises(TransactionConflict) as refused:
+                await database.commit_transaction(
+                    world.request(), "bank", [has(taken, 0), wrong], [insert("accounts", taken)], bytes_max=MIB
+                )
+            assert [position for position, _ in refused.value.failed] == [1]
 
 
 async def test_a_transaction_is_done_once_under_its_key_whoever_repeats_it(world: World) -> None:
@@ -291,10 +318,6 @@ async def commit_what_was_read(world: World, asked: Asked[Any], filter: JsonValu
             assert tries_left
         else:
             return
-
-
-def part(id: str, near: str | None = None) -> int:
-    return part_of(place_of(id_key(id), near), 3)
 
 
 def near_ids(name: str) -> list[str]:

@@ -24,6 +24,7 @@ from raftdoc.statemachine.locks import BUSY, LOCKED
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.prepare_commands import ABORTED
 from raftdoc.statemachine.service import MOVED
+from raftdoc.statemachine.transaction_commands import CONFLICT
 
 Ask: TypeAlias = Callable[[GroupId, bytes, int], Awaitable[Outcome]]
 """`ask(group, command, deadline_ns)` returns the outcome of a command that may be applied twice."""
@@ -35,6 +36,9 @@ FORGET_AFTER_S: Final = 0.1
 UNSETTLED: Final = frozenset((KeyAhead.code, KeyExpired.code, KeyReused.code, KeysFull.code, MOVED))
 """The codes with which home refuses a decision without remembering it: another copy of the message may have committed
 the transaction, or may still do it."""
+BEFORE_WRITES: Final = frozenset((CONFLICT, LOCKED, BUSY, ABORTED, MOVED))
+"""The codes of a group whose checks do not hold, or were not judged. They count before a write that another group
+refuses: the sender may have made this write from what is no longer so, and is to read again."""
 SLOW_COUNT_MAX: Final = 4
 """With that, an attempt may take half of TRANSACTION_MS."""
 WAIT_S_MIN: Final = 0.002
@@ -118,7 +122,8 @@ class Coordinator:
         is_committed: bool | None = False
         try:
             votes = await self._prepare(id, work, deadline_ns, is_patient=is_patient)
-            refused = next((vote for vote in votes.values() if not vote.is_ok), None)
+            refusals = [vote for vote in votes.values() if not vote.is_ok]
+            refused = min(refusals, key=lambda vote: vote.code not in BEFORE_WRITES, default=None)
             if refused is not None:
                 _check_decided(refused)
                 if refused.code == MOVED or refused.code in work.undecided:
@@ -144,7 +149,7 @@ class Coordinator:
                 self._begin(self._finish(id, work, is_committed=is_committed))
 
     async def _prepare(self, id: bytes, work: Work, deadline_ns: int, *, is_patient: bool) -> dict[GroupId, Outcome]:
-        """Return the votes. The last one may be a refusal; then some groups were not asked."""
+        """Return the votes. The last one may have a code of BEFORE_WRITES; then some groups were not asked."""
         asked = {
             group: commands.prepare(id, part, bytes_max=work.bytes_max) for group, part in sorted(work.parts.items())
         }
@@ -154,7 +159,7 @@ class Coordinator:
         votes: dict[GroupId, Outcome] = {}
         for group, command in asked.items():
             vote = votes[group] = await self._wait_for(work, group, command, deadline_ns)
-            if not vote.is_ok:
+            if vote.code in BEFORE_WRITES:
                 break
         return votes
 
@@ -172,7 +177,7 @@ class Coordinator:
         refusal = None if refused is None else (refused.code, refused.data)
         command = commands.decide(
             id,
-            work.own if refused is None else Part(),
+            work.own if refused is None else Part(work.own.checks, numbers=work.own.numbers),
             groups=tuple(work.parts),
             results=merged_results(work, votes) if refused is None else (),
             refusal=refusal,
