@@ -76,6 +76,11 @@ def is_done(fate: Fate | None) -> bool:
     return fate.is_finished or bool(fate.done)
 
 
+def has_succeeded(fate: Fate | None) -> bool:
+    """Return whether a group has done a write, and did not refuse it."""
+    return fate is not None and is_done(fate) and fate.outcome.is_ok
+
+
 class _Tally(NamedTuple):
     """What the results of a bulk say."""
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import nullcontext, suppress
 from random import Random
 from typing import Any, cast
 
@@ -88,6 +88,11 @@ def part(id: str) -> int:
 
 def one_of_each_part() -> list[str]:
     return list({part(name): name for name in NAMES}.values())
+
+
+def near_ids(name: str) -> list[str]:
+    """Return ids that are in the part of an account only if their collection is `near`."""
+    return [id for number in range(20) if part(id := f"{name}/{number}") != part(name)]
 
 
 def is_at_rest(world: World) -> bool:
@@ -201,6 +206,51 @@ async def test_a_transaction_is_not_done_again_when_its_part_has_forgotten_the_k
         # The next entry forgets what has expired.
         await world.database("n1").commit_transaction(world.request(), "bank", [], [add(NAMES[0], 1)], bytes_max=MIB)
     assert (await sums(world, "n2"))[0] == START + 3
+
+
+@pytest.mark.parametrize("options", [{"whole": True}, {"near": "/"}], ids=["whole", "near"])
+async def test_a_transaction_is_neither_denied_nor_done_again_after_the_drop_of_a_collection_that_it_needs(
+    world: World, options: dict[str, object]
+) -> None:
+    """Documents of a missing collection are looked for in other groups, so the retry is divided in another way."""
+    first = world.database("n1")
+
+    def commit(node: str, key: str) -> Awaitable[BulkResult]:
+        request = world.request(key=key)
+        request.is_key_fresh = True
+        return world.database(node).commit_transaction(request, "bank", *asked[key], bytes_max=MIB)
+
+    def absent(id: str) -> TransactionCheck:
+        return TransactionCheck("loans", id, checks.revision(id_key(id), 0))
+
+    await first.create_collection(world.request(), "bank", "loans", options)
+    asked: dict[str, tuple[list[TransactionCheck], list[TransactionWrite]]] = {}
+    for name in one_of_each_part():
+        old, none, *_ = near_ids(name)
+        await first.commit_transaction(world.request(), "bank", [], [insert("loans", old)], bytes_max=MIB)
+        there = TransactionCheck("loans", old, checks.matches(id_key(old), {}))
+        deletion = TransactionWrite("loans", BulkItem(old, update_steps.delete(id_key(old)), None, 0))
+        asked |= {
+            f"absent here {name}": ([absent(name)], [add(name, 1)]),
+            f"absent elsewhere {name}": ([absent(none)], [add(name, 1)]),
+            f"there {name}": ([there], [add(name, 1)]),
+            f"deletion {name}": ([], [deletion]),
+        }
+        if "near" in options:
+            asked[f"insert {name}"] = [absent(none)], [add(name, 1), insert("loans", name)]
+    for key in asked:
+        await commit("n1", key)
+    before = await sums(world, "n1")
+    await first.drop_collection(world.request(), "bank", "loans")
+    for key in asked:
+        for node in ("n2", "n3"):
+            with suppress(KeyExpired):
+                assert (await commit(node, key)).replayed, key
+        assert (await first.request_outcome(world.request(), "bank", key)).outcome.is_ok, key
+    assert await sums(world, "n1") == before
+    asked["new"] = [there], [add(NAMES[0], 1)]
+    with pytest.raises(TransactionConflict):
+        await commit("n1", "new")
 
 
 async def test_a_step_of_a_long_request_is_done_though_its_part_has_forgotten_newer_keys(world: World) -> None:
@@ -318,11 +368,6 @@ async def commit_what_was_read(world: World, asked: Asked[Any], filter: JsonValu
             assert tries_left
         else:
             return
-
-
-def near_ids(name: str) -> list[str]:
-    """Return ids that are in the part of an account only if their collection is `near`."""
-    return [id for number in range(20) if part(id := f"{name}/{number}") != part(name)]
 
 
 async def test_a_query_is_checked_where_its_documents_are_also_by_a_node_that_does_not_know_them_as_near(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
@@ -17,7 +17,7 @@ from raftdoc.cluster.directory import Directory, database_machine
 from raftdoc.database.calls.values import COLLECTION, COLLECTIONS, REQUEST, UNSETTLED, Unsettled
 from raftdoc.database.outcomes import CLAIMED_EARLIER, result_of
 from raftdoc.database.places import Places
-from raftdoc.database.request_fates import Fate, is_done
+from raftdoc.database.request_fates import Fate, has_succeeded, is_done
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.router import Router
@@ -245,6 +245,26 @@ class Home:
         if any(map(is_done, await together(self._remembered(request, database, part) for part in others))):
             raise KeyExpired(CLAIMED_EARLIER)
         return False
+
+    async def refuse_if_done(self, request: Request, database: str, collections: Iterable[str], group: GroupId) -> None:
+        """Look for a transaction in all other groups, if one group does not have all of its collections.
+
+        Raises:
+            KeyExpired: one of them has done it, under a key that was made for this request alone.
+        """
+        if not request.is_key_fresh or request.idempotency is None:
+            return
+        own = self._road.own_request(request.deadline_ns)
+        try:
+            await together(self._road.do_in(group, COLLECTION, own, database, name) for name in collections)
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            record = await self._places.record(database, deadline_ns=request.deadline_ns)
+            others = [other for other in (record.group, *record.parts) if other != group]
+            fates = await together(self._remembered(request, database, other) for other in others)
+            if any(map(has_succeeded, fates)):
+                raise KeyExpired(CLAIMED_EARLIER) from None
 
     async def _create(self, request: Request, database: str, collection: str) -> None:
         """Create a collection for a first write."""

@@ -18,7 +18,7 @@ from raftdoc.database.parts.changes import together_changed
 from raftdoc.database.parts.home import Home
 from raftdoc.database.places import Places
 from raftdoc.database.reads import Reads
-from raftdoc.database.request_fates import Fate, fate_of_parts, is_done, progress_of_change
+from raftdoc.database.request_fates import Fate, fate_of_parts, has_succeeded, is_done, progress_of_change
 from raftdoc.database.requests import OperationInfo, PartInfo, Request
 from raftdoc.database.road import Road
 from raftdoc.database.together import together
@@ -262,7 +262,7 @@ class PartOperations:
         if claim is not None and claim.groups is not None:
             return fate_of_parts(claim, done)
         # After a drop, a first step or a retry may have come to another group than the one that did the write.
-        return max(done, key=is_done)
+        return max(done, key=lambda fate: (has_succeeded(fate), is_done(fate)))
 
     async def changes(self, request: Request, database: str) -> ChangesInfo:
         """Return the settings of the change logs, which are those of home, and the size of all."""

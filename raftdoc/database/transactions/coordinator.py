@@ -69,7 +69,7 @@ class Decided(NamedTuple):
     """The answer to the whole request. Nothing is decided if its code is one of `Work.undecided`, or `moved`: a group
     does not have a document."""
     answers: Mapping[GroupId, Outcome]
-    """What each group has answered. A later read must have seen its entry."""
+    """What each group has answered; first the one that has decided. A later read must have seen its entry."""
 
 
 class _Lost(Exception):

@@ -3,6 +3,10 @@
 If one group has them all, it is one command there, as in a database with one part. Otherwise the coordinator has each
 group prepare its part, and the home group decide. A key that a caller chose is always decided in the home group: the
 same program may write elsewhere when it runs again.
+
+A key that was made for one request is known only to the group that has decided. After the drop of a collection, a retry
+may be divided in another way, and be decided elsewhere. So a transaction that needs the collection looks for an earlier
+attempt before it is refused, and before it creates the collection. One that could do without is decided in home.
 """
 
 from __future__ import annotations
@@ -86,6 +90,8 @@ class GroupTransactions:
             RaftdocError: a group does not answer. `outcome` says whether the transaction may still be committed.
         """
         commands.check_counts(len(checks), len(writes))
+        collections = dict.fromkeys([check.collection for check in checks] + [write.collection for write in writes])
+        needs_home = _checks_absence_elsewhere(checks, writes)
         attempt = 0
         while True:
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
@@ -94,7 +100,7 @@ class GroupTransactions:
             for position, result in refused.items():
                 results[position] = encode_results([result])[0]
             outcome, answers = await self._commit(
-                request, database, record.group, parts, results, bytes_max, answer, undecided
+                request, database, record.group, parts, results, bytes_max, answer, undecided, needs_home=needs_home
             )
             if outcome.code != Moved.code:
                 for group, told in answers.items():
@@ -103,8 +109,11 @@ class GroupTransactions:
                 if outcome.is_ok and not isinstance(outcome.data, dict):
                     # Home did the write as that of one group: the collection was created again since then.
                     raise KeyExpired(CLAIMED_EARLIER)
+                if writes and answers and not outcome.is_ok:
+                    await self._home.refuse_if_done(request, database, collections, next(iter(answers)))
                 return outcome
-            await self._learn(request, database, checks, writes)
+            await self._home.refuse_if_done(request, database, collections, record.group)
+            await self._learn(request, database, collections, writes)
             if undecided:
                 # What was found may have to be looked for elsewhere.
                 return Outcome(PreconditionFailed.code)
@@ -147,11 +156,13 @@ class GroupTransactions:
         bytes_max: int,
         answer: bytes | None,
         undecided: Collection[str],
+        *,
+        needs_home: bool,
     ) -> Decided:
         key, ask = request.idempotency, partial(self._send, request, database)
         is_alone = len(parts) == 1 and home not in parts and not any(results)
         in_part = partial(self._commit_in_part, request, database, dict(parts), bytes_max, answer)
-        if is_alone and (key is None or (request.is_key_fresh and not undecided)):
+        if is_alone and (key is None or (request.is_key_fresh and not undecided and not needs_home)):
             decided = await in_part()
             if not is_claim(decided.outcome.data):
                 return decided
@@ -221,13 +232,12 @@ class GroupTransactions:
         self,
         request: Request,
         database: str,
-        checks: Sequence[TransactionCheck],
+        collections: Collection[str],
         writes: Sequence[TransactionWrite],
     ) -> None:
         """Learn how all collections are spread, and create those that documents are created in."""
         created = {write.collection for write in writes if creates_document(write.item.step)}
-        names = [check.collection for check in checks] + [write.collection for write in writes]
-        for collection in dict.fromkeys(names):
+        for collection in collections:
             ids = [write.item.id for write in writes if write.collection == collection]
             await self._home.learn(request, database, collection, creates=collection in created, ids=ids)
 
@@ -236,6 +246,12 @@ class GroupTransactions:
         key = timed_uuid(self._time_ms(), self._random.getrandbits(UUID_REST_BITS))
         # It is kept as long as others: when a key is forgotten, all unknown ones of its time are refused.
         return Idempotency(key, NO_FINGERPRINT)
+
+
+def _checks_absence_elsewhere(checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]) -> bool:
+    """Return whether a transaction checks that a document is absent, and writes only in other collections."""
+    absent = {name for name, _, (kind, _, revision) in checks if kind == CheckKind.REVISION and not revision}
+    return bool(writes) and not absent <= {write.collection for write in writes}
 
 
 async def _ask_beside(
