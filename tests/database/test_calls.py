@@ -20,11 +20,24 @@ from raftdoc.database.calls.caller import Caller
 from raftdoc.database.calls.faults import decode_fault, encode_fault
 from raftdoc.database.calls.pieces import Incoming, Outgoing, Piece
 from raftdoc.database.calls.route import Attempts, goes_on
-from raftdoc.database.calls.values import CHANGE, COLLECTIONS, FOLLOW, GET, decode_answer, encode_call
+from raftdoc.database.calls.values import (
+    CHANGE,
+    COLLECTION,
+    COLLECTIONS,
+    CREATE_COLLECTION,
+    FOLLOW,
+    GET,
+    SET_COLLECTION,
+    Kind,
+    decode_answer,
+    encode_answer,
+    encode_call,
+)
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import Reached
 from raftdoc.database.requests import Request
 from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.updates.task import Changed, RefusedUpdate
 from raftdoc.errors import (
     CATALOGUE,
     DeadlineExceeded,
@@ -45,9 +58,28 @@ from raftdoc.limits import (
     NS_PER_S,
 )
 from raftdoc.node.clock import SystemClock
-from raftdoc.statemachine.outcome import Idempotency, StoredDocument
+from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, Outcome, StoredDocument
 
 GROUP = GroupId(7)
+
+# Results ------------------------------------------------------------------------------------------
+
+
+def test_arrays_in_the_json_of_a_result_arrive_as_lists() -> None:
+    """The gateway looks for dates and their like only in lists: a driver got `{"$date": ...}` from some nodes."""
+
+    def travelled(kind: Kind[Any], result: object) -> Any:
+        return decode_answer(kind, encode_answer(kind, Request(0), result), Request(0))
+
+    days: Any = [{"$date": "2020-01-01T00:00:00Z"}]
+    info = CollectionInfo("orders", 1, 0, 0, 0, {"schema": {"properties": {"day": {"enum": days}}}})
+    assert (travelled(COLLECTION, info), travelled(COLLECTIONS, [info])) == (info, [info])
+    for kind in (CREATE_COLLECTION, SET_COLLECTION):
+        assert travelled(kind, (Outcome("ok"), info))[1] == info
+    id = {"days": days}
+    changed = travelled(CHANGE, Changed(upserted_id=id, errors=[RefusedUpdate(id, errors.Conflict("no"))]))
+    assert (changed.upserted_id, changed.errors[0].id) == (id, id)
+
 
 # Errors -------------------------------------------------------------------------------------------
 

@@ -129,13 +129,19 @@ def _with_lists(value: Plain) -> Plain:
     return value
 
 
+def _decode_collection(value: Plain) -> CollectionInfo:
+    info = CollectionInfo(*value)
+    return info._replace(options=_with_lists(info.options))
+
+
 def _encode_changed(changed: Changed) -> Plain:
     members = {field.name: getattr(changed, field.name) for field in fields(changed)}
     return members | {"errors": [(refused.id, encode_fault(refused.error)) for refused in changed.errors]}
 
 
 def _decode_changed(value: Plain) -> Changed:
-    refused = [RefusedUpdate(id_, decode_fault(*fault)) for id_, fault in value.pop("errors")]
+    refused = [RefusedUpdate(_with_lists(id_), decode_fault(*fault)) for id_, fault in value.pop("errors")]
+    value["upserted_id"] = _with_lists(value["upserted_id"])
     return Changed(**value, errors=refused)
 
 
@@ -227,11 +233,11 @@ CHANGE: Final[Kind[Changed]] = Kind(
     decode_arguments=_decode_wanted,
 )
 COLLECTIONS: Final[Kind[list[CollectionInfo]]] = Kind(
-    "collections", _same, lambda value: [CollectionInfo(*info) for info in value]
+    "collections", _same, lambda value: [_decode_collection(info) for info in value]
 )
-COLLECTION: Final[Kind[CollectionInfo]] = Kind("collection", _same, lambda value: CollectionInfo(*value))
+COLLECTION: Final[Kind[CollectionInfo]] = Kind("collection", _same, _decode_collection)
 CREATE_COLLECTION: Final[Kind[tuple[Outcome, CollectionInfo]]] = Kind(
-    "create_collection", _same, lambda value: (Outcome(*value[0]), CollectionInfo(*value[1])), is_write=True
+    "create_collection", _same, lambda value: (Outcome(*value[0]), _decode_collection(value[1])), is_write=True
 )
 CHANGES: Final[Kind[ChangesInfo]] = Kind("changes", _same, lambda value: ChangesInfo(*value))
 SET_COLLECTION: Final[Kind[tuple[Outcome, CollectionInfo]]] = Kind(
