@@ -244,6 +244,30 @@ def test_a_user_who_is_changed_keeps_the_digits_of_the_rights(browser: Browser, 
     assert look.faults == []
 
 
+def test_adding_a_user_or_a_role_does_not_replace_one_that_exists(browser: Browser, locked: LocalCluster) -> None:
+    with Client(locked.urls, user="ada", password="correct horse") as client:
+        look = look_at(browser, locked.urls[0])
+        page = look.at("operations/users")
+        log_in(page, "correct horse")
+        page.get_by_role("button", name="Add a user").click()
+        # The list on the page does not have this user.
+        client.create_user("dan", roles=["read"])
+        page.get_by_label("Name").fill("dan")
+        page.get_by_role("button", name="Add", exact=True).click()
+        expect(page.get_by_text("There is a user dan already")).to_be_visible()
+        assert client.user("dan")["roles"] == ["read"]
+        page.get_by_role("button", name="Cancel").click()
+        for verb in ("read", "write"):
+            page.get_by_role("button", name="Add a role").click()
+            page.get_by_label("Name").fill("clerk")
+            page.get_by_label("Rights (JSON)").fill(f'[{{"database": "shop", "verbs": ["{verb}"]}}]')
+            page.get_by_role("button", name="Add", exact=True).click()
+        expect(page.get_by_text("There is a role clerk already")).to_be_visible()
+        assert "write" not in str(client.role("clerk")["grants"])
+    page.context.close()
+    assert look.faults == []
+
+
 def test_a_new_password_brings_no_rights_back_that_were_taken(browser: Browser, locked: LocalCluster) -> None:
     with Client(locked.urls, user="ada", password="correct horse") as client:
         client.create_user("cid", roles=["read"], grants=[{"database": "shop", "verbs": ["write"]}])

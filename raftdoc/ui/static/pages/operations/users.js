@@ -101,6 +101,22 @@ function tellPending({ pending }) {
 }
 
 /**
+ * Refuse a name that is taken: a PUT would replace its rights. The list on the page may be too old to tell.
+ *
+ * @param {"user" | "role"} kind
+ * @param {string} name
+ */
+async function checkIsNew(kind, name) {
+  try {
+    await api.get(api.path(`${kind}s`, name));
+  } catch (error) {
+    if (error instanceof api.Problem && error.status === 404) return;
+    throw error;
+  }
+  throw new Error(`There is a ${kind} ${name} already. It stays as it is: choose another name.`);
+}
+
+/**
  * @param {any | null} user null: a new one
  * @param {boolean} isFirst
  * @param {Look} look
@@ -125,6 +141,7 @@ function editUser(user, isFirst, look) {
       // Rights that were not edited are not sent: somebody else may have taken them since the list was read.
       const rights = Object.entries({ roles: namesIn(roles.value), grants: readGrants(grants.value) }).filter(([member, value]) => !user || !same(value, user[member]));
       const body = { ...Object.fromEntries(rights), ...(password.value ? { password: password.value } : {}) };
+      if (!user) await checkIsNew("user", name.value.trim());
       tellPending(await api.call(user ? "PATCH" : "PUT", api.path("users", user?.name ?? name.value.trim()), body));
       if (isFirst) store.set({ me: await api.get("/v1/me") });
       await look();
@@ -146,6 +163,7 @@ function editRole(role, look) {
     isWide: true,
     content: [!role && field("Name", name), field("Rights (JSON)", grants, GRANTS_HELP)],
     submit: async () => {
+      if (!role) await checkIsNew("role", name.value.trim());
       tellPending(await api.call("PUT", api.path("roles", role?.name ?? name.value.trim()), { grants: readGrants(grants.value) }));
       await look();
     },
