@@ -221,6 +221,27 @@ def test_what_is_typed_while_a_document_is_saved_stays(look: Look, raftdoc_datab
     assert goods.get("pen") == {"_id": "pen", "n": 12}
 
 
+def test_what_is_typed_during_a_save_stays_if_it_meets_a_conflict(
+    look: Look, raftdoc_database: Any, goods: Any
+) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods?id=%22pen%22")
+    text = text_of(page)
+    expect(text).to_have_value(re.compile("Pen"))
+    goods.update_one({"_id": "pen"}, {"$set": {"stock": 5}})
+    text.fill(text.input_value().replace("Pen", "Red"))
+    held = hold_first(page, "**/docs/pen")
+    page.get_by_role("button", name="Save").click()
+    while not held:
+        page.wait_for_timeout(10)
+    text.fill(text.input_value().replace("Red", "Red pen"))
+    held[0].continue_()
+    expect(page.get_by_text("Save again to compare")).to_be_visible()
+    page.get_by_role("button", name="Save").click()
+    page.get_by_role("button", name="Save both changes").click()
+    expect(page.get_by_text("Saved", exact=True)).to_be_visible()
+    assert goods.get("pen") == {"_id": "pen", "name": "Red pen", "stock": 5, "barcode": 12}
+
+
 def test_a_document_can_be_changed_when_it_is_there_and_not_before(
     look: Look, raftdoc_database: Any, goods: Any
 ) -> None:

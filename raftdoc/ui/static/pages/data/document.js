@@ -274,6 +274,8 @@ export class DocumentPanel {
     } catch (error) {
       if (!(error instanceof api.Problem) || error.status !== 404) throw error;
     }
+    // Each way on from here replaces the text, and knows only what was sent.
+    if (this.field.text !== this.sent) throw new Error("Somebody else has changed this document, so yours is not saved. Save again to compare it with all that you have typed.");
     const theirs = now ? parse(now.text) : null;
     if (now && theirs && same(theirs, mine)) {
       this.take(now);
