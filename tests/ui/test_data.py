@@ -116,6 +116,24 @@ def test_a_deleted_document_can_be_brought_back(look: Look, raftdoc_database: An
     assert goods.get("pen") == {"_id": "pen", "name": "Pen", "stock": 7, "barcode": 12}
 
 
+def test_undo_brings_back_what_was_saved_if_it_could_not_be_read_again(
+    look: Look, raftdoc_database: Any, goods: Any
+) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods?id=%22pen%22")
+    expect(text_of(page)).to_have_value(re.compile("Pen"))
+    page.route("**/docs/pen", lambda route: route.abort() if route.request.method == "GET" else route.continue_())
+    text_of(page).fill('{"name": "Quill"}')
+    page.get_by_role("button", name="Save").click()
+    expect(page.get_by_text("Saving…")).to_have_count(0)
+    told = page.locator(".panel-status").inner_text()
+    page.get_by_role("button", name="Delete", exact=True).click()
+    expect(page.get_by_role("button", name="pen")).to_have_count(0)
+    page.get_by_role("button", name="Undo").click()
+    expect(page.get_by_role("button", name="pen")).to_be_visible()
+    assert goods.get("pen") == {"_id": "pen", "name": "Quill"}
+    assert told == "Saved"
+
+
 def test_what_users_stored_stays_text(look: Look, raftdoc_database: Any) -> None:
     evil = '<img src="x" onerror="document.title=\'taken\'">'
     things = raftdoc_database.collection("things")

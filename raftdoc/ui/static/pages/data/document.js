@@ -116,7 +116,7 @@ export class DocumentPanel {
   /** Get the document as it is now. */
   async fetch() {
     const answer = await api.send("GET", this.path, { signal: this.signal });
-    return { text: await answer.text(), etag: api.revisionOf(answer), changed: answer.headers.get("Last-Modified") };
+    return { text: await api.textOf(answer, this.signal), etag: api.revisionOf(answer), changed: answer.headers.get("Last-Modified") };
   }
 
   get path() {
@@ -249,10 +249,12 @@ export class DocumentPanel {
   /** @param {Response} answer @param {Map<string, any>} document what was sent @param {{isNew: boolean}} how */
   async saved(answer, document, { isNew }) {
     const violation = answer.headers.get("Raftdoc-Violation");
-    const mine = { text: write(document), etag: api.revisionOf(answer), changed: null };
-    // Also if the document cannot be read again now: the next save is for this revision.
-    this.etag = mine.etag;
-    const now = await this.fetch();
+    const mine = { text: write(new Map([["_id", this.id], ...document])), etag: api.revisionOf(answer), changed: null };
+    // The document is saved, also if it cannot be read again now.
+    const now = await this.fetch().catch((error) => {
+      if (error instanceof api.Problem) return mine;
+      throw error;
+    });
     const typed = this.field.text;
     // Who has typed on did so in what was sent. If somebody else has changed that meanwhile, the next save has to see it.
     this.take(typed === this.sent || now.etag === mine.etag ? now : mine);
