@@ -229,6 +229,7 @@ def test_what_is_typed_while_a_document_is_saved_stays(look: Look, raftdoc_datab
     while not held:
         page.wait_for_timeout(10)
     text.fill('{"_id": "pen", "n": 12}')
+    assert page.get_by_role("button", name="Delete", exact=True).is_disabled()
     held.pop().continue_()
     expect(page.get_by_text("Saved", exact=True)).to_be_visible()
     expect(text).to_have_value('{"_id": "pen", "n": 12}')

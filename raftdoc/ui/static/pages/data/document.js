@@ -38,6 +38,7 @@ export class DocumentPanel {
     this.shown = "";
     /** The request for the document that was opened last: answers to earlier ones come too late. */
     this.asked = /** @type {object | null} */ (null);
+    this.isBusy = false;
     /** What is being saved; who types on meanwhile loses nothing. */
     this.sent = "";
     /** A new document that may have been created. It keeps its idempotency key, so another try does not double it. */
@@ -161,11 +162,11 @@ export class DocumentPanel {
   drawButtons() {
     const isNew = this.id === undefined;
     this.saveButton.textContent = isNew ? "Create" : "Save";
-    this.saveButton.disabled = !this.isChanged;
+    this.saveButton.disabled = !this.isChanged || this.isBusy;
     this.revertButton.hidden = isNew;
     this.revertButton.disabled = !this.isChanged;
     this.deleteButton.hidden = isNew;
-    this.deleteButton.disabled = !this.etag;
+    this.deleteButton.disabled = !this.etag || this.isBusy;
   }
 
   revert() {
@@ -191,7 +192,7 @@ export class DocumentPanel {
     this.sent = this.field.text;
     this.trouble.replaceChildren();
     this.status.textContent = "Saving…";
-    this.saveButton.disabled = true;
+    this.drawButtons();
     try {
       await act();
     } catch (error) {
