@@ -19,6 +19,8 @@ const KNOWN_MAX = 2_000;
 const AGAIN_MS = 1_000;
 const SAMPLE = 50;
 
+/** @typedef {{change: Map<string, any>, before: any}} Seen `before` is the document before the change, if it was seen */
+
 const WORDS = /** @type {Record<string, string>} */ ({
   insert: "created",
   update: "changed",
@@ -55,8 +57,9 @@ class Feed {
     /** @type {Map<string, any>} */
     this.known = new Map();
     this.seen = 0;
+    this.seenBeforePause = 0;
     this.isPaused = false;
-    /** @type {any[]} */
+    /** @type {Seen[]} */
     this.waiting = [];
     this.following = new AbortController();
     this.status = h("p", { class: "muted", role: "status" });
@@ -103,7 +106,10 @@ class Feed {
     noteAddress(link("live", [this.place.database, this.place.collection], { filter: this.filter.text }));
     this.following.abort();
     this.following = new AbortController();
-    this.seen = 0;
+    this.seen = this.seenBeforePause = 0;
+    this.waiting = [];
+    // Changes between the two feeds are not seen.
+    this.known.clear();
     this.list.replaceChildren();
     this.follow(filter, AbortSignal.any([this.signal, this.following.signal]));
   }
@@ -146,38 +152,55 @@ class Feed {
   take(changes) {
     if (!changes.length) return;
     this.seen += changes.length;
-    if (this.isPaused) this.waiting = [...this.waiting, ...changes].slice(-ROWS_MAX);
-    else this.draw(changes);
+    const seen = changes.map((change) => this.remember(change));
+    if (this.isPaused) this.waiting = [...this.waiting, ...seen].slice(-ROWS_MAX);
+    else this.draw(seen);
     this.drawStatus();
   }
 
+  /**
+   * Keep the state after a change, also after one that is never drawn.
+   *
+   * @param {Map<string, any>} change
+   * @returns {Seen}
+   */
+  remember(change) {
+    if (["drop", "rename"].includes(change.get("op"))) this.known.clear();
+    const key = write(change.get("_id"));
+    const before = this.known.get(key);
+    this.known.delete(key);
+    if (change.get("document")) this.known.set(key, change.get("document"));
+    if (this.known.size > KNOWN_MAX) {
+      const [oldest] = this.known.keys();
+      this.known.delete(oldest);
+    }
+    return { change, before };
+  }
+
   drawStatus() {
-    this.status.textContent = this.isPaused ? `${count(this.waiting.length)} new since the pause` : `${count(this.seen)} seen since ${this.since ?? (this.since = time(Date.now()))}`;
+    this.status.textContent = this.isPaused ? `${count(this.seen - this.seenBeforePause)} new since the pause` : `${count(this.seen)} seen since ${this.since ?? (this.since = time(Date.now()))}`;
   }
 
   pause() {
     this.isPaused = !this.isPaused;
     this.pauseButton.textContent = this.isPaused ? "Continue" : "Pause";
-    if (!this.isPaused) this.draw(this.waiting);
+    if (this.isPaused) this.seenBeforePause = this.seen;
+    else this.draw(this.waiting);
     this.waiting = [];
     this.drawStatus();
   }
 
-  /** @param {any[]} changes */
-  draw(changes) {
-    const rows = changes.slice(-ROWS_MAX).map((change) => this.row(change));
+  /** @param {Seen[]} seen */
+  draw(seen) {
+    const rows = seen.slice(-ROWS_MAX).map((each) => this.row(each));
     this.list.prepend(...rows.reverse());
     while (this.list.children.length > ROWS_MAX) this.list.lastChild?.remove();
   }
 
-  /** @param {Map<string, any>} change */
-  row(change) {
+  /** @param {Seen} seen */
+  row({ change, before }) {
     const [operation, id, document] = [change.get("op"), change.get("_id"), change.get("document")];
     const key = id === undefined ? "" : write(id);
-    const before = change.get("old") ?? this.known.get(key);
-    this.known.delete(key);
-    if (document) this.known.set(key, document);
-    if (this.known.size > KNOWN_MAX) this.known.delete([...this.known.keys()][0]);
     const moment = change.get("time_ms");
     const { database, collection } = this.place;
     return h(
