@@ -483,8 +483,13 @@ def test_a_long_collection_scrolls_by_cursor_with_few_elements(look: Look, raftd
         area.evaluate("area => { area.scrollTop = area.scrollHeight }")
         page.wait_for_function("() => !document.querySelector('.endless[aria-busy=true], .endless-waiting')")
     assert page.locator(".endless tbody tr").count() < 100
+    # The first page is read again, and a new document pushes its last one out.
+    numbers.insert_many([{"_id": -1}])
     area.evaluate("area => { area.scrollTop = 0 }")
     expect(page.get_by_role("button", name="0", exact=True)).to_be_visible()
+    area.evaluate("area => { area.scrollTop = 190 * 30 }")
+    expect(page.get_by_role("button", name="200", exact=True)).to_have_count(1)
+    assert page.get_by_role("button", name="199", exact=True).count() == 1
     # The heads are drawn anew with the documents: who clicks earlier may press one and release another.
     for order in ("ascending", "descending"):
         page.get_by_role("button", name="square").click()

@@ -132,10 +132,11 @@ export class Endless {
       if (signal.aborted) return;
       // The rows of what was shown before stay until now, so that nothing flickers.
       if (cursor === null) this.body.replaceChildren();
-      this.pages.push({ cursor, limit, count: rows.length, rows, isLoading: false });
-      this.next = next;
-      this.isWhole = next === null;
-      this.onCount?.({ count: this.count, isWhole: this.isWhole });
+      // The page before may have been dropped meanwhile.
+      if (cursor === this.next) {
+        this.pages.push({ cursor, limit, count: rows.length, rows, isLoading: false });
+        this.endAt(next);
+      }
     } catch (error) {
       if (signal.aborted) return;
       // Scrolling tries again.
@@ -150,16 +151,31 @@ export class Endless {
     this.draw();
   }
 
+  /** @param {string | null} next the cursor behind the last page */
+  endAt(next) {
+    this.next = next;
+    this.isWhole = next === null;
+    this.onCount?.({ count: this.count, isWhole: this.isWhole });
+  }
+
   /** Load a page again that was not kept. @param {Page<Row>} page */
   async reload(page) {
     if (!this.source || page.isLoading) return;
     const { signal } = this.loading;
     page.isLoading = true;
     try {
-      const { rows } = await this.source.load(page.cursor, page.limit, signal);
-      if (signal.aborted) return;
+      const { rows, cursor: next } = await this.source.load(page.cursor, page.limit, signal);
+      const number = this.pages.indexOf(page);
+      if (signal.aborted || number < 0) return;
       page.rows = rows;
       page.count = rows.length;
+      if (next !== (this.pages[number + 1]?.cursor ?? this.next)) {
+        // Rows have come or gone, so the later pages would leave some out, or show them twice.
+        this.pages.length = number + 1;
+        this.laidFrom = Math.min(this.laidFrom, number);
+        this.endAt(next);
+        this.body.replaceChildren();
+      }
       this.draw();
     } catch (error) {
       if (!signal.aborted) this.onProblem(error);
