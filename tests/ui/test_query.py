@@ -40,6 +40,10 @@ def test_a_filter_shows_documents_and_how_they_were_found(look: Look, raftdoc_da
     expect(page.get_by_role("heading", name="2 documents")).to_be_visible()
     expect(page.get_by_label("Sort by")).to_have_value("-total, nullable")
     assert page.url == asked
+    # The slow log links to a sort as a program has sent it.
+    for sort in ('{"total":-1.0}', '"-total"'):
+        look.at(f"query/{raftdoc_database.name}/orders?sort={sort}")
+        assert page.get_by_label("Sort by").input_value() == "-total"
 
 
 def test_a_pipeline_shows_the_documents_after_each_stage(look: Look, raftdoc_database: Any, orders: Any) -> None:

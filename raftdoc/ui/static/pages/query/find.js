@@ -110,9 +110,11 @@ function namesIn(text) {
   return text.split(",").map((name) => name.trim()).filter(Boolean);
 }
 
-/** Write a sort of the address as it is typed. @param {string | undefined} sort */
+/** Write a sort of the address as it is typed. That of a slow list is such a text already. @param {string | undefined} sort */
 function sortText(sort) {
-  return [...(sort ? parse(sort) : [])].map(([name, direction]) => (direction === -1 ? `-${name}` : name)).join(", ");
+  const order = sort ? parse(sort) : "";
+  if (typeof order === "string") return order;
+  return [...order].map(([name, direction]) => (Number(direction) === -1 ? `-${name}` : name)).join(", ");
 }
 
 /**
