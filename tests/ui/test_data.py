@@ -375,11 +375,13 @@ def test_a_refused_retry_does_not_tell_that_nothing_was_imported(look: Look, raf
 def test_a_line_with_an_unknown_outcome_is_not_told_as_not_written(
     look: Look, raftdoc_database: Any, goods: Any
 ) -> None:
-    line = '{"_id":"cap","status":504,"error":{"title":"The deadline passed","outcome":"unknown"}}\n'
+    line = '{"_id":9007199254740993,"status":504,"error":{"title":"The deadline passed","outcome":"unknown"}}\n'
     page = look.at(f"data/{raftdoc_database.name}/goods")
     page.route("**/goods/docs", lambda route: route.fulfill(status=207, body=line))
     import_a_cap(page)
-    assert "0 documents created, 1 may be there\n" in result_of_import(page)
+    told = result_of_import(page)
+    assert "0 documents created, 1 may be there\n" in told
+    assert "9007199254740993: The deadline passed" in told
 
 
 def test_an_import_is_sent_again_if_a_proxy_gives_up(look: Look, raftdoc_database: Any, goods: Any) -> None:

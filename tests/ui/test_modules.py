@@ -207,6 +207,9 @@ def test_a_query_can_be_copied_as_program_and_command(run: Any) -> None:
         'db.getSiblingDB("shop").getCollection("a\'b").find({"big": NumberLong("9007199254740993"), '
         '"at": ISODate("2026-01-02T00:00:00Z"), "x": null}).sort({"a": -1}).limit(5)'
     )
+    # JavaScript prints these digits for a double that is 64 less.
+    nanoseconds = run("core/copy.js", copy, "asMongosh", '{"filter":{"at":1700000000123000000,"far":1e+21}}')
+    assert '{"at": NumberLong("1700000000123000000"), "far": 1e+21}' in nanoseconds
     python = run("core/copy.js", copy, "asPython", body)
     assert compile(python, "copied", "exec")
     assert '"x": None}).sort([("a", -1)]).limit(5)' in python

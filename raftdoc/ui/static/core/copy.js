@@ -8,7 +8,7 @@
  */
 
 import { collectionPath } from "./api.js";
-import { Exact, tagOf, write } from "./json.js";
+import { tagOf, write } from "./json.js";
 
 /** @param {Asked} asked */
 export function asCurl({ database, collection, body }) {
@@ -51,7 +51,7 @@ const SHELL = /** @type {Record<string, string>} */ ({ $date: "ISODate", $oid: "
 
 /** @param {any} value @returns {string} */
 function mongo(value) {
-  const scalar = (/** @type {any} */ each) => (each instanceof Exact && /^-?\d+$/.test(each.text) ? `NumberLong("${each.text}")` : write(each));
+  const scalar = (/** @type {any} */ each) => (/^-?\d+$/.test(write(each)) && !Number.isSafeInteger(each) ? `NumberLong("${each}")` : write(each));
   return literal(value, scalar, (tag, inner) => (SHELL[tag] && typeof inner === "string" ? `${SHELL[tag]}(${write(inner)})` : `EJSON.parse(${write(write(new Map([[tag, inner]])))})`));
 }
 

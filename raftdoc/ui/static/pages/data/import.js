@@ -4,7 +4,7 @@ import * as api from "../../core/api.js";
 import { freshId, h } from "../../core/dom.js";
 import { ENCODINGS, tellingWord, textIn, unicodeText } from "../../core/file-text.js";
 import { bytes, count, things } from "../../core/format.js";
-import { idText, parse, write } from "../../core/json.js";
+import { idText, parse, plain, write } from "../../core/json.js";
 import { documentsOf, readRows } from "../../core/tables.js";
 import { note, noteProblem, openDialog, problemBox } from "../../widgets/dialog.js";
 import { jsonView } from "../../widgets/json-text.js";
@@ -167,7 +167,7 @@ async function send(place, lines, replaces, signal, tell) {
       const answer = replaces
         ? await api.send("POST", `${api.collectionPath(place.database, place.name, "bulk")}?ordered=false`, { body: chunk.map(asReplacement).join("\n"), type: "application/x-ndjson", once: true, signal })
         : await api.send("POST", api.collectionPath(place.database, place.name, "docs"), { body: chunk.join("\n"), type: "application/x-ndjson", once: true, signal });
-      for (const line of (await answer.text()).split("\n").filter(Boolean)) tally(result, JSON.parse(line));
+      for (const line of (await answer.text()).split("\n").filter(Boolean)) tally(result, plain(parse(line), ["_id"]));
     } catch (error) {
       if (signal.aborted) break;
       const end = begin + (error instanceof api.Problem && error.outcome === "unknown" ? chunk.length : 0);
