@@ -29,7 +29,7 @@ from raftdoc.gateway.retries import key_of, keyed_request
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import json_of
-from raftdoc.limits import QUERY_PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.limits import NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
 from raftdoc.statemachine.update_steps import MISSING, Flag, Mode, StepResult
@@ -184,7 +184,9 @@ class Statements:
         if transaction is not None:
             return await self._held.change(transaction, command, collection, wanted)
         if not wanted.multi:
-            request.deadline_ns = min(request.deadline_ns, command.end_ns(self._settings.request_timeout_ms))
+            # The time counts from now, because thousands of statements may have come before this one.
+            end_ns = self._database.now_ns() + self._settings.request_timeout_ms * NS_PER_MS
+            request.deadline_ns = min(request.deadline_ns, end_ns)
         change = partial(self._database.change_documents, request, command.database, collection, wanted)
         try:
             makes_database = wanted.upsert or command.makes_database

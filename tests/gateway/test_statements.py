@@ -1,0 +1,24 @@
+"""The statements of a command that takes long."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from world import World
+
+from raftdoc.gateway.command import Command, Session
+from raftdoc.gateway.commands.writes import Writes
+from raftdoc.gateway.framing import Body
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.transactions import Transactions
+from raftdoc.limits import NS_PER_MS
+from raftdoc.node.parser import Parser
+
+
+async def test_the_timeout_of_a_statement_does_not_count_the_time_of_those_before_it(world: World, orders: Any) -> None:
+    await orders.insert_one({"_id": 1, "sku": "tea", "qty": 0})
+    database, settings = world.database("n1"), GatewaySettings()
+    writes = Writes(database, settings, Parser(database.now_ns), Transactions(database.now_ns))
+    body: Body = {"update": "orders", "$db": "shop", "updates": [{"q": {"sku": "tea"}, "u": {"$inc": {"qty": 1}}}] * 2}
+    started_ns = database.now_ns() - 2 * settings.request_timeout_ms * NS_PER_MS
+    assert await writes.update(Command(body, Session(1), started_ns, 100)) == {"n": 2, "nModified": 2, "ok": 1.0}
