@@ -175,6 +175,14 @@ async def test_an_upsert_by_a_pipeline_makes_its_collection(client: Any) -> None
         assert made == await newer.find_one()
 
 
+async def test_a_pipeline_sees_no_id_in_a_new_document_unless_the_filter_has_one(orders: Any) -> None:
+    pipeline = [{"$set": {"visits": {"$cond": ["$_id", {"$add": ["$visits", 1]}, 1]}, "was": "$$ROOT"}}]
+    done = await orders.update_one({"name": "ada"}, pipeline, upsert=True)
+    assert await orders.find_one() == {"_id": done.upserted_id, "name": "ada", "visits": 1, "was": {"name": "ada"}}
+    named = await orders.find_one_and_update({"_id": 7}, pipeline, upsert=True, return_document=True)
+    assert named == {"_id": 7, "visits": None, "was": {"_id": 7}}
+
+
 async def test_find_and_modify_shows_before_or_after(orders: Any) -> None:
     await orders.insert_one({"_id": 1, "qty": 1, "name": "tea"})
     assert await orders.find_one_and_update({"_id": 1}, {"$inc": {"qty": 1}}, projection={"qty": 1}) == {

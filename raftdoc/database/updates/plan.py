@@ -246,12 +246,13 @@ class Plan:
         Raises:
             InvalidQuery, InvalidId: the filter and the update make none.
         """
-        base = self._base()
-        id_ = check_id(base["_id"])
         if self.runs_at_apply:
+            base = self._base()
+            id_ = check_id(base["_id"])
             return update_steps.update(id_key(id_), expected=0, base=encode_json(base)), id_
+        id_, made = self.created()
         # An insert would neither make the collection nor answer with the document.
-        return update_steps.replace(id_key(id_), self._changed(base, is_insert=True), expected=0, upsert=True), id_
+        return update_steps.replace(id_key(id_), made, expected=0, upsert=True), id_
 
     def replacement(self, found: Found | None) -> tuple[Step, DocumentId, bytes]:
         """Do the change here. Return the step that stores its result, the id and the new document, null after a
@@ -263,14 +264,12 @@ class Plan:
             UpdateRefused: the document does not take the change.
         """
         if found is None:
-            base = self._base()
-            after = self._changed(base, is_insert=True)
-            id_ = check_id(base["_id"])
+            id_, after = self.created()
             return update_steps.replace(id_key(id_), after, expected=0, upsert=True), id_, after
         id_ = check_id(found.document["_id"])
         if self._update is None:
             return update_steps.delete(found.key, expected=found.revision), id_, b"null"
-        after = self._changed(found.document, is_insert=False)
+        after = self.changed(found.document)
         return self.result_step(found.key, after, expected=found.revision), id_, after
 
     def _base(self) -> dict[str, JsonValue]:
@@ -290,7 +289,7 @@ class Plan:
         Raises:
             UpdateRefused: it does not take the update.
         """
-        return self._changed(document, is_insert=False)
+        return self._stored(self._applied(document, is_insert=False))
 
     def created(self) -> tuple[DocumentId, bytes]:
         """Return the document that an upsert makes, and its id.
@@ -298,12 +297,14 @@ class Plan:
         Raises:
             InvalidQuery, InvalidId: the filter and the update make none.
         """
-        base = self._base()
-        return check_id(base["_id"]), self._changed(base, is_insert=True)
+        assert self._update is not None
+        made = self._applied(document_from(self.filter.root, id_only=self._update.is_replacement), is_insert=True)
+        # The new id comes after the update, because a pipeline may tell a new document by its missing `_id`.
+        made = {"_id": self.wanted.new_id, **made}
+        return check_id(made["_id"]), self._stored(made)
 
-    def _changed(self, document: dict[str, JsonValue], *, is_insert: bool) -> bytes:
-        after = self._applied(document, is_insert=is_insert)
-        return parse_document(encode_value(after), bytes_max=self.wanted.bytes_max).normal
+    def _stored(self, document: dict[str, JsonValue]) -> bytes:
+        return parse_document(encode_value(document), bytes_max=self.wanted.bytes_max).normal
 
     def _applied(self, document: dict[str, JsonValue], *, is_insert: bool) -> dict[str, JsonValue]:
         assert self._update is not None
