@@ -20,6 +20,8 @@ from raftdoc.query.updates.upsert import document_from
         ({"$and": [{"a": 1}, {"$or": [{"b": None}]}]}, {"a": 1, "b": None}),
         ({"$or": [{"a": 1}, {"b": 2}]}, {}),
         ({"a": {"$in": [4]}}, {"a": 4}),
+        ({"_id": {"$in": [4, 4]}}, {"_id": 4}),
+        ({"a": {"$in": [1, True]}, "b": {"$in": []}}, {}),
         ({"a": {"$not": {"$eq": 1}}}, {}),
     ],
 )

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftdoc.document.path import Path
-from raftdoc.document.value import JsonValue
+from raftdoc.document.value import JsonValue, sort_key
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.filters.ast import All, And, Compare, In, Node, Or
 
@@ -41,7 +41,7 @@ def _collect(node: Node) -> list[tuple[Path, JsonValue]]:
     if isinstance(node, Compare):
         return [(node.path, node.value)] if node.op == "$eq" else []
     if isinstance(node, In):
-        return [(node.path, node.values[0])] if len(node.values) == 1 else []
+        return [(node.path, node.values[0])] if len(set(map(sort_key, node.values))) == 1 else []
     if isinstance(node, And | All):
         return [pair for child in node.children for pair in _collect(child)]
     if isinstance(node, Or) and len(node.children) == 1:
