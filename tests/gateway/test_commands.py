@@ -195,6 +195,15 @@ async def test_find_and_modify_shows_before_or_after(orders: Any) -> None:
     assert await orders.find_one_and_delete({"_id": 2}) == {"_id": 2, "a": 1}
 
 
+async def test_find_and_modify_refuses_a_query_that_is_no_object(orders: Any) -> None:
+    await orders.insert_one({"_id": 1})
+    queries: list[Any] = [0, "", False, []]
+    for query in queries:
+        with pytest.raises(OperationFailure):
+            await orders.database.command("findAndModify", "orders", query=query, remove=True)
+    assert (await orders.database.command("findAndModify", "orders", query=None, remove=True))["value"] == {"_id": 1}
+
+
 async def test_a_bulk_stops_at_an_error_or_goes_on(orders: Any) -> None:
     writes = [InsertOne({"_id": 1}), InsertOne({"_id": 1}), InsertOne({"_id": 2})]
     with pytest.raises(BulkWriteError) as refused:

@@ -109,7 +109,7 @@ class Writes:
         await self._hints.check(command, collection)
         asked = asked_to_modify(command)
         wanted = Wanted(
-            filter=asked.get("query") or {},
+            filter={} if asked.get("query") is None else asked["query"],
             update=asked.get("update"),
             array_filters=asked.get("arrayFilters"),
             is_delete=is_delete,
