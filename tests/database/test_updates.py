@@ -232,6 +232,14 @@ async def test_update_through_an_index_changes_what_it_finds(world: World) -> No
     assert sorted(document["n"] for document in (await documents(world)).values())[-1] == 1149
 
 
+async def test_each_update_draws_other_random_numbers(world: World) -> None:
+    await fill(world, 1)
+    for name in ("a", "b"):
+        await change(world, filter={}, update=[{"$set": {name: {"$rand": {}}}}])
+    document = (await documents(world))["0000"]
+    assert document["a"] != document["b"]
+
+
 async def test_a_write_takes_the_first_document_by_id_whatever_indexes_there_are(world: World) -> None:
     """The newest had their turn first, as soon as there was an index by which they come first."""
     await fill(world, 9, state="new")

@@ -90,14 +90,14 @@ class Found(NamedTuple):
 
 
 class Plan:
-    def __init__(self, wanted: Wanted, now_ms: int) -> None:
-        """Parse and check the request.
+    def __init__(self, wanted: Wanted, now_ms: int, seed: int = 0) -> None:
+        """Parse and check the request. `seed` is for `$rand`: requests with the same seed draw the same numbers.
 
         Raises:
             InvalidQuery: the filter, the update, the array filters or the sort is not valid.
         """
         self.wanted = wanted
-        self.context = Context(now=tagged_date(now_ms, ""))
+        self.context = Context(now=tagged_date(now_ms, ""), seed=seed)
         self._rested_at = self.context.budget.steps_left
         self.filter = parse_filter(wanted.filter, "/filter").checked()
         self.sort: Sort | None = None if wanted.sort is None else parse_sort(wanted.sort, "/sort")
