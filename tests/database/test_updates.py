@@ -240,6 +240,14 @@ async def test_each_update_draws_other_random_numbers(world: World) -> None:
     assert document["a"] != document["b"]
 
 
+async def test_a_filter_draws_once_for_each_document_of_a_range(world: World) -> None:
+    await fill(world, 1000)
+    half = {"_id": {"$lt": "0800"}, "$expr": {"$lt": [{"$rand": {}}, 0.5]}}
+    changed = await change(world, filter=half, is_delete=True, multi=True)
+    # Two draws would take about 200. These bounds are seven standard deviations away from 400.
+    assert 300 < changed.modified < 500
+
+
 async def test_a_write_takes_the_first_document_by_id_whatever_indexes_there_are(world: World) -> None:
     """The newest had their turn first, as soon as there was an index by which they come first."""
     await fill(world, 9, state="new")

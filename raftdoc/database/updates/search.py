@@ -177,7 +177,7 @@ class Search:
         return ids.keys
 
     def _id_work(self, reader: DocumentReader, context: Context) -> Generator[_Ids | None, None, None]:
-        context.now = self._plan.context.now
+        context.now, seed = self._plan.context.now, context.seed
         plan, rows = rows_of(Selection(filter=self._plan.filter), reader, context, Counters(budget=context.budget))
         if plan.is_full_scan:
             yield _Ids(None, reader.document_count)
@@ -191,7 +191,9 @@ class Search:
                 return
             else:
                 keys.append(row.position.id_key)
-        yield _Ids(sorted(keys), len(keys))
+        # The plan judges each document again. If the filter has drawn with `$rand`, a document would need luck twice.
+        has_drawn = context.seed != seed
+        yield _Ids(None, reader.document_count) if has_drawn else _Ids(sorted(keys), len(keys))
 
     async def _barrier(self) -> Replica:
         replica = await self._reads.barrier(self._request, self._database)
