@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from raftdoc.document import encode_key
-from raftdoc.document.path import MISSING, Path, Reached, parse_path, values_at
+from raftdoc.document.path import MISSING, Path, Reached, is_index, parse_path
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, shown
@@ -52,7 +52,7 @@ class Sort(NamedTuple):
                 keys.append(_counted_key(value, allowance, is_descending=is_descending))
             elif value is _ARRAY:
                 allowance = allowance or Allowance(document, "/sort")
-                reached = values_at(document, path, expand_leaf=False, spend=allowance.spend)
+                reached = _reached(document, path, allowance)
                 allowance.spend(REACHED_TESTS * len(reached))
                 found = [_counted_key(inner, allowance, is_descending=is_descending) for inner in reached]
                 keys.append(min(found, default=NULL_KEY[is_descending]))
@@ -111,6 +111,40 @@ def _walked(document: dict[str, JsonValue], path: Path) -> Any:
             return _ARRAY if type(value) is list else MISSING
         value = value.get(name, MISSING)
     return value
+
+
+def _reached(value: JsonValue, path: Path, allowance: Allowance) -> list[Reached]:
+    """Return the values by which a path sorts. MISSING stands for each element that lacks the rest of the path.
+
+    A filter tries a number both as a position and as a name. A sort must choose: the elements lack that name, so every
+    document would sort as null.
+    """
+    for depth, name in enumerate(path):
+        if isinstance(value, list):
+            allowance.spend(len(value))
+            if _is_position(name, value):
+                value = value[int(name)]
+                if depth == len(path) - 1 and value != []:
+                    # As an element, an array is compared as a whole. An empty one still comes before null.
+                    return [[value]]
+                continue
+            rest = path[depth:]
+            return [
+                inner
+                for element in value
+                for inner in (_reached(element, rest, allowance) if isinstance(element, dict) else (MISSING,))
+            ]
+        if not isinstance(value, dict) or name not in value:
+            return [MISSING]
+        value = value[name]
+    return [value]
+
+
+def _is_position(name: str, array: list[JsonValue]) -> bool:
+    """Return whether a name is that of an element of an array, and of no member of its objects."""
+    if not is_index(name) or len(name) >= 10 or int(name) >= len(array):
+        return False
+    return not any(isinstance(element, dict) and name in element for element in array)
 
 
 def _scalar_key(value: Reached, *, is_descending: bool) -> bytes:

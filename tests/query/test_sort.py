@@ -46,7 +46,7 @@ def nested(levels: int, value: Any) -> Any:
     ("fields", "value"),
     [
         ([f"a.b{number}" for number in range(32)], [{}] * 100_000),
-        (["a" + ".0" * 96 + f".z{number}" for number in range(32)], nested(48, [1] * 15_000)),
+        (["a" + ".0" * 48 + f".z{number}" for number in range(32)], nested(48, [1] * 15_000)),
         ([f"a{'.b' * number}" for number in range(32)], {"b": {"b": {"b": {"b": {"b": {"b": [[0] * 400_000]}}}}}}),
     ],
 )
@@ -54,6 +54,11 @@ def test_fields_times_elements_are_bounded(fields: list[str], value: Any) -> Non
     with pytest.raises(QueryOverBudget) as caught:
         parse_sort(dict.fromkeys(fields, 1), "/sort").key({"a": value})
     assert (caught.value.pointer, caught.value.mongo_code) == ("/sort", 146)
+
+
+def test_numbers_in_a_path_are_followed_in_one_way_only() -> None:
+    sort = parse_sort({"a" + ".0" * 96 + f".z{number}": 1 for number in range(32)}, "/sort")
+    assert sort.key({"a": nested(48, [1] * 15_000)}) == encode_key(None) * 32
 
 
 def test_one_field_goes_through_an_array_of_any_length() -> None:
@@ -96,3 +101,25 @@ def test_sorter_refuses_to_hold_more_than_its_bytes() -> None:
     with pytest.raises(QueryOverBudget) as caught:
         sorter.add(b"b", None, SORT_BYTES_MAX // 2)
     assert (caught.value.pointer, caught.value.mongo_code) == ("/sort", 292)
+
+
+def test_position_in_a_path_sorts_by_that_element_alone() -> None:
+    values = [{"a": [{"b": 9}, {"b": 1}]}, {"a": [{"b": 3}]}, {"a": [{"b": 5}, {"b": 7}]}, {"a": []}]
+    assert ordered({"a.0.b": 1}, values) == [3, 1, 2, 0]
+    assert ordered({"a.0.b": -1}, values) == [0, 2, 1, 3]
+    assert ordered({"a.1.b": 1}, values) == [1, 3, 0, 2]
+    assert ordered({"a.0": 1}, values) == [3, 1, 2, 0]
+
+
+def test_array_at_a_position_is_compared_as_a_whole() -> None:
+    assert ordered({"a.0": 1}, [{"a": [[2, 1]]}, {"a": [[1, 3]]}, {"a": [5]}, {"a": [[]]}]) == [3, 2, 1, 0]
+
+
+def test_number_in_a_path_is_a_name_if_objects_of_the_array_have_it() -> None:
+    assert ordered({"a.0": 1}, [{"a": [{"0": 4}, {"0": 3}]}, {"a": [{"0": 5}, {"0": 2}]}]) == [1, 0]
+
+
+def test_element_that_is_no_object_counts_as_null_for_a_path_through_it() -> None:
+    values: list[dict[str, Any]] = [{"a": [{"b": 1}]}, {"a": [None, {"b": 3}]}, {"a": [[{"b": 4}], {"b": 2}]}]
+    assert ordered({"a.b": 1}, values) == [1, 2, 0]
+    assert ordered({"a.b": -1}, values) == [1, 2, 0]
