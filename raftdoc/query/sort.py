@@ -36,6 +36,8 @@ class Sort(NamedTuple):
     """A parsed sort. Without fields, it is the order of the ids."""
 
     fields: tuple[SortField, ...]
+    takes_arrays_whole: bool = False
+    """Whether an array at the end of a path is compared element by element, and not by its least or greatest one."""
 
     def key(self, document: dict[str, JsonValue]) -> bytes:
         """Return bytes whose memcmp order is the order of the documents. They are equal if no field makes a difference.
@@ -47,7 +49,9 @@ class Sort(NamedTuple):
         allowance: Allowance | None = None
         for path, is_descending in self.fields:
             value = _walked(document, path)
-            if type(value) is list or (type(value) is dict and tag_of(value) is None):
+            if type(value) is list and self.takes_arrays_whole:
+                keys.append(_scalar_key(value, is_descending=is_descending))
+            elif type(value) is list or (type(value) is dict and tag_of(value) is None):
                 allowance = allowance or Allowance(document, "/sort")
                 keys.append(_counted_key(value, allowance, is_descending=is_descending))
             elif value is _ARRAY:

@@ -367,3 +367,11 @@ def test_documents_that_are_read_to_be_joined_are_counted() -> None:
     stage = {"$lookup": {"from": "other", "let": {"a": "$a"}, "pipeline": inner, "as": "j"}}
     assert len(list(parse_pipeline([stage], "").run([{"a": 1}, {"a": 2}], context))) == 2
     assert context.budget.joined_count == 10
+
+
+def test_sort_by_the_id_alone_compares_arrays_as_a_whole() -> None:
+    months = [[2023, 2], [2023, 12], [2024, 1], [2024, 3]]
+    items = [{"_id": month, "year": year, "month": month} for year, month in sorted(months, key=min)]
+    for direction in (1, -1):
+        groups = run([{"$group": {"_id": ["$year", "$month"]}}, {"$sort": {"_id": direction}}], items)
+        assert [group["_id"] for group in groups] == months[::direction]

@@ -43,4 +43,6 @@ def build_sort(spec: Value, pointer: str, setting: Setting) -> SortStage:
         raise fault(f"$sort needs an object, not {type_name(spec)}", pointer, 15973)
     if not spec:
         raise fault("$sort needs at least one path", pointer, 15976)
-    return SortStage(parse_sort(spec, pointer), pointer)
+    sort = parse_sort(spec, pointer)
+    # As in the dialect, a sort by `_id` alone puts the groups of `["$year", "$month"]` in the order of both.
+    return SortStage(sort._replace(takes_arrays_whole=list(spec) == ["_id"]), pointer)
