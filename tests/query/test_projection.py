@@ -169,3 +169,9 @@ def test_projection_is_refused_at_its_place_with_its_number(projection: Any, poi
     with pytest.raises(InvalidQuery) as caught:
         parse_projection(projection, "/projection")
     assert (caught.value.pointer, caught.value.mongo_code) == (f"/projection{pointer}", code)
+
+
+def test_slice_keeps_every_other_field_beside_a_first_match_too() -> None:
+    projection = {"parts": {"$elemMatch": {"n": 3}}, "tags": {"$slice": 1}}
+    assert project(projection) == DOCUMENT | {"tags": ["a"], "parts": [{"n": 3}]}
+    assert project(projection | {"_id": 1}) == {"_id": 1, "tags": ["a"], "parts": [{"n": 3}]}
