@@ -157,3 +157,27 @@ def test_a_deviation_of_what_is_infinite_is_refused(name: str) -> None:
     assert number_of({name: ["$a", 1]}, a={"$numberDecimal": "Infinity"}) == 2
     assert number_of({"$median": {"input": ["$a"], "method": "discrete"}}, a={"$numberDecimal": "Infinity"}) == 2
     assert number_of({"$add": ["$d", "$a"]}, a={"$numberDecimal": "Infinity"}, d={"$date": "2024-05-01T12:00:00Z"}) == 2
+
+
+@pytest.mark.parametrize(
+    ("regex", "text", "matches"),
+    [
+        (r"\b", "a bc", [("", 0), ("", 1), ("", 2), ("", 4)]),
+        (r"\d*$", "ab", [("", 2)]),
+        ("b*", "ab", [("", 0), ("b", 1)]),
+        ("", "", [("", 0)]),
+        (r"\w+$", "a b\nc é d\n", [("d", 8)]),
+        (r"\d*\Z", "a1\n", [("1", 1), ("", 2)]),
+        (r"\s$", "a\n", [("\n", 1)]),
+        (r"(?m:\w$)", "a\nb\n", [("a", 0), ("b", 2)]),
+    ],
+)
+def test_every_match_of_a_pattern_is_found_once(regex: str, text: str, matches: list[tuple[str, int]]) -> None:
+    found = [{"match": match, "idx": place, "captures": []} for match, place in matches]
+    assert value_of({"$regexFindAll": {"input": "$a", "regex": regex}}, a=text) == found
+    assert value_of({"$regexFind": {"input": "$a", "regex": regex}}, a=text) == found[0]
+
+
+def test_newline_behind_the_end_of_a_match_is_in_no_capture() -> None:
+    found = value_of({"$regexFind": {"input": "$a", "regex": "(x$)|(b$)()"}}, a="ab\n")
+    assert found == {"match": "b", "idx": 1, "captures": [None, "b", ""]}

@@ -74,9 +74,9 @@ def test_pattern_that_is_wrong_or_not_linear_is_refused(pattern: str) -> None:
 
 def test_find_tells_spans_in_code_points_and_captures() -> None:
     pattern = compile_pattern("(é)(x)?", "", "")
-    assert pattern.find("日é") == ((1, 2), ("é", None))
-    assert pattern.find("éé", 1) == ((1, 2), ("é", None))
-    assert pattern.find("e") is None
+    assert list(pattern.find_all("日é")) == [((1, 2), ("é", None))]
+    assert list(pattern.find_all("éé"))[1:] == [((1, 2), ("é", None))]
+    assert list(pattern.find_all("e")) == []
 
 
 def test_pattern_that_an_engine_could_backtrack_over_is_fast_enough_to_finish() -> None:

@@ -130,9 +130,7 @@ def _charged(
 
 def _found(text: str, pattern: Pattern) -> Iterator[dict[str, Any]]:
     for (start, stop), captures in pattern.find_all(text):
-        # There is no search after the last character, except in an empty text.
-        if start < len(text) or not text:
-            yield {"match": text[start:stop], "idx": start, "captures": list(captures)}
+        yield {"match": text[start:stop], "idx": start, "captures": list(captures)}
 
 
 OPERATORS: Final[Mapping[str, Builder]] = {

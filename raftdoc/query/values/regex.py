@@ -106,16 +106,29 @@ class Pattern:
         """Return whether the pattern is found anywhere in the text."""
         return self._matcher.search(text.encode()) is not None
 
-    def find(self, text: str, start: int = 0) -> tuple[tuple[int, int], tuple[str | None, ...]] | None:
-        """Return the span of the first match from `start` on, in code points, and its captures."""
-        assert self._finder is not None, self.source
-        found = self._finder.search(text, start)
-        return None if found is None else (found.span(), found.groups())
-
     def find_all(self, text: str) -> Iterator[tuple[tuple[int, int], tuple[str | None, ...]]]:
-        """Yield the spans, in code points, and the captures of all matches. The text is encoded only once."""
-        for found in self._finder.finditer(text):
-            yield found.span(), found.groups()
+        """Yield the spans, in code points, and the captures of all matches.
+
+        As in the dialect, only the first search begins at the end of the text, but each one may find a match there.
+        """
+        finder = self._finder
+        assert finder is not None, self.source
+        newlines = {number for name, number in finder.groupindex.items() if name.isdecimal()}
+        captures = [number for number in range(1, finder.groups + 1) if number not in newlines]
+        matches, start = finder.finditer(text), 0
+        while (found := next(matches, None)) is not None:
+            if found.start() < start:
+                # The library finds an empty match again if its search began before it.
+                continue
+            end = len(text) - any(found.start(number) >= 0 for number in newlines)
+            stop = min(found.end(), end)
+            spans = [found.span(number) for number in captures]
+            yield (found.start(), stop), tuple([None if at < 0 else text[at : min(to, end)] for at, to in spans])
+            start = max(stop, found.start() + 1)
+            if start >= len(text):
+                return
+            if stop < found.end():
+                matches = finder.finditer(text, start)
 
 
 def is_pattern(value: JsonValue) -> TypeGuard[dict[str, JsonValue]]:
@@ -142,7 +155,7 @@ def pattern_of(value: dict[str, JsonValue], pointer: str) -> tuple[str, str]:
 def compile_pattern(
     source: str, options: str, pointer: str, *, mongo_code: int = 51091, finds_spans: bool = True
 ) -> Pattern:
-    """Return the pattern. `options` are letters of `imsxu`. Without finds_spans it has no `find`, and may contain
+    """Return the pattern. `options` are letters of `imsxu`. Without finds_spans it has no `find_all`, and may contain
     `\\K`.
 
     Raises:
@@ -189,15 +202,14 @@ def compile_pattern(
 class _Translation:
     """One pass over a pattern. `run` may be called only once.
 
-    The `$` of PCRE also matches before a last newline, but RE2 has no assertion for that. If only the fact of a match
-    counts, the newline becomes part of the match. If spans count, `$` is the very end.
+    The `$` of PCRE also matches before a last newline, but RE2 has no assertion for that. So the newline becomes part
+    of the match. If spans count, it is in a group that is named by digits, and `Pattern.find_all` takes it out again.
     """
 
     def __init__(self, source: str, options: str, *, for_spans: bool) -> None:
         self._source = source
         self._is_extended = "x" in options
         self._is_multiline = "m" in options
-        self._end = "$" if for_spans else r"(?:\n?\z)"
         self._is_unicode = False
         self._for_spans = for_spans
         self._place = 0
@@ -220,7 +232,7 @@ class _Translation:
         elif char == "(":
             self._group()
         elif char == "$":
-            self._emit("$" if self._is_multiline else self._end, 1)
+            self._emit("$" if self._is_multiline else self._end("$"), 1)
         elif char in "*+?":
             self._quantifier(1)
         elif char == "{":
@@ -239,6 +251,10 @@ class _Translation:
     def _emit(self, text: str, length: int) -> None:
         self._parts.append(text)
         self._place += length
+
+    def _end(self, assertion: str) -> str:
+        """Return what matches where an assertion of RE2 for the end does, and before a last newline."""
+        return rf"(?:{assertion}|(?P<{self._place}>\n)\z)" if self._for_spans else r"(?:\n?\z)"
 
     def _skip_comment(self, end: str) -> None:
         stop = self._source.find(end, self._place)
@@ -259,7 +275,7 @@ class _Translation:
         if char in _REFUSED_ESCAPES and char:
             raise _Refused(f"\\{char}")
         if char == "Z":
-            self._emit(self._end, 2)
+            self._emit(self._end(r"\z"), 2)
         elif char == "K":
             # It moves the start of the match, which has no effect if only the fact of a match counts.
             if self._for_spans:
