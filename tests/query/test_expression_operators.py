@@ -181,3 +181,12 @@ def test_every_match_of_a_pattern_is_found_once(regex: str, text: str, matches: 
 def test_newline_behind_the_end_of_a_match_is_in_no_capture() -> None:
     found = value_of({"$regexFind": {"input": "$a", "regex": "(x$)|(b$)()"}}, a="ab\n")
     assert found == {"match": "b", "idx": 1, "captures": [None, "b", ""]}
+
+
+def decimal(text: str) -> dict[str, str]:
+    return {"$numberDecimal": text}
+
+
+def test_absolute_value_of_a_decimal_keeps_all_its_digits() -> None:
+    digits = "1.234567890123456789012345678901234"
+    assert value_of({"$abs": "$a"}, a=decimal(f"-{digits}")) == decimal(digits)

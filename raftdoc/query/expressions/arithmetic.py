@@ -147,7 +147,7 @@ def _absolute(value: Value, pointer: str) -> Value:
     if value == INTEGER_MIN and type(value) is int:
         raise fault(f"the absolute value of {value} is outside the range of 64 bits", pointer, 28680)
     if is_decimal(value):
-        return tagged_decimal(abs(numbers.as_decimal(value)), pointer)
+        return tagged_decimal(numbers.as_decimal(value).copy_abs(), pointer)
     return abs(value)
 
 
@@ -204,7 +204,7 @@ def _square_root(value: Value, pointer: str) -> Value:
 
 def _sigmoid(value: Value, pointer: str) -> Value:
     if is_decimal(value):
-        power = DECIMAL128.exp(-numbers.as_decimal(value))
+        power = DECIMAL128.exp(numbers.as_decimal(value).copy_negate())
         return tagged_decimal(DECIMAL128.divide(Decimal(1), DECIMAL128.add(Decimal(1), power)), pointer)
     try:
         return 1.0 / (1.0 + math.exp(-value))
