@@ -190,3 +190,12 @@ def decimal(text: str) -> dict[str, str]:
 def test_absolute_value_of_a_decimal_keeps_all_its_digits() -> None:
     digits = "1.234567890123456789012345678901234"
     assert value_of({"$abs": "$a"}, a=decimal(f"-{digits}")) == decimal(digits)
+
+
+@pytest.mark.parametrize("name", ["$round", "$trunc"])
+@pytest.mark.parametrize(
+    ("given", "place", "rounded"),
+    [("19.9", 2, "19.90"), ("0", 2, "0.00"), ("1E+3", 0, "1000"), ("2.5", 100, "2.5" + "0" * 32)],
+)
+def test_rounded_decimal_has_the_places_that_are_asked_for(name: str, given: str, place: int, rounded: str) -> None:
+    assert value_of({name: ["$a", place]}, a=decimal(given)) == decimal(rounded)

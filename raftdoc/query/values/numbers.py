@@ -207,8 +207,11 @@ def round_at(value: Number, place: int, rounding: str, pointer: str) -> Number:
     if type(value) is int:
         return value if place >= 0 else fitted(_quantize_whole(value, place, rounding))
     exact = Decimal(value) if type(value) is float else decimal_of(value)
-    if not exact.is_finite() or _last_place(exact) >= -place:
+    if not exact.is_finite() or (type(value) is float and _last_place(exact) >= -place):
         return value
+    if type(value) is not float and exact:
+        # A decimal gets zeros up to the place, as far as its digits reach.
+        place = min(place, DECIMAL128.prec - 1 - exact.adjusted())
     # The precision is enough for every digit of a double or a decimal.
     wide = decimal.Context(prec=1200, rounding=rounding, Emin=-9999, Emax=9999)
     rounded = exact.quantize(Decimal((0, (1,), -place)), context=wide)
