@@ -199,3 +199,7 @@ def test_absolute_value_of_a_decimal_keeps_all_its_digits() -> None:
 )
 def test_rounded_decimal_has_the_places_that_are_asked_for(name: str, given: str, place: int, rounded: str) -> None:
     assert value_of({name: ["$a", place]}, a=decimal(given)) == decimal(rounded)
+
+
+def test_sum_of_decimals_keeps_its_places_when_it_passes_zero() -> None:
+    assert value_of({"$sum": "$a"}, a=[decimal("1.50"), decimal("-1.50"), decimal("5")]) == decimal("5.00")

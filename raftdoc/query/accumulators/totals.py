@@ -46,8 +46,11 @@ class Total:
             self._add_double(value)
             self.count += 1
         elif is_decimal(value):
-            self._decimal = DECIMAL128.add(self._decimal or Decimal(0), decimal_of(value))
+            self._add_decimal(decimal_of(value))
             self.count += 1
+
+    def _add_decimal(self, value: Decimal) -> None:
+        self._decimal = DECIMAL128.add(Decimal(0) if self._decimal is None else self._decimal, value)
 
     def _add_double(self, value: float) -> None:
         # Two-sum of Knuth: high + value without loss.
@@ -69,7 +72,7 @@ class Total:
             self._add_double(high)
             self._add_double(low)
         if exact is not None:
-            self._decimal = DECIMAL128.add(self._decimal or Decimal(0), Decimal(exact))
+            self._add_decimal(Decimal(exact))
 
     def result(self) -> Value:
         if self._decimal is not None:
