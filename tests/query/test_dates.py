@@ -111,3 +111,9 @@ def test_a_zone_by_name_is_refused_with_the_reason() -> None:
 def test_a_date_beyond_four_digits_is_written_as_its_milliseconds() -> None:
     spec = {"$dateAdd": {"startDate": "$d", "unit": "year", "amount": 9000}}
     assert value_of(spec, d={"$date": "2024-01-01T00:00:00Z"}) == {"$date": {"$numberLong": "285716592000000"}}
+
+
+@pytest.mark.parametrize(("ms", "whole"), [(0.5, 1), (2.5, 3), (-2.5, -3), (2.4, 2), ({"$numberDecimal": "2.5"}, 2)])
+def test_half_a_millisecond_of_a_double_moves_a_date_by_a_whole_one(ms, whole: int) -> None:
+    date = {"$date": "2024-01-01T00:00:00Z"}
+    assert value_of({"$subtract": [{"$add": ["$d", "$ms"]}, "$d"]}, d=date, ms=ms) == whole

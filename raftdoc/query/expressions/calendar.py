@@ -8,6 +8,7 @@ Source: days-from-civil of Howard Hinnant; week numbers of ISO 8601.
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Any, Final, NamedTuple
 
@@ -65,8 +66,13 @@ def iso_text(ms: int) -> str:
 
 
 def add_ms(date: dict[str, Any], ms: Number, pointer: str) -> dict[str, Any]:
-    """Return a date moved by a number of milliseconds, rounded to whole ones."""
+    """Return a date moved by a number of milliseconds, rounded to whole ones.
+
+    As in the dialect, the half of a double is rounded away from zero, and that of a decimal to the even number.
+    """
     whole = ms if type(ms) is int else round(finite(as_float(ms), pointer))
+    if type(ms) is float and abs(ms) % 1 == 0.5:
+        whole = int(ms + math.copysign(0.5, ms))
     return tagged_date(date_ms_of(date) + whole, pointer)
 
 
