@@ -167,12 +167,20 @@ class Collation:
             return values
         first: dict[object, Any] = {}
         for place, value in enumerate(values):
-            first.setdefault(value.casefold() if isinstance(value, str) else place, value)
+            first.setdefault(_without_case(value) if isinstance(value, str) else place, value)
         return [*first.values()]
 
 
 AS_STORED: Final = Collation(None)
 """By code point, as all else is compared."""
+
+
+def _without_case(text: str) -> str:
+    """Return a text in one letter case. As in a filter, a letter never becomes two: ß is not ss."""
+    folded = text.casefold()
+    if len(folded) == len(text):
+        return folded
+    return "".join([letter.casefold() if len(letter.casefold()) == 1 else letter.lower() for letter in text])
 
 
 def _has_text(value: JsonValue) -> bool:

@@ -103,3 +103,9 @@ async def test_what_needs_an_order_of_texts_is_refused(orders: Any) -> None:
     ):
         with pytest.raises(OperationFailure, match="collation"):
             await command
+
+
+def test_distinct_keeps_texts_that_a_filter_tells_apart() -> None:
+    assert not found({"a": "MASSE"}, {"a": "Maße"})
+    values = ["MASSE", "Masse", "Maße", "maße", "ΟΔΟΣ", "οδος"]
+    assert Collation(WITHOUT_CASE).different(values) == ["MASSE", "Maße", "ΟΔΟΣ"]
