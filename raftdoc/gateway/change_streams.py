@@ -103,6 +103,8 @@ class ChangeStream:
         self._token: dict[str, str] = {}
         """How far the stream is."""
         self._is_over = False
+        self._seeds = Context(seed=command.started_ns)
+        """Draws a seed of `$rand` for each event."""
 
     async def fetch(self, command: Command, size: int | None) -> Batch:
         """Return the next events, after a wait for them if there are none."""
@@ -170,7 +172,7 @@ class ChangeStream:
             shown["fullDocument"] = document
         if self._options.with_early and event.operation != "insert":
             shown["fullDocumentBeforeChange"] = old
-        context = Context(now=shown["wallTime"])
+        context = Context(now=shown["wallTime"], seed=self._seeds.draw())
         made = next((each for each in self._options.pipeline.run([shown], context) if each is not None), None)
         if made is None:
             return None

@@ -216,7 +216,7 @@ class Command:
         """Return the variables that the command defines for its expressions."""
         if "let" not in self.body:
             return NO_VARIABLES
-        return Variables(self.json("let"), Context(now=tagged_date(now_ms, "/let")))
+        return Variables(self.json("let"), Context(now=tagged_date(now_ms, "/let"), seed=self.started_ns))
 
     def collation(self) -> Collation:
         """Return how the command compares texts.

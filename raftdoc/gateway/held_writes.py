@@ -63,7 +63,7 @@ class HeldWrites:
         transaction.check_database(command.database)
         filter_ = narrowed(command.request, command.database, collection, wanted.filter, tells=wanted.tells)
         wanted = replace(wanted, filter=filter_)
-        plan = _plan(wanted, self._database.wall_ms())
+        plan = _plan(wanted, self._database.wall_ms(), seed=self._database.now_ns())
         found = await self._found(transaction, command, collection, wanted)
         work = partial(_changed, plan, found)
         changed, items = await self._parser.run(work, sum(map(len, found)), command.request.deadline_ns)
@@ -129,7 +129,7 @@ class _Refused(NamedTuple):
     error: RaftdocError
 
 
-def _plan(wanted: Wanted, now_ms: int) -> Plan:
+def _plan(wanted: Wanted, now_ms: int, *, seed: int) -> Plan:
     """Return the plan of a change, in which `$currentDate` has become the date of now.
 
     Each later read does the change again, and so does the commit. They would all have dates of their own.
@@ -137,13 +137,13 @@ def _plan(wanted: Wanted, now_ms: int) -> Plan:
     Raises:
         InvalidQuery: the change is not valid.
     """
-    plan = Plan(wanted, now_ms)
+    plan = Plan(wanted, now_ms, seed)
     if not isinstance(wanted.update, dict) or CURRENT_DATE not in wanted.update:
         return plan
     update: dict[str, Any] = dict(wanted.update)
     dates = dict.fromkeys(update.pop(CURRENT_DATE), plan.context.now)
     update["$set"] = update.get("$set", {}) | dates
-    return Plan(replace(wanted, update=update), now_ms)
+    return Plan(replace(wanted, update=update), now_ms, seed)
 
 
 def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem]]:

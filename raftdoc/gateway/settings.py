@@ -16,7 +16,7 @@ class GatewaySettings:
     connections_max: int = limits.HTTP_CONNECTIONS_MAX
     linger_s_max: float = limits.HTTP_LINGER_S_MAX
     request_timeout_ms: int = limits.REQUEST_TIMEOUT_MS
-    """Of the write of one document, if the command has no maxTimeMS."""
+    """Of the write of one document. The maxTimeMS of a command can only shorten it."""
     replica_set: str = ""
     """The name of the replica set as whose members the nodes present themselves; empty: as routers."""
     port: int = 0

@@ -86,6 +86,8 @@ class Merging:
         filters = [filter_of(request, verb, output.database, output.collection) for verb in verbs]
         self._sight = [filter_ for filter_ in filters if filter_ is not None]
         self._now = tagged_date(store.wall_ms(), "")
+        self._seeds = Context(seed=store.now_ns())
+        """Draws a seed of `$rand` for each document."""
         self.index: str | None = None
         """The unique index by which documents are found; None: they are found by their ids."""
 
@@ -202,7 +204,7 @@ class Merging:
         """Return what a document becomes that is there."""
         matched = self._output.matched
         if isinstance(matched, Change):
-            context = Context(now=self._now)
+            context = Context(now=self._now, seed=self._seeds.draw())
             values = {name: evaluate(expression, new, context) for name, expression in matched.let}
             return run_update_pipeline(matched.pipeline, old, context.with_variables(values))
         if not self._output.is_by_id:

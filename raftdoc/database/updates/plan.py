@@ -1,7 +1,7 @@
 """The plan of an update, a deletion or a find-and-modify by filter. Pure: the caller passes random numbers and the
 time.
 
-    plan = Plan(wanted, now_ms)
+    plan = Plan(wanted, now_ms, seed)
     plan.by_id_step()          one command, its operators and the rest of its filter run at apply; None: not possible
     plan.step(found)           for a document that was found here: guarded by its revision
     plan.upsert_step()         for none
