@@ -61,8 +61,9 @@ followed; they are named.
 Exit code 1: the cluster refused or was lost. 2: a file cannot be read. 77: it needs a login.
 """
 GET = """\
-Writes a file to TARGET, or to its own name in the current folder. TARGET - is the standard output. The file is there
-when it is complete; the same command goes on after an interruption.
+Writes a file to TARGET, or to its own name in the current folder. TARGET - is the standard output. A TARGET that ends
+with / is a folder, and is created if it is missing. The file is there when it is complete; the same command goes on
+after an interruption.
 
 With --recursive, NAME is a folder, and TARGET is the folder for its files. Files that are there already, and are the
 same, are not fetched again.
@@ -215,6 +216,9 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
     if info is None:
         complain(f"there is no file {name}")
         return EXIT_BAD_NEWS
+    # A `Path` forgets that it was written as a folder.
+    if arguments.target is not None and arguments.target.endswith(("/", "/.")):
+        target.mkdir(parents=True, exist_ok=True)
     with Progress("MiB") as shown:
         path = (target / own_name if target.is_dir() else target).resolve()
         _fetch(database, info, path, lambda at: shown.show(at // MIB, at / info.length if info.length else None))

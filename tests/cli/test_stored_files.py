@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import subprocess
@@ -15,7 +16,7 @@ import pytest
 
 from raftdoc.cli import stored_files
 from raftdoc.cli.commands import CannotRun
-from raftdoc.cli.stored_files import _fetch, _get_folder, files_in
+from raftdoc.cli.stored_files import _fetch, _get_folder, files_in, run_get
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.files import FileInfo
 from raftdoc.testing import LocalCluster
@@ -128,8 +129,24 @@ def fake(*names: str) -> Any:
     """Return a database with files whose bytes are their names."""
     infos = [FileInfo(name, len(name.encode()), "x/y", f'"{"1" * 24}"', None, 0) for name in names]
     return SimpleNamespace(
-        files=lambda prefix: infos, download=lambda name, *, start, revision: iter([name.encode()[start:]])
+        files=lambda prefix: infos,
+        file_info={info.name: info for info in infos}.get,
+        download=lambda name, *, start, revision: iter([name.encode()[start:]]),
     )
+
+
+@pytest.mark.parametrize("ending", ["/", "/."])
+def test_a_target_that_is_written_as_a_folder_is_one(tmp_path: Path, ending: str) -> None:
+    def get(target: str) -> int:
+        arguments = argparse.Namespace(name="a/ink", target=f"{tmp_path}/{target}{ending}", recursive=False)
+        return run_get(fake("a/ink"), arguments)
+
+    assert get("out") == 0
+    assert (tmp_path / "out" / "ink").read_text() == "a/ink"
+    (tmp_path / "mine").write_text("mine")
+    with pytest.raises(FileExistsError):
+        get("mine")
+    assert (tmp_path / "mine").read_text() == "mine"
 
 
 @pytest.mark.parametrize("name", ["n" * 255, "é" * 127])
