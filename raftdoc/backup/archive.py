@@ -88,7 +88,7 @@ class Archive:
             OSError: the place cannot be listed.
         """
         files = self.target.files(f"{self.database}/")
-        names = [name for name in files if name.endswith("/" + MANIFEST)]
+        names = [name for name in files if _is_manifest(name.removeprefix(f"{self.database}/"))]
         with ThreadPoolExecutor(READERS) as readers:
             # A store answers one question in some 30 ms, and there may be hundreds.
             read = list(readers.map(self._manifest, names))
@@ -301,6 +301,12 @@ def _counting(records: Iterable[Record], backup: Manifest, until: Moment) -> Ite
     return (record for record in records if until.has(record, backup))
 
 
+def _is_manifest(name: str) -> bool:
+    """Return whether a file in the folder of a database is a manifest. Deeper ones belong to another place."""
+    return name.partition("/")[2] == MANIFEST
+
+
 def databases_in(target: Target) -> list[str]:
     """Return the names of the databases that have backups in a target."""
-    return sorted({name.partition("/")[0] for name in target.files("") if name.endswith("/" + MANIFEST)})
+    names = [name.partition("/") for name in target.files("")]
+    return sorted({database for database, _, rest in names if _is_manifest(rest)})

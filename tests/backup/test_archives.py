@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from raftdoc.backup.chains import Chain
-from raftdoc.backup.manifest import MANIFEST, ArchiveFault, Manifest
+from raftdoc.backup.manifest import MANIFEST, SEALED, ArchiveFault, Manifest
 from raftdoc.backup.sealed import KEY_BYTES, Sealed
 from raftdoc.backup.target import Folder
 from raftdoc.backup.tidying import HOUR_MS, SPARE_MS, merge, mergeable, prune
@@ -272,3 +272,15 @@ def test_clusters_that_write_to_one_place_are_named(archive: SmallArchive) -> No
     archive.add(20, 30, base=archive.listing().chains[0].backups[0])
     other.add(21, 40, base=base)
     assert archive.listing().faults == ["shop: the clusters x and y write to one place: give each its own"]
+
+
+def test_the_backups_of_a_place_within_another_one_do_not_count_there(archive: SmallArchive, tmp_path: Path) -> None:
+    """One has s3://bucket/backups, and another one s3://bucket/backups/shop."""
+    archive.add(0, 5)
+    inner = SmallArchive(Folder(tmp_path / "shop"))
+    # A backup without documents has no file that would be missed.
+    empty = inner.add(9, 9)
+    (chain,), faults = archive.chains()
+    assert (chain.until_ms, faults) == (5, [])
+    inner.target.write(f"shop/{empty.name}/{MANIFEST}", SEALED)
+    assert archive.to_go_on()[0] == chain
