@@ -29,7 +29,7 @@ from raftdoc.limits import PARTS_MAX
 
 if TYPE_CHECKING:
     from raftdoc.backup.archive import Archive
-    from raftdoc.backup.chains import Moment
+    from raftdoc.backup.chains import Chain, Moment
     from raftdoc.backup.manifest import Manifest
     from raftdoc.backup.target import Target
     from raftdoc.cli.backup_restoring import Restored
@@ -48,7 +48,8 @@ Run `create` as often as you want to be able to lose nothing, for example every 
 watch` does, beside all other work. A backup can restore each moment that it covers, not only its end. `list`, `verify`
 and `prune` need no cluster.
 
-Exit code 0: it is done. 1: the cluster refused, or a backup is damaged. 2: the folder cannot be read or written.
+Exit code 0: it is done. 1: the cluster refused, or a backup is damaged or missing. 2: the folder cannot be read or
+written.
 """
 
 
@@ -273,7 +274,7 @@ def _list(arguments: argparse.Namespace) -> int:
 
     rows, faults = [], []
     for archive in _archives(arguments):
-        chains, its_faults = archive.chains()
+        chains, its_faults = _chains_of(archive)
         faults += its_faults
         for chain in chains:
             byte_count = sum(backup.byte_count for backup in chain.backups)
@@ -319,7 +320,7 @@ def _verify(arguments: argparse.Namespace) -> int:
 
     faults = []
     for archive in _archives(arguments):
-        chains, its_faults = archive.chains()
+        chains, its_faults = _chains_of(archive)
         faults += its_faults
         for chain in chains:
             moments = f"from {shown_time(chain.from_ms)} to {shown_time(chain.until_ms)}"
@@ -375,6 +376,14 @@ def _archives(arguments: argparse.Namespace) -> list[Archive]:
     if not names:
         raise ArchiveFault(f"there are no backups in {arguments.place}")
     return [Archive(target, name) for name in names]
+
+
+def _chains_of(archive: Archive) -> tuple[list[Chain], list[str]]:
+    """Return what can be restored, and the faults. It is a fault that there is no backup at all."""
+    chains, faults = archive.chains()
+    if not chains and not faults:
+        return [], [f"there is no backup of {archive.database} in {archive.target}"]
+    return chains, faults
 
 
 ACTIONS: Final = {
