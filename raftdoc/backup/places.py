@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
+from typing import Final
 
+from raftdoc.backup.schedule import STORES
 from raftdoc.backup.target import Folder, Target
+from raftdoc.errors import InvalidRequest
+
+URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 
 
 def open_place(place: str, key_file: Path | None = None, *, is_new: bool = False) -> Target:
@@ -19,6 +25,10 @@ def open_place(place: str, key_file: Path | None = None, *, is_new: bool = False
     target: Target
     if place.startswith(SCHEMES):
         target = ObjectStore(place)
+    elif URL.match(place):
+        schemes = ", ".join(f"{scheme}://" for scheme in STORES)
+        scheme = place.partition(":")[0]
+        raise InvalidRequest(f"the place must be a folder, or a URL that begins with one of {schemes}, not {scheme}://")
     else:
         folder = Path(place)
         if is_new:

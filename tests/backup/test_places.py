@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from raftdoc.backup.places import open_place
 from raftdoc.backup.target import Folder
 from raftdoc.cli.main import main
+from raftdoc.errors import InvalidRequest
 
 from .archives import SmallArchive
 
@@ -24,3 +26,14 @@ def test_no_backup_is_not_taken_for_a_good_one(
     place, *database = given
     assert main(["backup", action, str(tmp_path / place), *database]) == 1
     assert "no backup" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("place", ["s3a://bucket/backups", "gcs://bucket", "S3://bucket", "https://store/bucket"])
+def test_the_url_of_an_unknown_store_is_not_taken_for_a_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
+) -> None:
+    """The backups would be on this machine, and their owner would believe that they are in the store."""
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(InvalidRequest, match="begins with one of s3://, gs://, az://"):
+        open_place(place, is_new=True)
+    assert list(tmp_path.iterdir()) == []
