@@ -85,4 +85,8 @@ def _reason(error: Exception) -> str:
     code, message = (re.search(rf"<{member}>([^<]+)</{member}>", text) for member in ("Code", "Message"))
     if code is not None and message is not None:
         return f"{code[1]}: {message[1]}"
-    return text.partition("\n")[0]
+    line = text.partition("\n")[0]
+    # The library says no more than this when it refuses an endpoint without TLS.
+    if " http://" in line and line.endswith("builder error"):
+        return f"{line}: a store without HTTPS needs AWS_ALLOW_HTTP=true"
+    return line

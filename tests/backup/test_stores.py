@@ -80,6 +80,12 @@ def test_the_time_of_a_request_is_taken_from_the_environment(server: str, monkey
         stores.ObjectStore(PLACE).write("file", b"")
 
 
+def test_a_store_without_https_names_the_setting_that_it_needs(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("AWS_ALLOW_HTTP")
+    with pytest.raises(OSError, match="needs AWS_ALLOW_HTTP=true"):
+        stores.ObjectStore(PLACE).files("")
+
+
 @pytest.mark.processes
 def test_a_database_goes_to_a_store_and_back(
     server: str, raftdoc_cluster: LocalCluster, raftdoc_database: Database, capsys: pytest.CaptureFixture[str]
