@@ -20,6 +20,7 @@ from raftdoc.backup.writer import BackupWriter
 from raftdoc.client.options import CallOptions
 from raftdoc.document.place import spans
 from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.query.rules.rules import SPREADING
 
 if TYPE_CHECKING:
     from raftdoc.client.call import Answer
@@ -366,13 +367,35 @@ class Taking:
         return (await self._client.call("GET", "/v1/cluster", self._options)).member("cluster_id", str)
 
     async def options_of(self, collection: str) -> dict[str, Any]:
-        """Return the options that a collection has now; none if it is gone, which the feed will tell."""
+        """Return the options of the collection that has a name where the feed is; none if it is gone."""
         from raftdoc.client.errors import missing_is_answer
 
         with missing_is_answer("collection_not_found"):
             answer = await self._client.call("GET", f"{self._path}/collections/{collection}", self._options)
             return answer.member("options", dict)
-        return {}
+        return await self._options_of_renamed(collection)
+
+    async def _options_of_renamed(self, collection: str) -> dict[str, Any]:
+        """Read ahead in the feed for what a collection is called now, and return its options; none if it is dropped."""
+        answer = await self._client.call("GET", f"{self._path}/collections", self._options_of_end)
+        options: dict[str, dict[str, Any]] = {
+            each["name"]: each["options"] for each in answer.member("collections", list)
+        }
+        last = (await self.positions_of(answer)).get(WHOLE)
+        # With parts nothing is renamed. All options but those that spread can be set later.
+        if last is None or not any(name in each for each in options.values() for name in SPREADING):
+            return {}
+        ahead = Taking(self._client, self._database, token=self.token)
+        # Not with `until`: the feed refuses that while it has documents to tell.
+        async with aclosing(ahead.records(patience_s=PAUSE_S)) as records:
+            async for record in records:
+                if record.position >= last:
+                    break
+                if record.collection == collection and record.operation == "drop":
+                    return {}
+                if record.collection == collection and record.operation == "rename":
+                    collection = record.to
+        return options.get(collection, {})
 
     async def _indexes(self, collection: str) -> list[dict[str, object]]:
         """Return what the indexes of a collection are made of."""

@@ -170,7 +170,6 @@ async def fill(
     from raftdoc.ids import REVISION_ORDINAL_BITS
 
     note, taking = await new.left(), Taking(client, database)
-    new.options_of = taking.options_of
     state = State(await taking.cluster_id(), database, parts)
     left = None
     if note is not None and note.keys() == set(State._fields) and State(**note)[:3] == state[:3] and note["token"]:
@@ -204,6 +203,7 @@ async def _fill(client: AsyncClient, state: State, new: NewDatabase, progress: P
     from raftdoc.statemachine.checksum import SEPARATOR
 
     taking = Taking(client, state.database, token=state.token)
+    new.options_of = taking.options_of
     checksums: dict[str, str] = {}
 
     async def find_end() -> End:

@@ -358,7 +358,11 @@ class NewDatabase:
         An index that cannot be built is told, and keeps nobody from the documents: they may be of a moment before the
         index was there, with values that it does not take, or it failed in the earlier database too.
         """
-        await self.align(collections)
+        for name in await self.align(collections):
+            complain(
+                f"{name} has other options near and whole than in the database that is copied: it was renamed or "
+                "replaced meanwhile. They cannot be set later: if you need them, copy the database again"
+            )
         for name in [collection.name for collection in collections if collection.indexes]:
             while building := [index["name"] for index in await self._indexes(name) if index["state"] == "building"]:
                 progress.say(f"building the index {building[0]} of {name}")
@@ -367,21 +371,28 @@ class NewDatabase:
                 if index["state"] == "failed":
                     complain(f"the index {index['name']} of {name} cannot be built: {index['failure']}")
 
-    async def align(self, collections: Iterable[StoredCollection]) -> None:
-        """Give collections these options and these indexes, and no others.
+    async def align(self, collections: Iterable[StoredCollection]) -> list[str]:
+        """Give collections these options and these indexes, and no others; return those that are spread in another way.
 
         Raises:
             CannotFollow: this database has parts, and cannot have a unique index.
         """
         from raftdoc.client.errors import Conflict
 
+        differing = []
         for collection in collections:
             await self._make(collection.name, collection.options)
             path = f"/collections/{collection.name}"
             found = await self._client.call("GET", self._path + path, self._options, conditions=[RESTORING])
+            there = found.member("options", dict)
+            # One may be whole for its unique index: see `create`.
+            if not there.get("whole") and (
+                collection.options.get("whole") or collection.options.get("near") != there.get("near")
+            ):
+                differing.append(collection.name)
             ruling, known = (
                 {name: value for name, value in options.items() if name not in SPREADING}
-                for options in (collection.options, found.member("options", dict))
+                for options in (collection.options, there)
             )
             if ruling != known:
                 await self._send_call("PATCH", path, orjson.dumps({"schema": None} | ruling))
@@ -402,6 +413,7 @@ class NewDatabase:
                     raise
                 detail = f"{collection.name} has got a unique index, which a copy with several parts cannot have"
                 raise CannotFollow(detail) from None
+        return differing
 
     async def keep_changes(self, settings: Mapping[str, Any] | None) -> None:
         """Have the change log stay on with these settings; None: it goes on and off with its readers."""

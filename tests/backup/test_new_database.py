@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Any, ClassVar, cast
 
 import orjson
+import pytest
 
 from raftdoc.backup.manifest import StoredCollection
 from raftdoc.cli.new_database import NewDatabase
+from raftdoc.cli.progress import Progress
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
 
@@ -30,3 +32,28 @@ async def test_an_index_whose_fields_have_another_order_is_another_one() -> None
         await new.align([StoredCollection("orders", 1, {}, [wanted], 0, 0, "")])
     assert [method for method, _ in Cluster.sent] == ["PUT", "PUT", "DELETE", "POST"]
     assert Cluster.sent[-1][1] == orjson.dumps(wanted)
+
+
+@pytest.mark.parametrize(
+    ("there", "wanted", "is_named"),
+    [
+        ({}, {"near": "/"}, True),
+        ({}, {"whole": True}, True),
+        ({"near": "/"}, {}, True),
+        ({"near": "/"}, {"near": "/"}, False),
+        # A unique index needs that in a database with parts.
+        ({"whole": True}, {"near": "/"}, False),
+    ],
+)
+async def test_a_collection_that_is_spread_in_another_way_is_named(
+    capsys: pytest.CaptureFixture[str], there: dict[str, Any], wanted: dict[str, Any], *, is_named: bool
+) -> None:
+    """Another collection may have had its name when the copy asked for the options."""
+
+    class Cluster:
+        async def call(self, *_: Any, **__: Any) -> Answer:
+            return Answer(200, {}, orjson.dumps({"options": there, "indexes": []}))
+
+    new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
+    await new.complete([StoredCollection("lines", 1, wanted, [], 0, 0, "")], Progress("records"))
+    assert ("lines has other options near and whole" in capsys.readouterr().err) == is_named

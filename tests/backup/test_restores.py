@@ -253,6 +253,26 @@ def test_a_copy_spreads_new_collections_as_its_database_does(
     assert _contents(client["grown"]) == _contents(shop)
 
 
+def test_a_copy_spreads_a_new_collection_that_has_another_name_by_now(
+    cluster: LocalCluster, client: Client, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shop = client.create_database("staged")
+    shop["orders"].insert_many([{"_id": number} for number in range(150)])
+
+    def stage() -> None:
+        shop.create_collection("a", {"near": "/"}).insert_one({"_id": "ada/1"})
+        shop["a"].rename("b")
+        shop["b"].insert_one({"_id": "ada/2"})
+        shop["b"].rename("lines")
+        shop.create_collection("gone", {"whole": True}).insert_one({"_id": 1})
+        shop["gone"].drop()
+
+    _run(cluster, lambda own: copy_database.fill(own, "staged", Filled(own, "again", 1, stage), Progress("records")))
+    assert _options(client["again"]) == {"lines": {"near": "/"}, "orders": {}}
+    assert _contents(client["again"]) == _contents(shop)
+    assert capsys.readouterr().err == ""
+
+
 class Interrupted(AsyncClient):
     """Calls `act` before it sends the first request that has `mark` in its path."""
 
