@@ -30,6 +30,9 @@ class ObjectStore:
         Raises:
             InvalidRequest: the library is not installed, or does not take the URL.
         """
+        if "?" in url or "#" in url:
+            # The library would leave out the rest, and two places would be one. Not quoted: it may be a secret.
+            raise InvalidRequest("the URL of a store cannot have ? or #: settings come from the environment")
         try:
             import obstore
             from obstore.exceptions import BaseError

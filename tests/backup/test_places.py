@@ -37,3 +37,9 @@ def test_the_url_of_an_unknown_store_is_not_taken_for_a_folder(
     with pytest.raises(InvalidRequest, match="begins with one of s3://, gs://, az://"):
         open_place(place, is_new=True)
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("place", ["memory:///backups#1", "memory:///backups?region=north"])
+def test_no_part_of_the_url_of_a_store_is_left_out(place: str) -> None:
+    with pytest.raises(InvalidRequest, match=r"cannot have \? or #"):
+        open_place(place)
