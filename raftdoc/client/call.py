@@ -169,8 +169,8 @@ def segment_of(text: str) -> str:
     """
     try:
         if isinstance(text, str):
-            # Most ids need no quoting, and every call has one.
-            return text if text.isascii() and text.isalnum() else quote(text, safe="")
+            # Most ids need no quoting, and every call has one. An f-string shows the name of a member of an Enum.
+            return str.__str__(text) if text.isascii() and text.isalnum() else quote(text, safe="")
     except UnicodeEncodeError:
         pass  # half of a surrogate pair is no text either
     raise InvalidUse(f"a name must be a string of valid Unicode, not {text!r:.60}")
@@ -242,7 +242,7 @@ async def packed(call: Call) -> Call:
 def _field_value(text: object) -> str:
     if not isinstance(text, str) or not text.isascii() or not text.isprintable():
         raise InvalidUse(f"a revision or a key must be printable ASCII, not {text!r:.60}")
-    return text
+    return str.__str__(text)
 
 
 def key_of_part(key: str, number: int) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 
 import pytest
 
@@ -208,3 +209,16 @@ async def test_a_node_that_hangs_in_the_middle_of_life_is_passed_over_within_the
         await asyncio.gather(docs.get("warm"), docs.get("warm"))
         found = await asyncio.gather(*[docs.put(str(n), {}) for n in range(6)])
     assert [result.id for result in found] == [str(n) for n in range(6)]
+
+
+class Size(str, enum.Enum):  # noqa: UP042 - as programs have them that also run on Python 3.10
+    LARGE = "large"
+
+
+async def test_a_member_of_an_enumeration_of_texts_is_sent_as_its_value_in_the_path_and_as_a_key() -> None:
+    """As in a body: else `get` does not find what `insert_one` has created."""
+    server = ScriptedServer(echo)
+    async with running(server) as urls, AsyncClient(urls) as client:
+        await client["d"]["c"].with_options(idempotency_key=Size.LARGE).delete(Size.LARGE)
+    (request,) = server.received
+    assert (request.id, request.fields["idempotency-key"]) == ("large", "large")
