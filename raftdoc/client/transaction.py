@@ -112,6 +112,9 @@ class Question:
         if is_write:
             raise InvalidUse("a pipeline in a transaction cannot write by $out or $merge: use the methods of txn")
         run = self._run
+        if run.is_over:
+            # The writes may be done by now, and the read would do them a second time.
+            raise InvalidUse("the transaction has ended: read before its function returns, a cursor with to_list()")
         run.moment_count += 1
         if self._pending is None:
             self._pending = tuple(run.writes)

@@ -15,7 +15,9 @@ from raftdoc import CallOptions, Client
 from raftdoc.client import errors
 from raftdoc.client.blocking import Database, Transaction
 from raftdoc.client.client import AsyncClient
+from raftdoc.client.cursor import AsyncCursor
 from raftdoc.client.transaction import AsyncTransaction
+from raftdoc.client.values import Document
 from tests.client.scripted import Received, ScriptedServer, answer, problem, running
 
 DONE = answer(200, b'{"results":[]}')
@@ -360,6 +362,19 @@ async def test_a_write_that_comes_after_the_end_is_refused_and_not_lost() -> Non
         await client["shop"].transaction(keep)
     with pytest.raises(errors.InvalidUse, match="the transaction has ended"):
         ended[0]["orders"].insert_one({"sku": "ink"})
+
+
+async def test_a_cursor_that_is_read_after_the_end_is_refused_and_does_not_show_the_writes_twice() -> None:
+    async def show(txn: AsyncTransaction) -> AsyncCursor[Document]:
+        await take(txn)
+        return txn["stock"].find()
+
+    shop = Shop(DONE)
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        cursor = await client["shop"].transaction(show)
+        with pytest.raises(errors.InvalidUse, match="the transaction has ended"):
+            await cursor.to_list()
+    assert shop.server.received[-1] is shop.sent[0]
 
 
 async def test_a_write_that_names_no_document_is_refused_at_once() -> None:
