@@ -351,7 +351,7 @@ class Collection(NamesElsewhere, Generic[DocumentT]):
     def watch(
         self, filter: Filter | None = None, *, snapshot: bool = False, resume_after: str | None = None
     ) -> Watch[DocumentT]:
-        """Return what changes from now on, to be read with a loop that has no end; see `AsyncCollection.watch`."""
+        """Return what changes from its first read on, for a loop that has no end; see `AsyncCollection.watch`."""
         return Watch(self._portal, self._inner.watch(filter, snapshot=snapshot, resume_after=resume_after))
 
     def rename(self, name: str, *, drop_target: bool = False) -> Collection[DocumentT]:

@@ -314,7 +314,7 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         none.
 
         Those that name their document, `{"_id": ...}`, go together; any other is a request of its own, and cannot be in
-        an atomic bulk. An update or a deletion that means no document is done.
+        an atomic bulk. An update or a deletion that means no document is done, but an atomic bulk fails with it.
 
         Raises:
             BulkWriteError: some failed; `results` has one entry for each that was tried.
@@ -518,7 +518,7 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
     def watch(
         self, filter: Filter | None = None, *, snapshot: bool = False, resume_after: str | None = None
     ) -> AsyncWatch[DocumentT]:
-        """Return what changes from now on, to be read with a loop that has no end. No I/O before it is read.
+        """Return what changes from its first read on, to be read with a loop that has no end. No I/O before that.
 
         It goes on by itself after a failure, on any node, without a gap or a repeat. With a filter only documents that
         match are told of, and when they begin and cease to. With `snapshot` the documents that there are come first, as
