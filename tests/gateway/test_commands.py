@@ -325,6 +325,25 @@ async def test_a_unique_index_that_does_not_fit_is_refused(orders: Any) -> None:
     assert [*await orders.index_information()] == ["_id_"]
 
 
+@pytest.mark.parametrize(
+    "partial",
+    [
+        {"a": {"$type": "long"}},
+        {"a": {"$type": 18}},
+        {"a": {"$gt": 0, "$type": ["string", "long"]}},
+        {"$and": [{"$or": [{"a": {"$type": "long"}}, {"b": "long"}]}]},
+    ],
+)
+async def test_a_unique_index_of_longs_has_the_small_ones_too(orders: Any, partial: Any) -> None:
+    for _ in range(2):
+        await orders.create_index("a", unique=True, partialFilterExpression=partial)
+    await orders.insert_many([{"a": None}, {"a": None}, {"a": 1.5}, {"a": 1.5}])
+    for number in (5, 1 << 40):
+        await orders.insert_one({"a": bson.Int64(number)})
+        with pytest.raises(DuplicateKeyError):
+            await orders.insert_one({"a": bson.Int64(number)})
+
+
 async def test_a_plan_names_its_index(client: Any, orders: Any) -> None:
     await orders.insert_many([{"a": number} for number in range(20)])
     await orders.create_index("a")

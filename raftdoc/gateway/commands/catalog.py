@@ -61,6 +61,9 @@ ONLY_OF_OTHERS: Final = {own: name for name, own in INDEX_MEMBERS.items() if own
 """Options that would change what the index of all ids means."""
 INDEX_LEFT_ASIDE: Final = frozenset({"v", "ns", "background", "dropDups"})
 """They say how an index is stored or built, and change no answer."""
+INT: Final = ("int", 16)
+LONG: Final = ("long", 18)
+"""The name and the number of a type, as `$type` takes them."""
 WILDCARD: Final = "$**"
 RULES: Final = frozenset({"validator", "validationLevel", "validationAction"})
 ACTIONS: Final = {"error": REFUSE, "warn": WARN}
@@ -438,12 +441,30 @@ def _specification(given: Any) -> dict[str, Any] | None:
             raise CommandRefused(f"the index of _id cannot have {ONLY_OF_OTHERS[name]}", CANNOT_CREATE_INDEX)
         return None
     specification["fields"] = fields
+    if "partial" in specification:
+        specification["partial"] = _with_small_longs(specification["partial"])
     for name in ("unique", "sparse"):
         if name in specification:
             specification[name] = flag_of(given, name)
     if isinstance(specification.get("expire_after_s"), float):
         specification["expire_after_s"] = int(specification["expire_after_s"])
     return specification
+
+
+def _with_small_longs(part: Any) -> Any:
+    """Return a partial filter, or a part of one, in which each `$type` that takes a long takes an int too.
+
+    A document does not keep that a small integer was written as a long. A unique index would leave it out.
+    """
+    if isinstance(part, list):
+        return [*map(_with_small_longs, part)]
+    if not isinstance(part, dict):
+        return part
+    made = {name: _with_small_longs(member) for name, member in part.items()}
+    types = part["$type"] if isinstance(part.get("$type"), list) else [part.get("$type")]
+    if any(each in LONG for each in types) and not any(each in INT for each in types):
+        made["$type"] = [*types, "int"]
+    return made
 
 
 def _fields(key: dict[str, Any]) -> dict[str, int]:
