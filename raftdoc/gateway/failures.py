@@ -153,6 +153,8 @@ _CODES: Final[tuple[tuple[type[RaftdocError], int], ...]] = (
 """The first class that fits decides."""
 
 _KEY: Final = re.compile(r"the key (\{.*\}) of the unique index ", re.DOTALL)
+_ID_TAKEN: Final = "a document with the id "
+"""An error that was remembered may not have its index any more, so only the text tells that it is about the id."""
 _MISSING: Final[Mapping[str, int]] = MappingProxyType({"index": INDEX_NOT_FOUND, "user": 11})
 
 
@@ -225,6 +227,8 @@ def _message(error: RaftdocError) -> str:
 def _details(error: RaftdocError) -> Body:
     if isinstance(error, DuplicateKey):
         key = _key_of(error)
+        if not key and error.index is None and _ID_TAKEN in error.detail:
+            return {"keyPattern": {"_id": 1}}
         return {"keyPattern": dict.fromkeys(key, 1), "keyValue": bson_of(key)} if key else {}
     if isinstance(error, SchemaViolation):
         return {"errInfo": {"details": {"rule": error.rule, "pointer": error.pointer or "", "reason": error.detail}}}
@@ -234,9 +238,9 @@ def _details(error: RaftdocError) -> Body:
 def _key_of(error: DuplicateKey) -> dict[str, Any]:
     """Return the values that there are already, by their paths; nothing where that is not known.
 
-    What is kept of one of many writes has them in its text only, which may be cut.
+    What is kept of one of many writes has them in its text only, which may be cut, and may name the write first.
     """
-    found = _KEY.match(error.detail) if error.key is None else None
+    found = _KEY.search(error.detail) if error.key is None else None
     text = error.key if found is None else found[1]
     try:
         return {} if text is None else orjson.loads(text)

@@ -300,6 +300,19 @@ async def test_a_duplicate_key_names_itself(orders: Any) -> None:
     assert (refused.value.details or {})["keyValue"] == {"name": "tea"}
 
 
+@pytest.mark.parametrize("in_transaction", [False, True])
+async def test_an_upsert_tells_which_key_is_taken(client: Any, orders: Any, in_transaction: bool) -> None:
+    await orders.create_index("name", unique=True)
+    await orders.insert_one({"_id": 1, "name": "tea", "revision": 2})
+    for filter, field in (({"_id": 1, "revision": 1}, "_id"), ({"name": "tea", "revision": 1}, "name")):
+        async with client.start_session() as session:
+            if in_transaction:
+                await session.start_transaction()
+            with pytest.raises(DuplicateKeyError) as refused:
+                await orders.update_one(filter, {"$set": {"revision": 3}}, upsert=True, session=session)
+        assert (refused.value.details or {})["keyPattern"] == {field: 1}
+
+
 async def test_indexes_are_there_when_the_answer_comes(orders: Any) -> None:
     await orders.insert_many([{"_id": number, "a": number} for number in range(300)])
     assert await orders.create_index([("a", 1), ("b", -1)]) == "a_1_b_-1"
