@@ -369,6 +369,13 @@ async def test_a_plan_names_its_index(client: Any, orders: Any) -> None:
     assert number_of(refused) == 115
 
 
+async def test_the_sizes_of_a_collection_can_have_a_scale(client: Any, orders: Any) -> None:
+    await orders.insert_one({"text": "x" * 2500})
+    stats = await client.shop.command("collStats", "orders", scale=1024)
+    assert [stats[name] for name in ("count", "size", "storageSize", "totalSize")] == [1, 2, 2, 2]
+    assert stats["avgObjSize"] > 2500
+
+
 async def test_older_clients_count_by_the_size_of_a_collection(client: Any, orders: Any) -> None:
     await orders.insert_many([{}, {}])
     count = [{"$collStats": {"count": {}}}, {"$group": {"_id": 1, "n": {"$sum": "$count"}}}]

@@ -96,8 +96,8 @@ class Catalog:
             "deleteIndexes": Row(self.drop_indexes, frozenset({"index"}), schema),
             "dbStats": stats,
             "dbstats": stats,
-            "collStats": Row(self.collection_stats, needs=read),
-            "collstats": Row(self.collection_stats, needs=read),
+            "collStats": Row(self.collection_stats, frozenset({"scale"}), read),
+            "collstats": Row(self.collection_stats, frozenset({"scale"}), read),
         }
 
     # Databases ------------------------------------------------------------------------------------
@@ -250,7 +250,9 @@ class Catalog:
     async def collection_stats(self, command: Command) -> Body:
         collection = command.collection()
         stats = await collection_stats(self._database, command, collection, {"storageStats": {}})
-        return {"ns": stats["ns"], **stats["storageStats"], "ok": 1.0}
+        scale = command.integer("scale", 1) or 1
+        sizes = {name: stats["storageStats"][name] // scale for name in ("size", "storageSize", "totalSize")}
+        return {"ns": stats["ns"], **stats["storageStats"], **sizes, "ok": 1.0}
 
     # Indexes --------------------------------------------------------------------------------------
 
