@@ -64,13 +64,14 @@ class Portal:
         Raises:
             InvalidUse: the client is closed; or its own thread calls, which cannot wait for itself.
         """
+        if self._thread().is_current:
+            _give_up(awaitable)
+            raise InvalidUse(
+                "this was called in the thread of the client, as by `__del__` or a handler of log lines: "
+                "make the call in another thread"
+            )
         future = self._begin(awaitable)
         try:
-            if self._thread().is_current:
-                raise InvalidUse(
-                    "this was called in the thread of the client, as by `__del__` or a handler of log lines: "
-                    "make the call in another thread"
-                )
             return future.result()
         finally:
             # Ctrl-C ends the wait: the call must not continue without its caller.
@@ -90,8 +91,7 @@ class Portal:
         try:
             return self._thread().begin(awaitable)
         except InvalidUse:
-            if isinstance(awaitable, Coroutine):
-                awaitable.close()  # else Python warns that it was never awaited
+            _give_up(awaitable)
             raise
 
     def _thread(self) -> LoopThread:
@@ -165,6 +165,11 @@ async def _wind_up(loop: asyncio.AbstractEventLoop) -> None:
     await loop.shutdown_asyncgens()
     # A connection is closed one turn after it was told to.
     await asyncio.sleep(0)
+
+
+def _give_up(awaitable: Awaitable[object]) -> None:
+    if isinstance(awaitable, Coroutine):
+        awaitable.close()  # else Python warns that it was never awaited
 
 
 async def _awaited(awaitable: Awaitable[T]) -> T:

@@ -17,9 +17,9 @@ from raftdoc.client.values import DocumentT, encode
 
 PAGE_DOCUMENTS: Final = 1000
 PAGE_DOCUMENTS_MAX: Final = 10_000
+"""The number of documents per request; a node sends fewer if they are large."""
 QUICK_SHARE: Final = 0.1
 """The next page may be larger if the last one took less than this share of the call's time."""
-"""The number of documents per request; a node sends fewer if they are large."""
 
 Sort: TypeAlias = "str | Sequence[tuple[str, int]] | Mapping[str, int]"
 """A field, or fields with 1 (rising) or -1 (falling)."""
