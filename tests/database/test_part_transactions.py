@@ -253,6 +253,30 @@ async def test_a_transaction_is_neither_denied_nor_done_again_after_the_drop_of_
         await commit("n1", "new")
 
 
+def made_for_it(world: World, key: str) -> Request:
+    """Return a request with a key that was made for it alone."""
+    request = world.request(key=key)
+    request.is_key_fresh = True
+    return request
+
+
+@pytest.mark.parametrize("believed", [{}, {"whole": True}], ids=["plain", "whole"])
+async def test_a_retry_gets_its_first_answer_from_a_node_that_is_wrong_about_where_its_documents_are(
+    world: World, believed: dict[str, object]
+) -> None:
+    """The first attempt has made its own check fail. After a conflict, the client would run its function again."""
+    first, second = world.database("n1"), world.database("n2")
+    for name in one_of_each_part():
+        loans = f"loans-{name}"
+        asked = [has(name, START)], [add(name, -START), insert(loans, near_ids(name)[0])]
+        await first.create_collection(world.request(), "bank", loans, believed)
+        await second.commit_transaction(world.request(), "bank", [], [insert(loans, "old")], bytes_max=MIB)
+        await first.drop_collection(world.request(), "bank", loans)
+        await first.create_collection(world.request(), "bank", loans, {"near": "/"})
+        await first.commit_transaction(made_for_it(world, name), "bank", *asked, bytes_max=MIB)
+        assert (await second.commit_transaction(made_for_it(world, name), "bank", *asked, bytes_max=MIB)).replayed
+
+
 async def test_a_step_of_a_long_request_is_done_though_its_part_has_forgotten_newer_keys(world: World) -> None:
     """A pipeline writes its result in steps, minutes after it began. Home remembers them."""
     begun, newer = uuid7(1, 0), uuid7(world.database("n1").wall_ms(), 0)

@@ -16,10 +16,12 @@ from raftdoc.document import id_key, with_id
 from raftdoc.errors import KeyExpired, KeysFull
 from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_S, TRANSACTION_MS
-from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine import checks, commands, update_steps
 from raftdoc.statemachine.commands import Op, Part
+from raftdoc.statemachine.locks import BUSY
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.prepare_commands import ABORTED
+from raftdoc.statemachine.service import MOVED
 
 from .spread_faults import FAULTS, Fault, first_found
 from .spread_world import HOME, A, B, World
@@ -80,6 +82,23 @@ async def test_a_transaction_that_always_takes_seconds_is_not_aborted_for_ever()
     work = Work(HOME, Part(), parts, [None, None], MIB, Idempotency("t", bytes(16)), ask)
     decided = await coordinator.commit(work, time.monotonic_ns() + PATIENCE_NS)
     assert (decided.outcome.code, aborted) == ("ok", 3)
+
+
+async def test_a_conflict_is_not_decided_until_each_group_has_confirmed_that_it_has_its_documents() -> None:
+    """The second group is held for a cut at first, so later attempts ask one group after the other."""
+    world = World(1)
+    world.loop.close()
+    of_second = iter((BUSY, BUSY, MOVED))
+
+    async def ask(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        return Outcome(next(of_second)) if group == B else world.groups[group].apply(command)
+
+    coordinator = Coordinator(ask, lambda work: work.close(), time.monotonic_ns, world.wall_ms, Random(1))
+    check = "slots", checks.revision(id_key("s"), 1)
+    parts = {group: Part([check], numbers=([position], [])) for position, group in enumerate((A, B))}
+    work = Work(HOME, Part(), parts, [], MIB, Idempotency("t", bytes(16)), ask)
+    decided = await coordinator.commit(work, time.monotonic_ns() + PATIENCE_NS)
+    assert (decided.outcome.code, world.groups[HOME].machine.request_outcome("t")) == (MOVED, None)
 
 
 async def test_a_read_looks_again_if_home_has_forgotten_a_commit_when_it_answers() -> None:

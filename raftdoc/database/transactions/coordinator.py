@@ -36,9 +36,13 @@ FORGET_AFTER_S: Final = 0.1
 UNSETTLED: Final = frozenset((KeyAhead.code, KeyExpired.code, KeyReused.code, KeysFull.code, MOVED))
 """The codes with which home refuses a decision without remembering it: another copy of the message may have committed
 the transaction, or may still do it."""
-BEFORE_WRITES: Final = frozenset((CONFLICT, LOCKED, BUSY, ABORTED, MOVED))
-"""The codes of a group whose checks do not hold, or were not judged. They count before a write that another group
-refuses: the sender may have made this write from what is no longer so, and is to read again."""
+BEFORE_WRITES: Final = (MOVED, BUSY, CONFLICT, LOCKED, ABORTED)
+"""The codes of a group whose checks do not hold, or were not judged, in the order in which they count. They count
+before a write that another group refuses: the sender may have made this write from what is no longer so, and is to read
+again.
+
+Safety: nothing is refused until each group has confirmed that it has its documents, which MOVED and BUSY do not. If the
+request is divided in a wrong way, one part may have them all, and may have done it under the same key."""
 SLOW_COUNT_MAX: Final = 4
 """With that, an attempt may take half of TRANSACTION_MS."""
 WAIT_S_MIN: Final = 0.002
@@ -123,7 +127,7 @@ class Coordinator:
         try:
             votes = await self._prepare(id, work, deadline_ns, is_patient=is_patient)
             refusals = [vote for vote in votes.values() if not vote.is_ok]
-            refused = min(refusals, key=lambda vote: vote.code not in BEFORE_WRITES, default=None)
+            refused = min(refusals, key=_rank, default=None)
             if refused is not None:
                 _check_decided(refused)
                 if refused.code == MOVED or refused.code in work.undecided:
@@ -149,19 +153,20 @@ class Coordinator:
                 self._begin(self._finish(id, work, is_committed=is_committed))
 
     async def _prepare(self, id: bytes, work: Work, deadline_ns: int, *, is_patient: bool) -> dict[GroupId, Outcome]:
-        """Return the votes. The last one may have a code of BEFORE_WRITES; then some groups were not asked."""
+        """Return the votes. After one that ends the attempt without a decision, some groups may not be asked."""
         asked = {
             group: commands.prepare(id, part, bytes_max=work.bytes_max) for group, part in sorted(work.parts.items())
         }
-        if not is_patient:
-            answers = await together(work.ask(group, command, deadline_ns) for group, command in asked.items())
-            return dict(zip(asked, answers, strict=True))
         votes: dict[GroupId, Outcome] = {}
-        for group, command in asked.items():
-            vote = votes[group] = await self._wait_for(work, group, command, deadline_ns)
-            if vote.code in BEFORE_WRITES:
+        for group in list(asked) if is_patient else ():
+            vote = votes[group] = await self._wait_for(work, group, asked.pop(group), deadline_ns)
+            if vote.code == CONFLICT:
+                # The others only have to confirm that they have their documents: no lock is worth waiting for.
                 break
-        return votes
+            if vote.code in BEFORE_WRITES:
+                return votes
+        answers = await together(work.ask(group, command, deadline_ns) for group, command in asked.items())
+        return votes | dict(zip(asked, answers, strict=True))
 
     async def _wait_for(self, work: Work, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
         """Return the vote of a group as soon as no document is locked."""
@@ -177,7 +182,7 @@ class Coordinator:
         refusal = None if refused is None else (refused.code, refused.data)
         command = commands.decide(
             id,
-            work.own if refused is None else Part(work.own.checks, numbers=work.own.numbers),
+            work.own,
             groups=tuple(work.parts),
             results=merged_results(work, votes) if refused is None else (),
             refusal=refusal,
@@ -232,6 +237,11 @@ class Coordinator:
         if self._now_ns() + int(delay_s * NS_PER_S) >= deadline_ns:
             raise DeadlineExceeded(f"the deadline passed; the last attempt failed: {reason}", outcome="not_applied")
         await asyncio.sleep(delay_s)
+
+
+def _rank(refusal: Outcome) -> int:
+    """Return the place of a refusal among those of a transaction. The lowest counts."""
+    return BEFORE_WRITES.index(refusal.code) if refusal.code in BEFORE_WRITES else len(BEFORE_WRITES)
 
 
 def _check_decided(outcome: Outcome) -> None:
