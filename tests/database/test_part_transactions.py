@@ -277,6 +277,19 @@ async def test_a_retry_gets_its_first_answer_from_a_node_that_is_wrong_about_whe
         assert (await second.commit_transaction(made_for_it(world, name), "bank", *asked, bytes_max=MIB)).replayed
 
 
+async def test_a_retry_gets_its_first_answer_though_it_has_read_a_collection_that_never_existed(world: World) -> None:
+    first, name = world.database("n1"), NAMES[0]
+    await first.create_collection(world.request(), "bank", "loans", {"near": "/"})
+    await commit_what_was_read(world, Asked.of(parse_find({}), find_work), {})
+    seen = world.request()
+    await first.run_query(seen, "bank", "accounts", Asked.of(parse_find({}), find_work), max_time_ms=None)
+    no_ban = TransactionCheck("bans", None, checks.unchanged({"_id": name}, seen.indexes))
+    asked = [no_ban], [insert("loans", near_ids(name)[0])]
+    await first.commit_transaction(made_for_it(world, "loan"), "bank", *asked, bytes_max=MIB)
+    again = await world.database("n2").commit_transaction(made_for_it(world, "loan"), "bank", *asked, bytes_max=MIB)
+    assert again.replayed
+
+
 async def test_a_step_of_a_long_request_is_done_though_its_part_has_forgotten_newer_keys(world: World) -> None:
     """A pipeline writes its result in steps, minutes after it began. Home remembers them."""
     begun, newer = uuid7(1, 0), uuid7(world.database("n1").wall_ms(), 0)

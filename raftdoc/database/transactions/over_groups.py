@@ -112,8 +112,7 @@ class GroupTransactions:
                 if writes and answers and not outcome.is_ok:
                     await self._home.refuse_if_done(request, database, collections, next(iter(answers)))
                 return outcome
-            await self._home.refuse_if_done(request, database, collections, record.group)
-            await self._learn(request, database, collections, writes)
+            await self._learn(request, database, record.group, collections, writes)
             if undecided:
                 # What was found may have to be looked for elsewhere.
                 return Outcome(PreconditionFailed.code)
@@ -232,11 +231,17 @@ class GroupTransactions:
         self,
         request: Request,
         database: str,
+        home: GroupId,
         collections: Collection[str],
         writes: Sequence[TransactionWrite],
     ) -> None:
-        """Learn how all collections are spread, and create those that documents are created in."""
-        created = {write.collection for write in writes if creates_document(write.item.step)}
+        """Learn how all collections are spread, and create those that documents are created in.
+
+        Raises:
+            KeyExpired: one of these is missing, and a part has done the transaction before it was dropped.
+        """
+        created = dict.fromkeys([write.collection for write in writes if creates_document(write.item.step)])
+        await self._home.refuse_if_done(request, database, created, home)
         for collection in collections:
             ids = [write.item.id for write in writes if write.collection == collection]
             await self._home.learn(request, database, collection, creates=collection in created, ids=ids)
