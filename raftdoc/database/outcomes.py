@@ -189,7 +189,7 @@ DETAILS = {
     ),
     "locked": (
         "a transaction has locked a document, or a condition of one does not allow the change; or the collection is "
-        "being dropped"
+        "being created or dropped"
     ),
     "conflict": "it already exists with other options",
     "other_cluster": "the node belongs to another cluster",

@@ -47,7 +47,7 @@ LOCKED: Final = "locked"
 """The code for a command that met a lock."""
 BUSY: Final = "busy"
 """The code for a PREPARE that was not tried, because a cut keeps all writes out of the group for a moment, or because a
-collection is about to be dropped. Its sender must give up the locks that it has elsewhere: both wait for them."""
+collection is closed. Its sender must give up the locks that it has elsewhere: both wait for them."""
 DEADLINE_BYTES: Final = 8
 PATIENCE_MS: Final = 1000
 """How much longer than others the second attempt at a slow transaction may wait; the next ones 3, 7 and 15 times as

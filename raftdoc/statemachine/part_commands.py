@@ -114,9 +114,9 @@ def _of_own_collections(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlic
 
 
 def _check_open(target: DatabaseSlice, collection: Collection | None, command: Command) -> None:
-    """Raises: Undecided: the collection is about to be dropped."""
+    """Raises: Undecided: the collection is about to be dropped, or has not reached every part."""
     assert target.service is not None
-    if collection is not None and collection.name in target.service.closed:
+    if collection is not None and target.service.is_closed(collection.name):
         # A transaction must not wait here with locks in other parts: they close the collection only without them.
         raise Undecided(Outcome(BUSY if command[0] == Op.PREPARE else LOCKED, time_ms=target.staged.time_ms))
 
@@ -146,6 +146,20 @@ def _note(target: DatabaseSlice, name: str, *, is_closed: bool = False) -> None:
     unsettled = {**service.unsettled, name: target.staged.index}
     closed = service.closed | {name} if is_closed else service.closed - {name}
     target.set_service(service._replace(unsettled=unsettled, closed=closed))
+
+
+def _arriving(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
+    """Return a handler that keeps a new `near` or `whole` collection closed, until it is settled."""
+
+    def handle(target: DatabaseSlice, command: Command) -> Outcome:
+        _, _, _, name, options = command
+        outcome, service = create(target, command), target.service
+        assert service is not None, name
+        if outcome.created and spread_of(options) != PLAIN:
+            target.set_service(service._replace(arriving=service.arriving | {name}))
+        return outcome
+
+    return handle
 
 
 def _when_free(create: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
@@ -202,7 +216,10 @@ def settle(target: DatabaseSlice, command: Command) -> Outcome:
     assert service is not None, command
     left = {name: index for name, index in service.unsettled.items() if index > as_of or name not in names}
     if len(left) < len(service.unsettled):
-        target.set_service(service._replace(unsettled=left))
+        # Every part has these now, and has to be told that they are open.
+        arrived = service.arriving.difference(left)
+        left |= dict.fromkeys(sorted(arrived), target.staged.index)
+        target.set_service(service._replace(unsettled=left, arriving=service.arriving - arrived))
     return Outcome(OK, time_ms=target.staged.time_ms)
 
 
@@ -322,7 +339,7 @@ def handlers_at_home(handlers: dict[int, Handler[DatabaseSlice]]) -> dict[int, H
         _of_own_documents(handlers)
         | noted
         | {
-            Op.CREATE_COLLECTION: _noted(_when_free(handlers[Op.CREATE_COLLECTION])),
+            Op.CREATE_COLLECTION: _arriving(_noted(_when_free(handlers[Op.CREATE_COLLECTION]))),
             Op.DROP_COLLECTION: _noted(_when_closed(handlers[Op.DROP_COLLECTION])),
             Op.CREATE_INDEX: _noted(_when_free(create_index_at_home)),
             Op.RENAME_COLLECTION: refuse_to_rename,

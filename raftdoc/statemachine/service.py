@@ -13,6 +13,9 @@ A collection is dropped in two steps. The first DROP_COLLECTION only closes it: 
 them. When all parts have followed, the next one drops it. Else a part that cannot follow for a while would take
 documents that go when it does. Whatever else is done to the collection in home opens it again.
 
+A `near` or `whole` collection is created in two steps too: it is closed until every part has it (`arriving`). A part
+that lacks it takes it for an ordinary one, and would tell reads and checks that documents of other groups do not exist.
+
 If a group has lost the end of its log (BEGIN_LIFE), home and the parts may know different collections. Then home begins
 another life, whose indexes count as later than all before, and has every part made like it as a whole (EVERYTHING).
 """
@@ -82,7 +85,13 @@ class Service(NamedTuple):
     life: int = 0
     """The life of home that `aligned` is in."""
     closed: frozenset[str] = frozenset()
-    """The collections that are about to be dropped."""
+    """The collections that are about to be dropped; in a part, also those that are arriving."""
+    arriving: frozenset[str] = frozenset()
+    """In home: the new `near` and `whole` collections that a part may still lack. They are all unsettled."""
+
+    def is_closed(self, name: str) -> bool:
+        """Return whether nobody may write or check the documents of a collection now."""
+        return name in self.closed or name in self.arriving
 
     def may_drop(self, name: str) -> bool:
         """Return whether every part has closed a collection, as far as home knows."""
@@ -97,7 +106,7 @@ class Service(NamedTuple):
     def encode(self) -> bytes:
         span = None if self.span is None else (self.span.lo, self.span.hi - 1)
         encoded: bytes = msgpack.packb(
-            (span, self.aligned, sorted(self.unsettled.items()), self.life, sorted(self.closed))
+            (span, self.aligned, sorted(self.unsettled.items()), self.life, sorted(self.closed), *sorted(self.arriving))
         )
         return encoded
 
@@ -119,6 +128,6 @@ def load_service(engine: Engine, keys: GroupKeys) -> Service | None:
     stored = engine.get(keys.meta(SERVICE_NAME))
     if stored is None:
         return None
-    span, aligned, unsettled, life, closed = msgpack.unpackb(stored)
+    span, aligned, unsettled, life, closed, *arriving = msgpack.unpackb(stored)
     served = None if span is None else Span(span[0], span[1] + 1)
-    return Service(served, Index(aligned), dict(unsettled), life, frozenset(closed))
+    return Service(served, Index(aligned), dict(unsettled), life, frozenset(closed), frozenset(arriving))

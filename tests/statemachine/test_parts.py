@@ -94,8 +94,8 @@ def test_a_refusal_by_place_decides_nothing_and_is_not_remembered() -> None:
 def test_documents_of_one_near_part_lie_together() -> None:
     home, parts = _home(), _parts()
     home.one(commands.create_collection("orders", {"near": "/"}))
+    _settle(home, *parts)
     for part in parts:
-        _align(home, part)
         outcomes = [part.one(_put(id)) for id in IDS]
         assert len({outcome.code for outcome in outcomes}) == 1
         if not outcomes[0].is_ok:
@@ -106,10 +106,10 @@ def test_documents_of_one_near_part_lie_together() -> None:
 def test_a_whole_collection_is_at_home() -> None:
     home, parts = _home(), _parts()
     home.one(commands.create_collection("orders", {"whole": True}))
+    _settle(home, *parts)
     assert home.one(_put("ada")).is_ok
     assert home.machine.get("orders", id_key("ada")) is not None
     for part in parts:
-        _align(home, part)
         assert _refused(part.one(_put("ada"))) == Spread(is_whole=True)
         with pytest.raises(Moved) as moved:
             part.machine.get("orders", id_key("ada"))
@@ -147,6 +147,25 @@ def _drop(home: Runner, name: str, *parts: Runner) -> None:
     """Drop a collection in home, as nodes do it."""
     while home.one(commands.drop_collection(name)).code == MOVED:
         _settle(home, *parts)
+
+
+@pytest.mark.parametrize("options", [{"near": "/"}, {"whole": True}], ids=["near", "whole"])
+def test_a_collection_that_is_spread_in_another_way_takes_no_document_until_every_part_has_it(options) -> None:
+    """A part that lacks it takes it for an ordinary one. It tells reads and checks that a document is absent."""
+    home, parts = _home(), _parts()
+    near = part_of(place_of(id_key("ada")), PART_COUNT)
+    id = next(id for id in IDS if part_of(place_of(id_key(id)), PART_COUNT) != near)
+    owner = parts[near] if "near" in options else home
+    home.one(commands.create_collection("orders", options))
+    # Another change of the collection does not open it.
+    for change in (commands.sweep(1), commands.set_collection("orders", {})):
+        home.one(change)
+        assert _align(home, parts[near]).is_ok
+        assert owner.one(_put(id)).code == LOCKED
+    loaded = DatabaseMachine(home.engine, KEYS)
+    assert (loaded.service, loaded.closing()) == (home.machine.service, [])
+    _settle(home, *parts)
+    assert owner.one(_put(id)).is_ok
 
 
 def test_a_late_alignment_does_not_bring_back_a_dropped_collection() -> None:

@@ -435,6 +435,7 @@ def test_a_condition_about_a_collection_is_judged_where_its_documents_are() -> N
         if span is None:
             assert runner.one(condition).code == "moved"
             runner.one(commands.create_collection("small", {"whole": True}))
+            runner.one(commands.settle(runner.machine.applied_index, ["small"]))
         else:
             runner.one(commands.align(Index(1), [("small", described)]))
         assert (runner.one(condition).code != "moved") is is_there

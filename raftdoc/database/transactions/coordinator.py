@@ -249,7 +249,7 @@ def _check_decided(outcome: Outcome) -> None:
     if outcome.code == LOCKED:
         raise _Lost("a document is locked by another transaction", outcome.time_ms)
     if outcome.code == BUSY:
-        raise _Lost("a cut kept all writes waiting, or a collection is being dropped", outcome.time_ms)
+        raise _Lost("a cut kept all writes waiting, or a collection is being created or dropped", outcome.time_ms)
     if outcome.code == ABORTED:
         raise _Lost("the transaction took too long, and was aborted", outcome.time_ms, was_slow=True)
 
