@@ -106,7 +106,7 @@ class Service(NamedTuple):
     def encode(self) -> bytes:
         span = None if self.span is None else (self.span.lo, self.span.hi - 1)
         encoded: bytes = msgpack.packb(
-            (span, self.aligned, sorted(self.unsettled.items()), self.life, sorted(self.closed), *sorted(self.arriving))
+            (span, self.aligned, sorted(self.unsettled.items()), self.life, sorted(self.closed), sorted(self.arriving))
         )
         return encoded
 
@@ -128,6 +128,6 @@ def load_service(engine: Engine, keys: GroupKeys) -> Service | None:
     stored = engine.get(keys.meta(SERVICE_NAME))
     if stored is None:
         return None
-    span, aligned, unsettled, life, closed, *arriving = msgpack.unpackb(stored)
+    span, aligned, unsettled, life, closed, arriving = msgpack.unpackb(stored)
     served = None if span is None else Span(span[0], span[1] + 1)
     return Service(served, Index(aligned), dict(unsettled), life, frozenset(closed), frozenset(arriving))
