@@ -203,3 +203,12 @@ def test_rounded_decimal_has_the_places_that_are_asked_for(name: str, given: str
 
 def test_sum_of_decimals_keeps_its_places_when_it_passes_zero() -> None:
     assert value_of({"$sum": "$a"}, a=[decimal("1.50"), decimal("-1.50"), decimal("5")]) == decimal("5.00")
+
+
+@pytest.mark.parametrize(
+    ("regex", "text", "matches"),
+    [("^.*$", "a\nb\n", ["a", "b"]), ("^.*$", "a\n\nb", ["a", "", "b"]), ("^$", "a\n", []), (r"\z", "a\n", [""])],
+)
+def test_no_line_begins_after_the_last_newline(regex: str, text: str, matches: list[str]) -> None:
+    found = {"$regexFindAll": {"input": "$a", "regex": regex, "options": "m"}}
+    assert value_of({"$map": {"input": found, "in": "$$this.match"}}, a=text) == matches

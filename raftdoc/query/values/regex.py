@@ -120,6 +120,9 @@ class Pattern:
             if found.start() < start:
                 # The library finds an empty match again if its search began before it.
                 continue
+            if found.start() == len(text) and text.endswith("\n") and finder.search(" ", 1) is None:
+                # This match needs a line that begins after the last newline. RE2 has one, but the dialect does not.
+                return
             end = len(text) - any(found.start(number) >= 0 for number in newlines)
             stop = min(found.end(), end)
             spans = [found.span(number) for number in captures]
