@@ -248,6 +248,14 @@ async def test_a_filter_draws_once_for_each_document_of_a_range(world: World) ->
     assert 300 < changed.modified < 500
 
 
+async def test_the_one_document_that_a_filter_has_drawn_is_changed(world: World) -> None:
+    await fill(world, 200)
+    rare = {"$expr": {"$lt": [{"$rand": {}}, 0.01]}}
+    matched = [(await change(world, filter=rare, update={"$inc": {"n": 1}})).matched for _ in range(30)]
+    # About 26 find a document, with a standard deviation of 2. With a second draw, about 2 would.
+    assert sum(matched) > 10
+
+
 async def test_a_write_takes_the_first_document_by_id_whatever_indexes_there_are(world: World) -> None:
     """The newest had their turn first, as soon as there was an index by which they come first."""
     await fill(world, 9, state="new")

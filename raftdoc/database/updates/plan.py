@@ -154,9 +154,14 @@ class Plan:
         """Have `$$NOW` be this time from now on."""
         self.context.now = tagged_date(now_ms, "")
 
-    def matches(self, document: dict[str, JsonValue]) -> bool:
-        """Return whether a document matches; call `rest` before the next one."""
-        return self.filter.matches(document, self.context)
+    def matches(self, document: dict[str, JsonValue], *, was_found: bool = False) -> bool:
+        """Return whether a document matches; call `rest` before the next one.
+
+        `was_found`: a query by the filter has just returned this version of it. If the filter draws with `$rand`, that
+        draw counts: the document would need luck twice.
+        """
+        seed = self.context.seed
+        return self.filter.matches(document, self.context) or (was_found and self.context.seed != seed)
 
     def shown(self, document: bytes) -> bytes:
         """Return what the answer shows of a document (JSON, or null).

@@ -93,7 +93,7 @@ class Search:
             if not page.documents:
                 return None
             key = id_key(orjson.loads(page.documents[0])["_id"])
-            for found in await self.again([key]):
+            for found in await self._judge_all(self._stored(await self._barrier(), [key]), page.documents[0]):
                 return self._checked(found)
             await self.turn()
 
@@ -215,17 +215,20 @@ class Search:
         machine = database_machine(replica)
         return [stored for key in keys if (stored := machine.get(self._collection, key)) is not None]
 
-    async def _judge_all(self, stored: Sequence[StoredDocument]) -> list[Found]:
-        """Return the documents that match. Checks that may take long run in a thread."""
-        if not self._plan.is_brief or any(len(each.body) > LARGE_DOCUMENT_BYTES for each in stored):
-            return await self._queries.aside(self._judged, stored)
-        return self._judged(stored)
+    async def _judge_all(self, stored: Sequence[StoredDocument], queried: bytes | None = None) -> list[Found]:
+        """Return the documents that match. Checks that may take long run in a thread.
 
-    def _judged(self, stored: Sequence[StoredDocument]) -> list[Found]:
+        `queried` is the document that a query by the filter has just returned.
+        """
+        if not self._plan.is_brief or any(len(each.body) > LARGE_DOCUMENT_BYTES for each in stored):
+            return await self._queries.aside(self._judged, stored, queried)
+        return self._judged(stored, queried)
+
+    def _judged(self, stored: Sequence[StoredDocument], queried: bytes | None) -> list[Found]:
         found = []
         for each in stored:
             document = orjson.loads(each.body)
-            if self._plan.matches(document):
+            if self._plan.matches(document, was_found=each.body == queried):
                 size, effort = len(each.body), self._plan.effort(each.body)
                 found.append(Found(id_key(document["_id"]), each.revision, document, size, effort))
             self._plan.rest()
