@@ -60,6 +60,15 @@ async def test_the_first_document_in_the_order_of_the_sort_is_changed_wherever_i
     assert (nothing.matched, nothing.document) == (0, None)
 
 
+async def test_the_one_document_that_a_filter_has_drawn_is_changed(world: World) -> None:
+    items = [(n, orjson.dumps({"_id": n})) for n in range(200)]
+    await world.database("n1").create_documents(world.request(), "work", "jobs", items, atomic=False)
+    rare = {"$expr": {"$lt": [{"$rand": {}}, 0.01]}}
+    matched = [(await change(world, "n1", filter=rare, update=TAKE)).matched for _ in range(30)]
+    # About 26 find a document, with a standard deviation of 2. With a second draw, about 2 would.
+    assert sum(matched) > 10
+
+
 async def test_a_repeat_under_the_same_key_changes_no_other_document(world: World) -> None:
     """Also where it is sent to another node, and where there was nothing to change at first."""
     sort = {"n": 1}

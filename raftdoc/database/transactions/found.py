@@ -181,7 +181,8 @@ class FoundChanges:
                 found = await self._get(reading, database, collection, id)
                 # The query may have found what is due only since the plan was made.
                 plan.renew(self._reads.wall_ms())
-                if found is not None and plan.matches(found.document):
+                is_same = found is not None and encode_json(found.document) == answer.documents[0]
+                if found is not None and plan.matches(found.document, was_found=is_same):
                     return found
                 await self._rest(request, attempt)
                 attempt += 1
