@@ -167,7 +167,8 @@ class TableSurvey:
             if row.line <= layout.header.line:
                 continue
             if all(map(is_blank, cells)) and cells != [""]:
-                self._notes.blank_rows += bool(cells)
+                # In a table of one column, an empty line is how databases write a row with a NULL.
+                self._notes.blank_rows += bool(cells) or len(names) == 1
                 continue
             if len(cells) != len(names):
                 cells = fitted(cells, len(names))

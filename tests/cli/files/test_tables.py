@@ -124,6 +124,12 @@ def test_an_empty_cell_is_a_text_or_null_or_nothing(tmp_path: Path) -> None:
     assert read(path, infer=True, ignore_blanks=True) == [{"a": 1, "b": {"d": 2}}, {"a": 3}]
 
 
+def test_an_empty_line_among_the_rows_of_one_column_is_counted_as_left_out(tmp_path: Path) -> None:
+    # So PostgreSQL and SQLite write a NULL.
+    assert noted(written(tmp_path, "one.csv", "\na\n1\n\n2\n\n")).blank_rows == 2
+    assert noted(written(tmp_path, "two.csv", "a,b\n1,2\n\n,\n3,4\n")).blank_rows == 1
+
+
 def test_a_cell_may_be_as_large_as_a_document(tmp_path: Path) -> None:
     assert read(written(tmp_path, "a.csv", "t\n" + "x" * 900_000)) == [{"t": "x" * 900_000}]
 
