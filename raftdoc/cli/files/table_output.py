@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import datetime
 import json
 from collections.abc import Iterable, Iterator, Sequence
@@ -13,6 +12,8 @@ from raftdoc.cli.files.column_types import JSON, NAMES_MAX, Kind
 
 PLAIN_TAGS: Final = ("$date", "$numberDecimal", "$oid")
 """Their content is text that people and other programs can read."""
+MARKERS: Final = ("", "\\.")
+"""Without quotes, PostgreSQL reads these texts as NULL and as the end of the data."""
 
 
 def write_table(
@@ -29,22 +30,24 @@ def write_table(
     """
     as_cell = _plain_cell if plain else _cell
     count = 0
-    rows = csv.writer(_Text(file), delimiter=separator)
-    rows.writerow([".".join(path) for path in columns])
+    file.write(_line([".".join(path) for path in columns], separator))
     for document in documents:
-        rows.writerow([as_cell(value_at(document, path)) for path in columns])
+        file.write(_line([as_cell(value_at(document, path)) for path in columns], separator))
         count += 1
     return count
 
 
-class _Text:
-    """Takes text for a file. The library's own wrapper would close the standard output when a write fails."""
+def _line(cells: Sequence[str | None], separator: str) -> bytes:
+    """Return a row as RFC 4180 has it. The module `csv` of Python 3.11 writes None and an empty text alike."""
+    line = separator.join(["" if cell is None else _quoted(cell, separator) for cell in cells])
+    # Most readers skip an empty line.
+    return (line or '""').encode() + b"\r\n"
 
-    def __init__(self, file: IO[bytes]) -> None:
-        self._file = file
 
-    def write(self, text: str) -> None:
-        self._file.write(text.encode())
+def _quoted(text: str, separator: str) -> str:
+    if text in MARKERS or separator in text or '"' in text or "\n" in text or "\r" in text:
+        return '"' + text.replace('"', '""') + '"'
+    return text
 
 
 def columns_of(kind: Kind) -> list[tuple[str, ...]]:
@@ -86,13 +89,13 @@ def value_at(value: Any, path: Sequence[str]) -> Any:
     return value
 
 
-def _cell(value: Any) -> str:
+def _cell(value: Any) -> str | None:
     if value is None:
-        return ""
+        return None
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def _plain_cell(value: Any) -> str:
+def _plain_cell(value: Any) -> str | None:
     if isinstance(value, dict) and len(value) == 1:
         ((tag, content),) = value.items()
         if tag == "$date" and isinstance(content, dict):
