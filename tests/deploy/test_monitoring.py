@@ -87,3 +87,21 @@ def test_prometheus_accepts_the_alerts_and_the_panels(tmp_path: Path) -> None:
             [PROMTOOL, "check", "rules", str(file)], capture_output=True, text=True, timeout=60, check=False
         )
         assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.skipif(PROMTOOL is None, reason="needs promtool, which comes with Prometheus")
+def test_the_first_internal_error_of_an_operation_raises_the_alert(tmp_path: Path) -> None:
+    assert PROMTOOL is not None
+    # A node has no counter for a status until it has answered with it.
+    series = {"series": 'raftdoc_http_requests_total{operation="get",status="500"}', "values": "_x20 1x20 2x20"}
+    question = f"count({alerts()['RaftdocInternalErrors']}) or vector(0)"
+    cases = [
+        {"expr": question, "eval_time": f"{minute}m", "exp_samples": [{"labels": "{}", "value": count}]}
+        for minute, count in {10: 0, 22: 1, 35: 0, 43: 1, 55: 0}.items()
+    ]
+    file = tmp_path / "test.yaml"
+    file.write_text(
+        yaml.safe_dump({"tests": [{"interval": "1m", "input_series": [series], "promql_expr_test": cases}]})
+    )
+    done = subprocess.run([PROMTOOL, "test", "rules", file], capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -82,8 +82,13 @@ groups:
           summary: "{{ $labels.instance }} cannot use its new certificates, and keeps the old ones"
           description: Its log says why.
 
+      # The counter of an operation appears with its first error, which `increase` does not count.
       - alert: RaftdocInternalErrors
-        expr: sum by (job, instance, operation) (increase(raftdoc_http_requests_total{status="500"}[10m])) > 0
+        expr: |
+          sum by (job, instance, operation) (
+            increase(raftdoc_http_requests_total{status="500"}[10m]) > 0
+            or (raftdoc_http_requests_total{status="500"} unless raftdoc_http_requests_total{status="500"} offset 10m)
+          )
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} failed in {{ $labels.operation }}"
