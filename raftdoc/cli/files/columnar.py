@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     import pyarrow
 
 ROWS_OF_GROUP: Final = 50_000
+EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 NOT_INSTALLED: Final = "Parquet needs an extra: pip install 'raftdoc[parquet]'"
 
 
@@ -112,9 +113,11 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
         if twice:
             raise BadFile(f"the Parquet file has several columns with the name {twice[0]!r}, and a document has one")
         schema = pyarrow.schema([field.with_type(_without_nanoseconds(field.type)) for field in table.schema_arrow])
+        changed = {old.name: old.type for old, new in zip(table.schema_arrow, schema, strict=True) if old != new}
         for batch in table.iter_batches(ROWS_OF_GROUP // 10):
             for row in pyarrow.Table.from_batches([batch]).cast(schema, safe=False).to_pylist():
                 number += 1
+                row.update({name: _with_nanoseconds(row[name], kind) for name, kind in changed.items()})
                 yield record_of(_encoded(row, number, ignore_blanks=ignore_blanks), number)
     except BadFile:
         raise
@@ -123,21 +126,50 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
 
 
 def _without_nanoseconds(kind: pyarrow.DataType) -> pyarrow.DataType:
-    """Return a type with microseconds in the place of nanoseconds, which neither Python nor documents have."""
+    """Return a type that Python can hold: a moment in nanoseconds is a number, other times have microseconds."""
     import pyarrow
     from pyarrow import types
 
     if types.is_timestamp(kind) and kind.unit == "ns":
-        return pyarrow.timestamp("us", kind.tz)
+        return pyarrow.int64()
     if types.is_time64(kind):
         return pyarrow.time64("us")
     if types.is_duration(kind) and kind.unit == "ns":
         return pyarrow.duration("us")
-    if types.is_list(kind):
-        return pyarrow.list_(kind.value_field.with_type(_without_nanoseconds(kind.value_type)))
+    if types.is_map(kind):
+        key, item = _without_nanoseconds(kind.key_type), _without_nanoseconds(kind.item_type)
+        return kind if (key, item) == (kind.key_type, kind.item_type) else pyarrow.map_(key, item)
+    if isinstance(kind, pyarrow.ListType | pyarrow.LargeListType | pyarrow.FixedSizeListType):
+        element = _without_nanoseconds(kind.value_type)
+        return kind if element == kind.value_type else pyarrow.large_list(kind.value_field.with_type(element))
     if types.is_struct(kind):
         return pyarrow.struct([field.with_type(_without_nanoseconds(field.type)) for field in kind])
     return kind
+
+
+def _with_nanoseconds(value: Any, kind: pyarrow.DataType) -> Any:
+    """Return a value with dates in the place of the numbers that `_without_nanoseconds` made of this type."""
+    import pyarrow
+
+    if value is None:
+        return None
+    if isinstance(kind, pyarrow.TimestampType) and kind.unit == "ns":
+        microseconds, nanoseconds = divmod(value, 1000)
+        return _date(EPOCH + datetime.timedelta(microseconds=microseconds), nanoseconds)
+    if isinstance(kind, pyarrow.MapType):
+        return [(_with_nanoseconds(key, kind.key_type), _with_nanoseconds(item, kind.item_type)) for key, item in value]
+    if isinstance(kind, pyarrow.ListType | pyarrow.LargeListType | pyarrow.FixedSizeListType):
+        return [_with_nanoseconds(element, kind.value_type) for element in value]
+    if isinstance(kind, pyarrow.StructType):
+        return {field.name: _with_nanoseconds(value[field.name], field.type) for field in kind}
+    return value
+
+
+def _date(moment: datetime.datetime, nanoseconds: int = 0) -> dict[str, str]:
+    """Return a moment as documents have it: with milliseconds, or with as many digits as it needs."""
+    is_fine = nanoseconds or moment.microsecond % 1000
+    text = moment.astimezone(datetime.UTC).isoformat(timespec="microseconds" if is_fine else "milliseconds")
+    return {"$date": text.removesuffix("+00:00") + (f"{nanoseconds:03}Z" if nanoseconds else "Z")}
 
 
 def _encoded(row: dict[str, Any], number: int, *, ignore_blanks: bool) -> bytes:
@@ -161,10 +193,10 @@ def _plain(value: Any, *, ignore_blanks: bool) -> Any:
         case dict():
             members = {name: _plain(each, ignore_blanks=ignore_blanks) for name, each in value.items()}
             return {name: each for name, each in members.items() if each is not None} if ignore_blanks else members
-        case list():
+        case list() | tuple():
             return [_plain(each, ignore_blanks=ignore_blanks) for each in value]
         case datetime.datetime():
-            return value if value.tzinfo is not None else value.replace(tzinfo=datetime.UTC)
+            return _date(value if value.tzinfo is not None else value.replace(tzinfo=datetime.UTC))
         case datetime.date():
             return datetime.datetime.combine(value, datetime.time(), datetime.UTC)
         case datetime.time() | datetime.timedelta():

@@ -112,7 +112,33 @@ def test_times_of_96_bits_and_in_nanoseconds_are_read(tmp_path: Path) -> None:
     pyarrow.parquet.write_table(old, tmp_path / "old.parquet", use_deprecated_int96_timestamps=True)
     pyarrow.parquet.write_table(exact, tmp_path / "exact.parquet")
     assert read(tmp_path / "old.parquet") == [{"at": {"$date": "9999-12-31T00:00:00.000Z"}}]
-    assert read(tmp_path / "exact.parquet") == [{"at": [{"$date": "2024-12-06T00:00:00.123Z"}]}]
+    assert read(tmp_path / "exact.parquet") == [{"at": [{"$date": "2024-12-06T00:00:00.123456789Z"}]}]
+
+
+@pytest.mark.parametrize(
+    ("unit", "number", "text"),
+    [
+        ("us", 1_500, "1970-01-01T00:00:00.001500Z"),
+        ("ns", 1_000_000, "1970-01-01T00:00:00.001Z"),
+        ("ns", 1_000_001, "1970-01-01T00:00:00.001000001Z"),
+        ("ns", -1, "1969-12-31T23:59:59.999999999Z"),
+    ],
+)
+def test_a_time_keeps_all_its_digits_wherever_it_stands(tmp_path: Path, unit: str, number: int, text: str) -> None:
+    import pyarrow
+    import pyarrow.parquet
+
+    time, date = pyarrow.timestamp(unit, "+02:00"), {"$date": text}
+    columns = {
+        "alone": (time, number, date),
+        "struct": (pyarrow.struct({"at": time, "n": pyarrow.int64()}), {"at": number, "n": 1}, {"at": date, "n": 1}),
+        "large": (pyarrow.large_list(time), [number, None], [date, None]),
+        "fixed": (pyarrow.list_(time, 1), [number], [date]),
+        "map": (pyarrow.map_(pyarrow.string(), time), [("a", number)], [["a", date]]),
+    }
+    table = pyarrow.table({name: pyarrow.array([value, value], kind) for name, (kind, value, _) in columns.items()})
+    pyarrow.parquet.write_table(table, tmp_path / "a.parquet")
+    assert read(tmp_path / "a.parquet") == [{name: wanted for name, (_, _, wanted) in columns.items()}] * 2
 
 
 @pytest.mark.parametrize(
