@@ -42,6 +42,7 @@ SPREADSHEET_BOOLEANS: Final = {
     **dict.fromkeys(("falsch", "faux", "falso", "onwaar"), False),
 }
 """It takes these as well. Excel writes them in a text file, in the language of its user."""
+POSTGRESQL_BOOLEANS: Final = {"t": True, "f": False}
 
 
 class BadCell(ValueError):
@@ -151,9 +152,10 @@ def _typed_decimal(text: str, style: Style) -> dict[str, str]:
 
 def _typed_boolean(text: str, _: Style) -> bool:
     word = text.lower()
-    if (value := WRITTEN_BOOLEANS.get(word, SPREADSHEET_BOOLEANS.get(word))) is None:
-        raise BadCell(f"{text!r} must be one of {', '.join(WRITTEN_BOOLEANS)}")
-    return value
+    for words in (WRITTEN_BOOLEANS, SPREADSHEET_BOOLEANS, POSTGRESQL_BOOLEANS):
+        if word in words:
+            return words[word]
+    raise BadCell(f"{text!r} must be one of {', '.join(WRITTEN_BOOLEANS)}")
 
 
 def _typed_json(text: str, _: Style) -> Any:

@@ -187,6 +187,8 @@ def test_all_is_asked_at_once() -> None:
         ("date-dmy", "5/3/24", {"$date": "2024-03-05T00:00:00Z"}),
         ("date-mdy", "3/5/2024 10:30", {"$date": "2024-03-05T10:30Z"}),
         ("boolean", "WAHR", True),
+        ("boolean", "t", True),
+        ("boolean", "f", False),
         ("boolean", "faux", False),
         ("json", "[1]", [1]),
     ],
