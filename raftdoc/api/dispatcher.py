@@ -51,6 +51,7 @@ from raftdoc.errors import (
     InvalidRequest,
     MethodNotAllowed,
     NotHosted,
+    NotReady,
     OutcomeKind,
     RaftdocError,
     UnsupportedMediaType,
@@ -93,6 +94,7 @@ class Dispatcher:
         elsewhere: Callable[[str], Sequence[str]],
         refuse_unfinished: Callable[[str], None],
         level: Callable[[], int],
+        readiness: Callable[[], Sequence[str]],
         gate: Gate,
         audit: Audit | None,
         slow: SlowLog,
@@ -109,6 +111,7 @@ class Dispatcher:
         self._slow = slow
         self._on_fatal = on_fatal
         self._level = level
+        self._readiness = readiness
         self._gate = gate
         self._audit = None if audit is None else RequestAudit(audit, self._gate)
         self._guests = Guests(
@@ -386,7 +389,9 @@ class Dispatcher:
 
     def _handle(self, call: Call, route: Route) -> Answer:
         if route.level > LEVEL_MIN and self._level() < route.level:
-            raise UpgradeUnfinished(route.level, self._level())
+            # A node that is new, or behind, does not know the level of its cluster yet.
+            missing = self._readiness()
+            raise NotReady(tuple(missing)) if missing else UpgradeUnfinished(route.level, self._level())
         if not route.has_database:
             return route.handler(call)
         restore = call.fields.get(b"raftdoc-restore")

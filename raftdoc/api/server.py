@@ -77,6 +77,7 @@ class HttpServer:
             elsewhere=backend.elsewhere,
             refuse_unfinished=backend.refuse_unfinished,
             level=lambda: backend.level,
+            readiness=backend.readiness,
             gate=backend.access,
             audit=self.audit,
             slow=backend.diagnostics.slow,

@@ -115,6 +115,12 @@ async def test_a_collection_is_renamed_once_and_takes_the_place_of_another_one_i
     assert (await shop("POST", f"{ORDERS}/rename", {"to": "old"})).code == "collection_not_found"
 
 
+async def test_a_node_that_does_not_know_its_cluster_yet_asks_for_no_upgrade(shop: Api, backend: FakeBackend) -> None:
+    backend.missing = ["this node is not registered in the catalog yet"]
+    refused = await shop("POST", f"{ORDERS}/rename", {"to": "x"})
+    assert (refused.status, refused.code) == (503, "not_ready")
+
+
 @pytest.mark.parametrize(
     ("body", "pointer"),
     [({}, "/to"), ({"to": 7}, "/to"), ({"to": "x", "drop_target": 1}, "/drop_target"), ({"to": "x", "as": "y"}, "/as")],
