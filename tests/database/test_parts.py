@@ -292,6 +292,22 @@ async def test_a_retry_that_finds_no_collection_neither_denies_its_write_nor_doe
         assert not missing.value.replayed
 
 
+async def test_a_change_by_id_finds_its_document_on_a_node_that_does_not_know_that_the_collection_is_near(
+    world: World,
+) -> None:
+    """These changes search first. A search in the wrong part finds nothing, and so sends no id that it could refuse."""
+    id = away_from_near()
+    await world.database("n1").create_collection(world.request(), "shop", "orders", {"near": "-"})
+    await put(world, "n1", id)
+    changes = {
+        "n2": Wanted(filter={"_id": id}, update={"$inc": {"n": 1}}, multi=True),
+        "n3": Wanted(filter={"_id": id}, update={"$inc": {"n": 1}}, multi=True, atomic=True),
+        "n4": Wanted(filter={"_id": id}, update=[{"$set": {"n": {"$add": ["$n", 1]}}}]),
+    }
+    done = [await world.database(on).change_documents(world.request(), "shop", "orders", changes[on]) for on in changes]
+    assert [changed.modified for changed in done] == [1, 1, 1]
+
+
 @pytest.mark.parametrize("lives", [({}, {"near": "-"}), ({"near": "-"}, {})], ids=["near", "spread"])
 async def test_what_a_part_remembers_of_other_documents_does_not_answer_a_bulk(
     world: World, lives: tuple[dict[str, object], ...]

@@ -58,14 +58,23 @@ class Search:
     """The documents of one collection that match a plan."""
 
     def __init__(
-        self, queries: Queries, reads: Reads, request: Request, database: str, collection: str, plan: Plan
+        self,
+        queries: Queries,
+        reads: Reads,
+        request: Request,
+        database: str,
+        collection: str,
+        plan: Plan,
+        placed_by: bytes | None = None,
     ) -> None:
+        """`placed_by` is the id key by which a node has chosen this group of a database with parts, if it has."""
         self._queries = queries
         self._reads = reads
         self._request = request
         self._database = database
         self._collection = collection
         self._plan = plan
+        self.placed_by = placed_by
         self._ids: _Ids | None = None
         self._life: tuple[GroupId, int] | None = None
         """The group and the id of the collection of the first batch."""
@@ -77,6 +86,7 @@ class Search:
 
         Raises:
             NotFound: there is no such collection.
+            Moved: see `_barrier`.
             PreconditionFailed: it has not the revision that it has to have.
         """
         query = FindQuery(filter=self._plan.filter, sort=self._plan.sort, limit=1)
@@ -91,6 +101,8 @@ class Search:
                 self._request, self._database, self._collection, work, max_time_ms=None, asked=self._plan.wanted.filter
             )
             if not page.documents:
+                if self.placed_by is not None:
+                    await self._barrier()
                 return None
             key = id_key(orjson.loads(page.documents[0])["_id"])
             for found in await self._judge_all(self._stored(await self._barrier(), [key]), page.documents[0]):
@@ -104,6 +116,7 @@ class Search:
 
         Raises:
             NotFound: there is no such collection, or another one has got the name since the first batch.
+            Moved: see `_barrier`.
         """
         keys = await self._find_ids()
         replica = await self._barrier()
@@ -196,8 +209,17 @@ class Search:
         yield _Ids(None, reader.document_count) if has_drawn else _Ids(sorted(keys), len(keys))
 
     async def _barrier(self) -> Replica:
+        """Return the replica that has the documents.
+
+        Raises:
+            NotFound: there is no such collection.
+            Moved: the node that chose this group was wrong about the collection, so nothing would ever match here.
+        """
         replica = await self._reads.barrier(self._request, self._database)
-        database_machine(replica).collection(self._collection)
+        machine = database_machine(replica)
+        machine.collection(self._collection)
+        if self.placed_by is not None:
+            machine.get(self._collection, self.placed_by)
         return replica
 
     def _slice(

@@ -27,6 +27,7 @@ from raftdoc.database.updates.task import Changed, UpdateTask
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.ids import GroupId, NodeId
+from raftdoc.query.filters.named import named_id
 from raftdoc.query.plans.brevity import is_long as is_long_request
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.outcome import Outcome
@@ -77,7 +78,9 @@ class Updates:
             TooLarge: it is to be atomic, and more than one command can do.
         """
         plan = await self.plan(request, database, collection, wanted)
-        search = Search(self._queries, self._reads, request, database, collection, plan)
+        id = None if request.part is None else named_id(wanted.filter)
+        placed_by = None if id is None else id_key(id)
+        search = Search(self._queries, self._reads, request, database, collection, plan, placed_by)
         task = UpdateTask(self._writes, self._long_changes, self._rivals, search, request, database, collection, plan)
         if not wanted.multi:
             return await task.change_one(partial(self._change_at_leader, request, database, collection, wanted))
