@@ -6,6 +6,8 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
+from functools import partial
+from itertools import combinations
 from typing import Any
 
 import orjson
@@ -306,6 +308,32 @@ async def test_a_change_by_id_finds_its_document_on_a_node_that_does_not_know_th
     }
     done = [await world.database(on).change_documents(world.request(), "shop", "orders", changes[on]) for on in changes]
     assert [changed.modified for changed in done] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("mode", [Mode.UNORDERED, Mode.ORDERED])
+async def test_a_bulk_of_several_parts_is_not_done_again_in_one_after_its_collection_was_dropped(
+    world: World, mode: Mode
+) -> None:
+    """Only home and the parts of the `near` collection know the key. An ordinary one has both ids in a third part."""
+
+    def part(id: str, near: str | None) -> int:
+        return part_of(place_of(id_key(id), near), PART_COUNT)
+
+    ids = next(
+        pair
+        for pair in combinations([f"{number}-a" for number in range(24)], 2)
+        if part(pair[0], None) == part(pair[1], None)
+        and len({part(pair[0], None), *(part(id, "-") for id in pair)}) == 3
+    )
+    bulk = [BulkItem(id, update_steps.insert(id, orjson.dumps({"_id": id})), None, 20) for id in ids]
+    write = partial(world.database("n1").write_bulk, mode=mode, bytes_max=MIB)
+    await world.database("n1").create_collection(world.request(), "shop", "orders", {"near": "-"})
+    await write(with_fresh_key(world), "shop", "orders", bulk)
+    await world.database("n1").drop_collection(world.request(), "shop", "orders")
+    for _ in range(2):
+        with pytest.raises(KeyExpired, match="an earlier collection"):
+            await write(with_fresh_key(world), "shop", "orders", bulk)
+    assert await world.database("n1").collections(world.request(), "shop") == []
 
 
 @pytest.mark.parametrize("lives", [({}, {"near": "-"}), ({"near": "-"}, {})], ids=["near", "spread"])

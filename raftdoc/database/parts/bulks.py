@@ -69,7 +69,7 @@ class PartBulks:
             return await self._bulk.create(asked, database, collection, piece, atomic=atomic)
 
         ids = [id for id, _ in items]
-        await self._home.learn(request, database, collection, creates=True, ids=ids)
+        await self._home.prepare_bulk(request, database, collection, ids, creates=True)
         try:
             answers = await self._do(request, database, collection, ids, create, are_joined=atomic)
         except _Divided:
@@ -106,7 +106,7 @@ class PartBulks:
 
         creates = any(creates_document(item.step) for item in items)
         ids = [item.id for item in items]
-        await self._home.learn(request, database, collection, creates=creates, ids=ids)
+        await self._home.prepare_bulk(request, database, collection, ids, creates=creates)
         try:
             answers = await self._do(request, database, collection, ids, write, are_joined=mode != Mode.UNORDERED)
         except _Divided:

@@ -215,6 +215,23 @@ class Home:
         self._places.learn(database, collection, moved)
         return info
 
+    async def prepare_bulk(
+        self, request: Request, database: str, collection: str, ids: Sequence[DocumentId], *, creates: bool
+    ) -> None:
+        """Learn how the collection of a bulk is spread, and create it if the bulk needs it: see `learn`.
+
+        Safety: a retry that a group knows creates nothing here. The next retry would find an ordinary collection, would
+        not look for an earlier attempt, and would be done again in a part that does not know the key.
+        """
+        info = await self.learn(request, database, collection, creates=False, ids=ids)
+        if info is not None or not creates:
+            return
+        record = await self._places.record(database, deadline_ns=request.deadline_ns)
+        groups = (record.group, *record.parts) if request.is_key_fresh else (record.group,)
+        if not any(await together(self._remembered(request, database, group) for group in groups)):
+            await self._create(request, database, collection)
+            await self.learn(request, database, collection, creates=True, ids=ids)
+
     async def _is_done_at_home(
         self, request: Request, database: str, collection: str, ids: Sequence[DocumentId]
     ) -> bool:
@@ -229,11 +246,9 @@ class Home:
         if not request.is_key_fresh or request.idempotency is None:
             return False
         at_home = await self._remembered(request, database)
-        if at_home is not None and is_claim(at_home.outcome.data):
-            # Of a write of several groups, which `claim` judges.
-            return False
-        if at_home is not None and is_decision(at_home.outcome.data):
-            # Of a transaction, which home decides again.
+        if at_home is not None and (is_claim(at_home.outcome.data) or is_decision(at_home.outcome.data)):
+            # Of a write of several groups, which `claim` judges, or of a transaction, which home decides again.
+            # Safety: its documents may all be in one part now, and that part may not know the key.
             request.is_key_fresh = False
             return False
         if is_done(at_home):
