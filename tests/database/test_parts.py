@@ -24,7 +24,7 @@ from raftdoc.database.transactions.asked import TransactionCheck, TransactionWri
 from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
-from raftdoc.document import id_key
+from raftdoc.document import JsonValue, id_key
 from raftdoc.document.place import part_of, place_of
 from raftdoc.errors import (
     NOT_NOW,
@@ -334,6 +334,27 @@ async def test_a_bulk_of_several_parts_is_not_done_again_in_one_after_its_collec
         with pytest.raises(KeyExpired, match="an earlier collection"):
             await write(with_fresh_key(world), "shop", "orders", bulk)
     assert await world.database("n1").collections(world.request(), "shop") == []
+
+
+async def test_a_retry_does_not_change_what_was_created_since_its_search_found_no_collection(world: World) -> None:
+    """The next statement of the same MongoDB command may create the document. The driver sends both again."""
+    update: JsonValue = [{"$set": {"n": {"$add": ["$n", 1]}}}]
+    by_id, by_filter = Wanted(filter={"_id": IDS[0]}, update=update), Wanted(filter={}, update=update)
+    database = world.database("n1")
+
+    async def refuse(key: str, wanted: Wanted) -> None:
+        with pytest.raises(NotFound, match="collection"):
+            await database.change_documents(with_fresh_key(world, key), "shop", "orders", wanted)
+
+    # The node takes the collection for whole, so it searches in home.
+    await database.create_collection(world.request(), "shop", "orders", {"whole": True})
+    await put(world, "n1", IDS[0])
+    await world.database("n2").drop_collection(world.request(), "shop", "orders")
+    await refuse("by filter", by_filter)
+    await refuse("by id", by_id)
+    await put(world, "n1", IDS[0])
+    await refuse("by filter", by_filter)
+    await refuse("by id", by_id)
 
 
 @pytest.mark.parametrize("lives", [({}, {"near": "-"}), ({"near": "-"}, {})], ids=["near", "spread"])

@@ -147,8 +147,7 @@ class UpdateTask:
             made = self._plan.upsert_step() if found is None and self._plan.wanted.upsert else None
             await self._search.check_shown(found)
         except RaftdocError as error:
-            # Of a database with parts, home remembers that (`transactions.found`).
-            if isinstance(error, NotFound) and self._request.idempotency is not None and self._request.part is None:
+            if isinstance(error, NotFound) and self._request.idempotency is not None:
                 return await self._record_no_collection()
             await self._check_decided(error)
             return await self._record_nothing()
@@ -207,9 +206,11 @@ class UpdateTask:
 
         Raises:
             NotFound: the collection is missing.
+            Moved: another group of a database with parts has to remember that.
         """
+        key = self._search.placed_by or id_key("")
         try:
-            return await self._modify(update_steps.delete(id_key(""), expected=NO_REVISION), aim=Aim.FOUND)
+            return await self._modify(update_steps.delete(key, expected=NO_REVISION), aim=Aim.FOUND)
         except PreconditionFailed:
             return None
 
