@@ -290,6 +290,21 @@ async def test_a_retry_gets_its_first_answer_though_it_has_read_a_collection_tha
     assert again.replayed
 
 
+async def test_a_retry_gets_its_first_answer_though_a_collection_that_it_has_queried_was_created_since(
+    world: World,
+) -> None:
+    """The query named an id, so one part had the check and the write. Now home has the check, and it does not hold."""
+    database, name = world.database("n1"), NAMES[0]
+    await commit_what_was_read(world, Asked.of(parse_find({}), find_work), {})
+    seen = world.request()
+    await database.run_query(seen, "bank", "accounts", Asked.of(parse_find({}), find_work), max_time_ms=None)
+    asked = [TransactionCheck("bans", None, checks.unchanged({"_id": name}, seen.indexes))], [add(name, 1)]
+    await database.commit_transaction(made_for_it(world, "pay"), "bank", *asked, bytes_max=MIB)
+    await database.create_collection(world.request(), "bank", "bans", {"whole": True})
+    assert await get(world, "n1", "bans", name) is None
+    assert (await database.commit_transaction(made_for_it(world, "pay"), "bank", *asked, bytes_max=MIB)).replayed
+
+
 async def test_a_step_of_a_long_request_is_done_though_its_part_has_forgotten_newer_keys(world: World) -> None:
     """A pipeline writes its result in steps, minutes after it began. Home remembers them."""
     begun, newer = uuid7(1, 0), uuid7(world.database("n1").wall_ms(), 0)

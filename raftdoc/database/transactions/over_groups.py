@@ -254,8 +254,12 @@ class GroupTransactions:
 
 
 def _checks_absence_elsewhere(checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]) -> bool:
-    """Return whether a transaction checks that a document is absent, and writes only in other collections."""
+    """Return whether a transaction has a check that can hold without its collection, and does not write there.
+
+    That is a check that a document is absent, or of a query, which may have found nothing.
+    """
     absent = {name for name, _, (kind, _, revision) in checks if kind == CheckKind.REVISION and not revision}
+    absent |= {name for name, _, (kind, _, _) in checks if kind == CheckKind.SINCE}
     return bool(writes) and not absent <= {write.collection for write in writes}
 
 
