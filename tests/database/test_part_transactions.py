@@ -305,6 +305,27 @@ async def test_a_retry_gets_its_first_answer_though_a_collection_that_it_has_que
     assert (await database.commit_transaction(made_for_it(world, "pay"), "bank", *asked, bytes_max=MIB)).replayed
 
 
+@pytest.mark.parametrize("is_made_again", [False, True])
+async def test_the_refusal_that_a_part_remembers_of_one_retry_does_not_deny_the_next(
+    world: World, is_made_again: bool
+) -> None:
+    """Home has committed the transaction. After the drop, one part has all its documents, and misses one of them."""
+    first, name = world.database("n1"), NAMES[0]
+    await first.create_collection(world.request(), "bank", "limits", {"whole": True})
+    await first.commit_transaction(world.request(), "bank", [], [insert("limits", name)], bytes_max=MIB)
+    writes = [add(name, 1), add(name, 1)._replace(collection="limits")]
+    await first.commit_transaction(made_for_it(world, "pay"), "bank", [], writes, bytes_max=MIB)
+    await first.drop_collection(world.request(), "bank", "limits")
+    with pytest.raises(KeyExpired):
+        await world.database("n2").commit_transaction(made_for_it(world, "pay"), "bank", [], writes, bytes_max=MIB)
+    if is_made_again:
+        await first.create_collection(world.request(), "bank", "limits", {"whole": True})
+    # A sender who has lost the answer may send the key as his own.
+    request = made_for_it(world, "pay") if is_made_again else world.request(key="pay")
+    with pytest.raises(KeyExpired):
+        await world.database("n2").commit_transaction(request, "bank", [], writes, bytes_max=MIB)
+
+
 async def test_a_step_of_a_long_request_is_done_though_its_part_has_forgotten_newer_keys(world: World) -> None:
     """A pipeline writes its result in steps, minutes after it began. Home remembers them."""
     begun, newer = uuid7(1, 0), uuid7(world.database("n1").wall_ms(), 0)

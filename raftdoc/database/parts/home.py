@@ -275,11 +275,19 @@ class Home:
         except NotFound as error:
             if error.what != "collection":
                 raise
-            record = await self._places.record(database, deadline_ns=request.deadline_ns)
-            others = [other for other in (record.group, *record.parts) if other != group]
-            fates = await together(self._remembered(request, database, other) for other in others)
-            if any(map(has_succeeded, fates)):
-                raise KeyExpired(CLAIMED_EARLIER) from None
+            await self.refuse_if_done_elsewhere(request, database, group)
+
+    async def refuse_if_done_elsewhere(self, request: Request, database: str, group: GroupId) -> None:
+        """Look for a transaction in all groups but one.
+
+        Raises:
+            KeyExpired: one of them has done it.
+        """
+        record = await self._places.record(database, deadline_ns=request.deadline_ns)
+        others = [other for other in (record.group, *record.parts) if other != group]
+        fates = await together(self._remembered(request, database, other) for other in others)
+        if any(map(has_succeeded, fates)):
+            raise KeyExpired(CLAIMED_EARLIER)
 
     async def _create(self, request: Request, database: str, collection: str) -> None:
         """Create a collection for a first write."""

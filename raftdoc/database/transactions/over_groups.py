@@ -110,7 +110,8 @@ class GroupTransactions:
                     # Home did the write as that of one group: the collection was created again since then.
                     raise KeyExpired(CLAIMED_EARLIER)
                 if writes and answers and not outcome.is_ok:
-                    await self._home.refuse_if_done(request, database, collections, next(iter(answers)))
+                    decider = next(iter(answers))
+                    await self._check_refusal(request, database, record.group, collections, decider, outcome)
                 return outcome
             await self._learn(request, database, record.group, collections, writes)
             if undecided:
@@ -139,6 +140,26 @@ class GroupTransactions:
             raise error
         refuse_claim(outcome)
         return outcome
+
+    async def _check_refusal(
+        self,
+        request: Request,
+        database: str,
+        home: GroupId,
+        collections: Collection[str],
+        group: GroupId,
+        refusal: Outcome,
+    ) -> None:
+        """Make sure that the refusal of a group does not deny an earlier attempt.
+
+        Raises:
+            KeyExpired: another group has done the transaction.
+        """
+        if refusal.replayed and (request.is_key_fresh or group != home):
+            # It may be the refusal of a retry, from a time when a collection was missing.
+            await self._home.refuse_if_done_elsewhere(request, database, group)
+        else:
+            await self._home.refuse_if_done(request, database, collections, group)
 
     async def _send(self, request: Request, database: str, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
         """Return the outcome of a command in the name of a request's sender. It may be applied twice."""
