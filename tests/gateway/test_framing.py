@@ -168,7 +168,8 @@ def test_a_text_that_is_not_utf_8_is_told(text: bytes) -> None:
 
 
 def test_levels_without_end_are_refused() -> None:
-    deep = b"\5\0\0\0\0"
-    for _ in range(20_000):
-        deep = struct.pack("<i", len(deep) + 8) + b"\3a\0" + deep + b"\0"
+    # Python 3.14 reads as many as its stack holds.
+    count = 300_000
+    heads = [struct.pack("<i", 5 + 8 * below) + b"\3a\0" for below in range(count, 0, -1)]
+    deep = b"".join(heads) + b"\5\0\0\0\0" + b"\0" * count
     assert "damaged" in str(parse_message(op_msg(b"\0" + deep)).fault)
