@@ -336,6 +336,19 @@ async def test_a_bulk_of_several_parts_is_not_done_again_in_one_after_its_collec
     assert await world.database("n1").collections(world.request(), "shop") == []
 
 
+async def test_a_change_of_many_is_repeated_by_a_node_that_still_takes_the_collection_for_whole(world: World) -> None:
+    """This node asks home, which has only claimed the key for the parts."""
+    await world.database("n1").create_collection(world.request(), "shop", "orders", {"whole": True})
+    await put(world, "n1", IDS[0])
+    await world.database("n2").drop_collection(world.request(), "shop", "orders")
+    await put(world, "n2", IDS[0])
+    wanted = Wanted(filter={}, update={"$inc": {"n": 1}}, multi=True)
+    await world.database("n2").change_documents(world.request(key="k"), "shop", "orders", wanted)
+    again = await world.database("n1").change_documents(world.request(key="k"), "shop", "orders", wanted)
+    assert (again.modified, again.replayed) == (1, True)
+    assert await get(world, "n1", IDS[0]) == {"_id": IDS[0], "n": 2}
+
+
 async def test_a_retry_does_not_change_what_was_created_since_its_search_found_no_collection(world: World) -> None:
     """The next statement of the same MongoDB command may create the document. The driver sends both again."""
     update: JsonValue = [{"$set": {"n": {"$add": ["$n", 1]}}}]

@@ -26,7 +26,7 @@ from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.progress import operation_id
 from raftdoc.database.updates.task import Changed
 from raftdoc.document import DocumentId
-from raftdoc.errors import NOT_NOW, Moved, NotFound, OnePartOnly, RaftdocError
+from raftdoc.errors import NOT_NOW, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_S
 from raftdoc.query.filters.named import named_id
@@ -93,7 +93,14 @@ class PartOperations:
         deadline_ns = request.deadline_ns
         groups = self._groups_of(database, collection)
         if len(groups) == 1:
-            return await self._road.do_in(groups[0], calls.CHANGE, request, database, collection, wanted)
+            try:
+                return await self._road.do_in(groups[0], calls.CHANGE, request, database, collection, wanted)
+            except KeyExpired:
+                # The collection may not be whole. Home does not say `moved` if it has claimed the key for the parts.
+                await self._home.learn(request, database, collection, creates=False)
+                groups = self._groups_of(database, collection)
+                if len(groups) == 1:
+                    raise
         await self._home.claim(request, database, collection, Whole(len(groups), 0, is_ordered=False))
         share = replace(wanted, is_share=True)
 
