@@ -244,7 +244,7 @@ def test_what_is_exported_can_be_imported(raftdoc_cluster: LocalCluster, client:
     assert imported(raftdoc_cluster, "copied", path) == (0, "500 created")
     path = tmp_path / "c.csv"
     raftdoc(raftdoc_cluster, "export", DATABASE, "exported", str(path), "--fields", "_id, at.city, qty, text")
-    assert path.read_text().splitlines()[:2] == ["_id,at.city,qty,text", "0,c0,0,"]
+    assert path.read_text().splitlines()[:2] == ["_id,at.city,qty,text", '0,c0,0,""']
     assert imported(raftdoc_cluster, "copied", path, "--drop", "--infer", "--type", "text:text") == (0, "1500 created")
     copies: Collection[dict[str, object]] = client.database(DATABASE).collection("copied")
     assert copies.find().sort("_id").to_list() == docs.find().sort("_id").to_list()
