@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from raftdoc.backup.schedule import STORES
+from raftdoc.backup.schedule import PLACES
 from raftdoc.backup.target import Folder, Target
 from raftdoc.errors import InvalidRequest
 
@@ -26,9 +26,8 @@ def open_place(place: str, key_file: Path | None = None, *, is_new: bool = False
     if place.startswith(SCHEMES):
         target = ObjectStore(place)
     elif URL.match(place):
-        schemes = ", ".join(f"{scheme}://" for scheme in STORES)
         scheme = place.partition(":")[0]
-        raise InvalidRequest(f"the place must be a folder, or a URL that begins with one of {schemes}, not {scheme}://")
+        raise InvalidRequest(f"the place must be {PLACES}, not {scheme}://")
     else:
         folder = Path(place)
         if is_new:

@@ -11,6 +11,8 @@ from raftdoc.errors import InvalidRequest
 SECOND_MS: Final = 1000
 DAY_MS: Final = 24 * 3600 * SECOND_MS
 STORES: Final = ("s3", "gs", "az")
+PLACES: Final = "a folder, or a URL that begins with one of " + ", ".join(f"{scheme}://" for scheme in STORES)
+"""What a place may be, as errors say it."""
 PLACE_CHARS_MAX: Final = 1000
 
 
@@ -79,5 +81,4 @@ def _check_url(place: str) -> None:
             pointer="/to",
         )
     if url.scheme not in STORES or not url.netloc:
-        schemes = ", ".join(f"{scheme}://" for scheme in STORES)
-        raise InvalidRequest(f"to must be a folder, or a URL that begins with one of {schemes}", pointer="/to")
+        raise InvalidRequest(f"to must be {PLACES}", pointer="/to")

@@ -11,9 +11,10 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, Final
 
+from raftdoc.backup.schedule import STORES
 from raftdoc.errors import InvalidRequest
 
-SCHEMES: Final = ("s3://", "gs://", "az://", "memory://")
+SCHEMES: Final = tuple(f"{scheme}://" for scheme in (*STORES, "memory"))
 PATIENCE: Final[Any] = {"max_retries": 5, "retry_timeout": timedelta(seconds=30)}
 """Who writes backups tries again by himself, and says meanwhile why."""
 PARTS_AT_ONCE: Final = 2
