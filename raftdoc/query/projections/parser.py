@@ -63,8 +63,9 @@ class ProjectionParser:
 
     def _default_mode(self, spec: dict[str, JsonValue]) -> Mode:
         """The mode if only `_id`, slices or matches are named."""
-        has_slice = any(isinstance(leaf, SliceOf) for _, leaf in self._root.leaves())
-        if (self._has_elem_match and not has_slice) or self._positional_at is not None:
+        if self._positional_at is not None:
+            return "include"
+        if self._has_elem_match and not any(isinstance(leaf, SliceOf) for _, leaf in self._root.leaves()):
             return "include"
         member = self._root.members.get("_id")
         return "include" if spec and isinstance(member, Keep) else "exclude"
