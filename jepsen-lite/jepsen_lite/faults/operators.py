@@ -31,6 +31,7 @@ class MembershipChurn(Plain):
     """A node joins, takes part and is removed for good. Noticed: a member is known as removed."""
 
     newcomer: str | None = None
+    is_joining: bool = False
     count: int = 0
     removed: list[str] = field(default_factory=list)
 
@@ -42,15 +43,23 @@ class MembershipChurn(Plain):
         cluster.add(self.newcomer, via)
         cluster.nodes[self.newcomer].may_end_with.add(REMOVED)
         cluster.start(self.newcomer)
-        # It should take part before it is removed. If it cannot join, the time ends the wait.
-        await _until_state(world, self.newcomer, "member")
+        self.is_joining = True
+        await self._until_joined(world, self.newcomer)
         return self.newcomer
+
+    async def _until_joined(self, world: World, node: str) -> None:
+        """Wait until the node takes part. If it cannot join, the time ends the wait."""
+        await _until_state(world, node, "member")
+        self.is_joining = False
 
     async def stop(self, world: World) -> Any:
         """Remove the node if it has joined. Otherwise only end its process."""
         node = self.newcomer
         if node is None:
             return "nothing"
+        if self.is_joining:
+            # The time of the run ended the start: on a busy machine, a node needs longer than a short run lasts.
+            await self._until_joined(world, node)
         is_gone = await _ask_until(world, f"/v1/cluster/members/{node}", "DELETE", (202, 404), JOIN_TIMEOUT_S)
         if is_gone:
             await _until_state(world, node, "removed")
