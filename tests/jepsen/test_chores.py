@@ -42,3 +42,31 @@ async def test_a_database_restored_as_of_a_moment_has_what_was_written_before_it
             await Chores("chores")._go_back(world)
     else:
         assert await Chores("chores")._go_back(world)
+
+
+async def test_a_restored_database_that_could_not_be_dropped_is_dropped_with_the_next_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    databases: set[str] = set()
+    is_up = False
+
+    async def ask(_world: Any, _method: str, path: str) -> tuple[int, str]:
+        if not is_up:
+            return 0, ""
+        databases.discard(path.removeprefix("/v1/dbs/"))
+        return 204, ""
+
+    async def command(_cluster: Any, *arguments: str) -> int:
+        databases.add(arguments[-1])
+        return 0
+
+    monkeypatch.setattr(chores, "_ask", ask)
+    monkeypatch.setattr(chores, "_command", command)
+    world, fault = cast("Any", SimpleNamespace(cluster=None)), Chores("chores")
+    async with fault._restored(world, "place"):
+        assert databases == {"copy0"}
+    async with fault._restored(world, "place"):
+        assert databases == {"copy0", "copy1"}
+        is_up = True
+    assert not databases
+    assert not fault.unwanted

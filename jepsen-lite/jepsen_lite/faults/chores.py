@@ -43,6 +43,8 @@ class Chores(Plain):
     backup_count: int = 0
     mark_count: int = 0
     is_over: bool = False
+    unwanted: list[str] = field(default_factory=list)
+    """Restored databases that may still exist."""
 
     def equip(self, cluster: Cluster) -> None:
         cluster.settings["backup-folder"] = str(_folder(cluster))
@@ -126,8 +128,14 @@ class Chores(Plain):
         try:
             yield None if code else copy
         finally:
-            for name in (copy, f"{copy}.restoring"):
-                await _ask(world, "DELETE", f"/v1/dbs/{name}")
+            self.unwanted += [copy, f"{copy}.restoring"]
+            await self._drop_unwanted(world)
+
+    async def _drop_unwanted(self, world: World) -> None:
+        """Drop them, or remember them for the next time: else a long run would have more and more groups."""
+        for name in tuple(self.unwanted):
+            if (await _ask(world, "DELETE", f"/v1/dbs/{name}"))[0] in {200, 204, 404}:
+                self.unwanted.remove(name)
 
 
 def _folder(cluster: Cluster) -> Path:
