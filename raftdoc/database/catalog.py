@@ -55,9 +55,10 @@ class Catalog:
         part_count = options.get("parts", 1)
         assert isinstance(part_count, int), part_count
         await self._router.catalog_barrier(request)
-        if self._directory.catalog.cluster_id is None:
-            # Its level is found first: see the steward.
-            raise NoLeader("the cluster is still being created", retry_after_ms=200)
+        attempt = 0
+        while obstacle := self._obstacle():
+            await self._router.back_off(attempt, request.deadline_ns, NoLeader(obstacle))
+            attempt += 1
         (replicas, leader), *parts = self._placements(part_count)
         command = commands.create_database(
             name,
@@ -80,12 +81,30 @@ class Catalog:
             await self._until_ready(record, request)
         return outcome, self._info(record)
 
+    def _obstacle(self) -> str:
+        """Return why no database can be placed now; empty if one can.
+
+        Safety: replicas go to nodes that are registered and connected. If these are not a majority of those that the
+        database is to have, it would acknowledge writes that are on too few disks, perhaps on one.
+        """
+        catalog = self._directory.catalog
+        if catalog.cluster_id is None:
+            # Its level is found first: see the steward.
+            return "the cluster is still being created"
+        members = self._views.view().members()
+        voters = self._node.replicas[CATALOG_GROUP].core.configuration.members()
+        unregistered = [node for node in voters if node not in catalog.nodes]
+        needed = min(self._replica_count, len(members) + len(unregistered)) // 2 + 1
+        present = sum(member.is_alive for member in members)
+        if present < needed:
+            return f"too few nodes can take a new database: {present} of {needed}. The others are down or drained"
+        return ""
+
     def _placements(self, part_count: int) -> list[tuple[tuple[NodeId, ...], NodeId]]:
         """Return where each group of a new database belongs, and which node is to lead it: its home group first."""
         view = self._views.view()
         group_count = 1 if part_count == 1 else 1 + part_count
-        here = (self._node.node,), self._node.node
-        return choose_all(view, self._replica_count, group_count) or [here] * group_count
+        return choose_all(view, self._replica_count, group_count)
 
     async def finish_opening(self, record: DatabaseRecord, deadline_ns: int) -> None:
         """Tell the groups of a database with parts what they serve, then open it. Safe to repeat."""
