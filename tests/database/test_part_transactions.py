@@ -14,6 +14,7 @@ import pytest_asyncio
 from world import World
 
 from raftdoc.client.generated_ids import uuid7
+from raftdoc.cluster.directory import database_machine
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
@@ -23,7 +24,7 @@ from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import JsonValue, id_key, with_id
 from raftdoc.document.place import part_of, place_of
 from raftdoc.errors import AccessDenied, DuplicateKey, KeyExpired, TooLarge, TransactionConflict
-from raftdoc.ids import GroupId
+from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import MIB, TRANSACTION_MS
 from raftdoc.node.clock import SystemClock
 from raftdoc.node.proposals import Hold
@@ -324,6 +325,37 @@ async def test_the_refusal_that_a_part_remembers_of_one_retry_does_not_deny_the_
     request = made_for_it(world, "pay") if is_made_again else world.request(key="pay")
     with pytest.raises(KeyExpired):
         await world.database("n2").commit_transaction(request, "bank", [], writes, bytes_max=MIB)
+
+
+@pytest.mark.parametrize("options", [{"whole": True}, {"near": "/"}], ids=["whole", "near"])
+async def test_a_transaction_is_not_done_again_in_a_collection_that_a_broken_off_retry_has_created(
+    world: World, options: dict[str, object]
+) -> None:
+    """Only home knows the key. The new collection is an ordinary one, so one part has all documents now."""
+    name = NAMES[0]
+    id = next(id for number in range(20) if part(id := f"{number}/a") == part(name) != part(str(number)))
+    first, writes = world.database("n1"), [add(name, 1), insert("loans", id)]
+
+    async def commit(node: str) -> BulkResult:
+        request = made_for_it(world, "loan")
+        return await world.database(node).commit_transaction(request, "bank", [], writes, bytes_max=MIB)
+
+    def count_of_loans() -> int:
+        replicas = [replica for process in world.processes.values() for replica in process.node.replicas.values()]
+        machines = [database_machine(replica) for replica in replicas if replica.group != CATALOG_GROUP]
+        return sum(info.name == "loans" for machine in machines for info in machine.collections())
+
+    await first.create_collection(world.request(), "bank", "loans", options)
+    await commit("n1")
+    await first.drop_collection(world.request(), "bank", "loans")
+    await world.until("no replica has the collection", lambda: not count_of_loans())
+    retry = asyncio.ensure_future(commit("n2"))
+    await world.until("the retry has created the collection", count_of_loans)
+    retry.cancel()
+    await asyncio.wait([retry])
+    is_replayed = (await commit("n3")).replayed
+    assert (is_replayed, (await sums(world, "n1"))[0]) == (True, START + 1)
+    assert (await first.request_outcome(world.request(), "bank", "loan")).outcome.is_ok
 
 
 async def test_a_step_of_a_long_request_is_done_though_its_part_has_forgotten_newer_keys(world: World) -> None:

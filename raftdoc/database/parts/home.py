@@ -261,21 +261,44 @@ class Home:
             raise KeyExpired(CLAIMED_EARLIER)
         return False
 
+    async def prepare_transaction(self, request: Request, database: str, created: Iterable[str], home: GroupId) -> None:
+        """Look for an earlier attempt at a transaction, if one of the collections in `created` is missing.
+
+        Safety: if home has committed it, the parts get its key before the collection is created. This retry may break
+        off. The next one would find an ordinary collection, and would be done again if one part has all documents.
+
+        Raises:
+            KeyExpired: a part has done it, under a key that was made for this request alone.
+        """
+        if not await self._may_miss_key(request, database, created, home):
+            return
+        await self.refuse_if_done_elsewhere(request, database, home)
+        at_home = await self._remembered(request, database)
+        if at_home is not None and is_decision(at_home.outcome.data):
+            record = await self._places.record(database, deadline_ns=request.deadline_ns)
+            await together(self.is_kept_in(part, request, database) for part in record.parts)
+
     async def refuse_if_done(self, request: Request, database: str, collections: Iterable[str], group: GroupId) -> None:
         """Look for a transaction in all other groups, if one group does not have all of its collections.
 
         Raises:
             KeyExpired: one of them has done it, under a key that was made for this request alone.
         """
+        if await self._may_miss_key(request, database, collections, group):
+            await self.refuse_if_done_elsewhere(request, database, group)
+
+    async def _may_miss_key(self, request: Request, database: str, collections: Iterable[str], group: GroupId) -> bool:
+        """Return whether a key was made for one request alone, and a group does not have one of its collections."""
         if not request.is_key_fresh or request.idempotency is None:
-            return
+            return False
         own = self._road.own_request(request.deadline_ns)
         try:
             await together(self._road.do_in(group, COLLECTION, own, database, name) for name in collections)
         except NotFound as error:
             if error.what != "collection":
                 raise
-            await self.refuse_if_done_elsewhere(request, database, group)
+            return True
+        return False
 
     async def refuse_if_done_elsewhere(self, request: Request, database: str, group: GroupId) -> None:
         """Look for a transaction in all groups but one.

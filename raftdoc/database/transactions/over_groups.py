@@ -262,7 +262,7 @@ class GroupTransactions:
             KeyExpired: one of these is missing, and a part has done the transaction before it was dropped.
         """
         created = dict.fromkeys([write.collection for write in writes if creates_document(write.item.step)])
-        await self._home.refuse_if_done(request, database, created, home)
+        await self._home.prepare_transaction(request, database, created, home)
         for collection in collections:
             ids = [write.item.id for write in writes if write.collection == collection]
             await self._home.learn(request, database, collection, creates=collection in created, ids=ids)
