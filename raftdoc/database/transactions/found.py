@@ -178,24 +178,19 @@ class FoundChanges:
                 if not answer.documents:
                     return None
                 id = check_id(orjson.loads(answer.documents[0])["_id"])
-                found = await self._get(reading, database, collection, id)
+                stored = await self._road.do(calls.GET, reading, database, collection, id)
                 # The query may have found what is due only since the plan was made.
                 plan.renew(self._reads.wall_ms())
-                is_same = found is not None and encode_json(found.document) == answer.documents[0]
-                if found is not None and plan.matches(found.document, was_found=is_same):
-                    return found
+                if stored is not None:
+                    document = orjson.loads(stored.body)
+                    if plan.matches(document, was_found=stored.body == answer.documents[0]):
+                        return Found(id_key(id), stored.revision, document, len(stored.body))
                 await self._rest(request, attempt)
                 attempt += 1
         except NotFound:
             if not plan.wanted.upsert:
                 raise
             return None
-
-    async def _get(self, request: Request, database: str, collection: str, id: DocumentId) -> Found | None:
-        stored = await self._road.do(calls.GET, request, database, collection, id)
-        return (
-            None if stored is None else Found(id_key(id), stored.revision, orjson.loads(stored.body), len(stored.body))
-        )
 
     async def _check_free(self, request: Request, database: str, collection: str, plan: Plan, id: DocumentId) -> None:
         """Make sure that an upsert can create its document.
@@ -204,10 +199,10 @@ class FoundChanges:
             DuplicateKey: a document has its id, and the filter does not mean it.
         """
         try:
-            there = await self._get(replace(request, idempotency=None), database, collection, id)
+            there = await self._road.do(calls.GET, replace(request, idempotency=None), database, collection, id)
         except NotFound:
             return
-        if there is not None and not plan.matches(there.document):
+        if there is not None and not plan.matches(orjson.loads(there.body)):
             raise error_of(DuplicateKey.code, {"collection": collection, "document": id_text(id)})
 
 
