@@ -153,8 +153,6 @@ _CODES: Final[tuple[tuple[type[RaftdocError], int], ...]] = (
 """The first class that fits decides."""
 
 _KEY: Final = re.compile(r"the key (\{.*\}) of the unique index ", re.DOTALL)
-_ID_TAKEN: Final = "a document with the id "
-"""An error that was remembered may not have its index any more, so only the text tells that it is about the id."""
 _MISSING: Final[Mapping[str, int]] = MappingProxyType({"index": INDEX_NOT_FOUND, "user": 11})
 
 
@@ -227,7 +225,7 @@ def _message(error: RaftdocError) -> str:
 def _details(error: RaftdocError) -> Body:
     if isinstance(error, DuplicateKey):
         key = _key_of(error)
-        if not key and error.index is None and _ID_TAKEN in error.detail:
+        if not key and error.index is None:
             return {"keyPattern": {"_id": 1}}
         return {"keyPattern": dict.fromkeys(key, 1), "keyValue": bson_of(key)} if key else {}
     if isinstance(error, SchemaViolation):

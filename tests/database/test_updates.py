@@ -161,6 +161,18 @@ async def test_retry_of_an_update_in_chunks_changes_nothing_twice(world: World) 
     assert [document["n"] for document in (await documents(world)).values()] == list(range(1, MANY + 1))
 
 
+async def test_retry_of_an_update_in_chunks_names_the_index_that_has_refused_a_document(world: World) -> None:
+    """Without an index, the error says that the `_id` is taken."""
+    await world.database("n1").create_collection(world.request(), "shop", "c", {})
+    await world.database("n1").create_index(world.request(), "shop", "c", {"fields": {"n": 1}, "unique": True})
+    await fill(world, MANY)
+    wanted = {"filter": {}, "update": {"$max": {"n": 1}, "$set": {"seen": True}}, "multi": True}
+    for _ in range(2):
+        (refused,) = (await change(world, key="k", **wanted)).errors
+        assert isinstance(refused.error, DuplicateKey)
+        assert (refused.id, refused.error.index) == ("0000", "n_1")
+
+
 async def test_retry_goes_on_where_the_first_attempt_stopped(world: World) -> None:
     await fill(world, MANY)
     wanted = {"filter": {}, "update": {"$inc": {"n": 1}}, "multi": True}
