@@ -27,11 +27,13 @@ Record = TypeVar("Record")
 
 
 def set_user(target: CatalogSlice, command: Command) -> Outcome:
-    _, _, _, name, keys, roles, grants, must_exist = command
+    _, _, _, name, keys, roles, grants, must_exist, must_be_new = command
     access, time_ms = target.access, target.staged.time_ms
     known = access.users.get(name)
     if known is None and must_exist:
         return Outcome("user_not_found", time_ms=time_ms)
+    if known is not None and must_be_new:
+        return Outcome("precondition_failed", time_ms=time_ms)
     if known is None and len(access.users) >= USERS_MAX:
         return Outcome("limit_reached", time_ms=time_ms)
     missing = _missing_role(access, roles or ())
@@ -53,9 +55,11 @@ def set_user(target: CatalogSlice, command: Command) -> Outcome:
 
 
 def set_role(target: CatalogSlice, command: Command) -> Outcome:
-    _, _, _, name, grants = command
+    _, _, _, name, grants, must_be_new = command
     access, time_ms = target.access, target.staged.time_ms
     known = access.roles.get(name)
+    if known is not None and must_be_new:
+        return Outcome("precondition_failed", time_ms=time_ms)
     if known is None and len(access.roles) >= ROLES_MAX:
         return Outcome("limit_reached", time_ms=time_ms)
     record = RoleRecord(name, grants, time_ms if known is None else known.created_ms)

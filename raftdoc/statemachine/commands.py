@@ -56,8 +56,8 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
     73  BEGIN_REBALANCING   1    total
     74  END_REBALANCING     1    number, note
     75  RAISE_LEVEL         2    level
-    76  SET_USER            2    name, password keys or nil, roles or nil, grants (JSON) or nil, must exist
-    77  SET_ROLE            2    name, grants (JSON)
+    76  SET_USER            2    name, password keys or nil, roles or nil, grants (JSON) or nil, must exist, must be new
+    77  SET_ROLE            2    name, grants (JSON), must be new
     78  ADD_TOKEN           2    name, user, hash, roles or nil, time of its end in ms or nil
     79  DROP_ACCESS         2    kind, name
     80  RENAME_DATABASE     2    name, new name
@@ -763,22 +763,25 @@ def set_user(
     roles: Sequence[str] | None,
     grants: bytes | None,
     must_exist: bool,
+    must_be_new: bool = False,
 ) -> bytes:
-    """Create or change a user. None leaves a part unchanged. With `must_exist`, no user is created.
+    """Create or change a user. None leaves a part unchanged.
+
+    With `must_exist`, no user is created. With `must_be_new`, none is changed.
 
     Outcome: ok with created, data = number of the change; user_not_found; role_not_found with data = the role;
-    last_administrator; limit_reached.
+    precondition_failed; last_administrator; limit_reached.
     """
     roles = None if roles is None else tuple(roles)
-    return _encode(Op.SET_USER, None, name, keys, roles, grants, must_exist, needs=2)
+    return _encode(Op.SET_USER, None, name, keys, roles, grants, must_exist, must_be_new, needs=2)
 
 
-def set_role(name: str, grants: bytes) -> bytes:
-    """Create or change a role.
+def set_role(name: str, grants: bytes, *, must_be_new: bool = False) -> bytes:
+    """Create or change a role. With `must_be_new`, none is changed.
 
-    Outcome: ok with created, data = number of the change; last_administrator; limit_reached.
+    Outcome: ok with created, data = number of the change; precondition_failed; last_administrator; limit_reached.
     """
-    return _encode(Op.SET_ROLE, None, name, grants, needs=2)
+    return _encode(Op.SET_ROLE, None, name, grants, must_be_new, needs=2)
 
 
 def add_token(name: str, user: str, hash: bytes, *, roles: Sequence[str] | None, expires_ms: int | None) -> bytes:

@@ -68,6 +68,20 @@ async def test_one_token_too_many_is_not_refused_as_one_that_exists(
     assert refused.json()["detail"] == "a cluster can have at most 10000 tokens"
 
 
+@pytest.mark.parametrize(("kind", "name"), [("user", "bob"), ("role", "clerk")])
+async def test_a_put_that_may_only_create_leaves_what_has_the_name(locked: Ask, kind: str, name: str) -> None:
+    path = f"/v1/{kind}s/{name}"
+    reads, writes = ({"grants": [{"database": "shop", "verbs": [verb]}]} for verb in ("read", "write"))
+    assert (await locked("PUT", path, reads, by="ada", If_None_Match="*")).status == 201
+    before = (await locked("GET", path, by="ada")).json()
+    refused = await locked("PUT", path, writes, by="ada", If_None_Match="*")
+    assert (refused.status, refused.code) == (412, "precondition_failed")
+    assert refused.json()["detail"] == f"there is a {kind} {name} already"
+    assert (await locked("PUT", path, writes, by="ada", If_None_Match='"1"')).status == 400
+    assert (await locked("GET", path, by="ada")).json() == before
+    assert (await locked("PUT", path, writes, by="ada")).status == 200
+
+
 async def test_the_last_administrator_stays(locked: Ask) -> None:
     assert (await locked("PUT", "/v1/users/bob", {"password": PASSWORD, "roles": ["read"]}, by="ada")).status == 201
     for method, body in (("DELETE", None), ("PATCH", {"roles": ["read"]})):

@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 from world import World
 
+from raftdoc.access.passwords import PasswordKeys
+from raftdoc.database.access.accounts import UserChange
 from raftdoc.database.database import Database
 from raftdoc.database.requests import Request
 from raftdoc.errors import NotFound, OutcomeUnknown
@@ -45,23 +47,47 @@ async def end_schedule(database: Database, request: Request) -> None:
     await database.backups.drop(request, "shop")
 
 
-@pytest.mark.parametrize(("make", "drop"), [(make_role, drop_role), (schedule, end_schedule)])
-async def test_a_deletion_whose_answer_is_lost_is_not_said_to_have_found_nothing(
-    make: Callable[..., Awaitable[None]], drop: Callable[..., Awaitable[None]], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def lose_next_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     propose = Node.propose
 
     def propose_deaf(node: Node, replica: Replica, proposal: Proposal, **options: Any) -> None:
         monkeypatch.setattr(Node, "propose", propose)
         node.propose(replica, proposal._replace(waiter=Deaf(proposal.waiter)), **options)
 
+    monkeypatch.setattr(Node, "propose", propose_deaf)
+
+
+@pytest.mark.parametrize(("make", "drop"), [(make_role, drop_role), (schedule, end_schedule)])
+async def test_a_deletion_whose_answer_is_lost_is_not_said_to_have_found_nothing(
+    make: Callable[..., Awaitable[None]], drop: Callable[..., Awaitable[None]], monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with World(1) as world:
         await world.create("shop")
         database = world.database("n1")
-        monkeypatch.setattr(Node, "propose", propose_deaf)
+        lose_next_answer(monkeypatch)
         await make(database, world.request())
-        monkeypatch.setattr(Node, "propose", propose_deaf)
+        lose_next_answer(monkeypatch)
         with pytest.raises(OutcomeUnknown):
             await drop(database, world.request())
         with pytest.raises(NotFound):
             await drop(database, world.request())
+
+
+async def make_new_role(database: Database, request: Request) -> None:
+    await database.accounts.set_role(request, "clerk", (), must_be_new=True)
+
+
+async def make_new_user(database: Database, request: Request) -> None:
+    ada = UserChange(keys=PasswordKeys(b"s", 9, b"k", b"v"), roles=("root",))
+    await database.accounts.set_user(request, "ada", ada, must_exist=False, must_be_new=True)
+
+
+@pytest.mark.parametrize("make", [make_new_role, make_new_user])
+async def test_a_creation_whose_answer_is_lost_is_not_said_to_have_found_its_name_taken(
+    make: Callable[..., Awaitable[None]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with World(1) as world:
+        await world.create("shop")
+        lose_next_answer(monkeypatch)
+        with pytest.raises(OutcomeUnknown):
+            await make(world.database("n1"), world.request())

@@ -156,9 +156,9 @@ EXAMPLES = [
     (commands.raise_level(2), [75, 2, None, 2]),
     (
         commands.set_user("u", keys=PasswordKeys(b"s", 9, b"k", b"v"), roles=["root"], grants=b"[]", must_exist=False),
-        [76, 2, None, "u", [b"s", 9, b"k", b"v"], ["root"], b"[]", False],
+        [76, 2, None, "u", [b"s", 9, b"k", b"v"], ["root"], b"[]", False, False],
     ),
-    (commands.set_role("r", b"[]"), [77, 2, None, "r", b"[]"]),
+    (commands.set_role("r", b"[]"), [77, 2, None, "r", b"[]", False]),
     (commands.add_token("t", "u", b"h", roles=None, expires_ms=9), [78, 2, None, "t", "u", b"h", None, 9]),
     (commands.drop_access(AccessKind.TOKEN, "t"), [79, 2, None, 2, "t"]),
 ]

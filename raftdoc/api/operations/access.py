@@ -64,6 +64,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Create a user, or set other roles and grants. The first user locks the cluster.",
         access=Access.MEMBERSHIP,
         needs=ADMIN,
+        preconditions=(b"if-none-match",),
         body=Body.OPTIONS,
         request="UserSettings",
         is_body_required=False,
@@ -71,6 +72,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
             Answer(201, "The user was created.", "AccessChange"),
             Answer(200, "The user existed, and was changed.", "AccessChange"),
         ),
+        errors=(412,),
         level=2,
     ),
     Operation(
@@ -121,12 +123,14 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Create or change a role.",
         access=Access.MEMBERSHIP,
         needs=ADMIN,
+        preconditions=(b"if-none-match",),
         body=Body.OPTIONS,
         request="RoleSettings",
         answers=(
             Answer(201, "It was created.", "AccessChange"),
             Answer(200, "It existed, and was changed.", "AccessChange"),
         ),
+        errors=(412,),
         level=2,
     ),
     Operation(

@@ -12,6 +12,7 @@ from raftdoc.access.roles import BUILT_IN, check_new_role, parse_roles
 from raftdoc.api.backend import AccessBackend
 from raftdoc.api.protocol.answers import json_response
 from raftdoc.api.protocol.exchange import Call, Handler, Response
+from raftdoc.api.protocol.preconditions import is_create_only
 from raftdoc.api.protocol.sessions import begin_session, end_session, is_of_page
 from raftdoc.api.resources.cluster import members_of
 from raftdoc.api.resources.documents import checked_name
@@ -98,7 +99,8 @@ class AccessResources:
     async def put_user(self, call: Call) -> Response:
         name, change = _user_name(call.parameters[0]), _user_change(call, "keys")
         change = change._replace(roles=change.roles or (), grants=change.grants or ())
-        return _changed(await self._accounts.set_user(call.request, name, change, must_exist=False))
+        is_new = is_create_only(call.fields)
+        return _changed(await self._accounts.set_user(call.request, name, change, must_exist=False, must_be_new=is_new))
 
     async def patch_user(self, call: Call) -> Response:
         name, change = _user_name(call.parameters[0]), _user_change(call)
@@ -129,8 +131,8 @@ class AccessResources:
     async def put_role(self, call: Call) -> Response:
         name = checked_name(call.parameters[0])
         check_new_role(name)
-        body = members_of(call, ("grants",))
-        return _changed(await self._accounts.set_role(call.request, name, _grants(body.get("grants"))))
+        grants, is_new = _grants(members_of(call, ("grants",)).get("grants")), is_create_only(call.fields)
+        return _changed(await self._accounts.set_role(call.request, name, grants, must_be_new=is_new))
 
     async def delete_role(self, call: Call) -> Response:
         name = checked_name(call.parameters[0])

@@ -14,7 +14,7 @@ from raftdoc.database.outcomes import applied, result_of
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.document import encode_json
-from raftdoc.errors import Conflict, InvalidQuery, NotFound, UpgradeUnfinished
+from raftdoc.errors import Conflict, InvalidQuery, NotFound, PreconditionFailed, UpgradeUnfinished
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import CATALOG_GROUP, Index, NodeId
 from raftdoc.node.beside import finished
@@ -75,12 +75,15 @@ class Accounts:
         await self._barrier(request)
         return self._found(self._directory.catalog.access.users.get(name), "user", name)
 
-    async def set_user(self, request: Request, name: str, change: UserChange, *, must_exist: bool) -> AccessChange:
+    async def set_user(
+        self, request: Request, name: str, change: UserChange, *, must_exist: bool, must_be_new: bool = False
+    ) -> AccessChange:
         """Create or change a user.
 
         Raises:
             LastAdministrator: nobody could administrate the cluster then.
             NotFound: a role; or the user, where it has to be there.
+            PreconditionFailed: the user exists, and has to be new.
         """
         self._check_level()
         keys = change.keys
@@ -90,9 +93,14 @@ class Accounts:
                 self._node.beside.hash(derive_keys, change.password, self._random.randbytes(SALT_BYTES))
             )
         command = commands.set_user(
-            name, keys=keys, roles=change.roles, grants=_encoded(change.grants), must_exist=must_exist
+            name,
+            keys=keys,
+            roles=change.roles,
+            grants=_encoded(change.grants),
+            must_exist=must_exist,
+            must_be_new=must_be_new,
         )
-        return await self._change(request, command, {"user": name})
+        return await self._set(request, command, "user", name, must_be_new=must_be_new)
 
     async def drop_user(self, request: Request, name: str) -> AccessChange:
         return await self._drop(request, AccessKind.USER, {"user": name})
@@ -107,9 +115,17 @@ class Accounts:
         await self._barrier(request)
         return self._found(self._directory.catalog.access.roles.get(name), "role", name)
 
-    async def set_role(self, request: Request, name: str, grants: tuple[Grant, ...]) -> AccessChange:
+    async def set_role(
+        self, request: Request, name: str, grants: tuple[Grant, ...], *, must_be_new: bool = False
+    ) -> AccessChange:
+        """Create or change a role.
+
+        Raises:
+            PreconditionFailed: the role exists, and has to be new.
+        """
         self._check_level()
-        return await self._change(request, commands.set_role(name, _encoded(grants) or b"[]"), {"role": name})
+        command = commands.set_role(name, _encoded(grants) or b"[]", must_be_new=must_be_new)
+        return await self._set(request, command, "role", name, must_be_new=must_be_new)
 
     async def drop_role(self, request: Request, name: str) -> AccessChange:
         return await self._drop(request, AccessKind.ROLE, {"role": name})
@@ -158,6 +174,17 @@ class Accounts:
 
     async def _barrier(self, request: Request) -> None:
         await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
+
+    async def _set(self, request: Request, command: bytes, what: str, name: str, *, must_be_new: bool) -> AccessChange:
+        """Create or change a user or a role.
+
+        If it must be new and the outcome is unknown, the command is not sent again: it would find its own work.
+        """
+        try:
+            return await self._change(request, command, {what: name}, is_repeatable=not must_be_new)
+        except PreconditionFailed as error:
+            error.detail = f"there is a {what} {name} already"
+            raise
 
     async def _drop(self, request: Request, kind: AccessKind, names: dict[str, str]) -> AccessChange:
         """Delete what is named. If the outcome is unknown, it is not sent again: the answer would be that it was never

@@ -101,19 +101,19 @@ function tellPending({ pending }) {
 }
 
 /**
- * Refuse a name that is taken: a PUT would replace its rights. The list on the page may be too old to tell.
+ * Create a user or a role. The cluster refuses a name that is taken: the list on the page may be too old to tell.
  *
  * @param {"user" | "role"} kind
  * @param {string} name
+ * @param {any} body
  */
-async function checkIsNew(kind, name) {
+async function add(kind, name, body) {
   try {
-    await api.get(api.path(`${kind}s`, name));
+    return await api.call("PUT", api.path(`${kind}s`, name), body, { headers: { "If-None-Match": "*" } });
   } catch (error) {
-    if (error instanceof api.Problem && error.status === 404) return;
+    if (error instanceof api.Problem && error.status === 412) throw new Error(`There is a ${kind} ${name} already. It stays as it is: choose another name.`);
     throw error;
   }
-  throw new Error(`There is a ${kind} ${name} already. It stays as it is: choose another name.`);
 }
 
 /**
@@ -141,8 +141,7 @@ function editUser(user, isFirst, look) {
       // Rights that were not edited are not sent: somebody else may have taken them since the list was read.
       const rights = Object.entries({ roles: namesIn(roles.value), grants: readGrants(grants.value) }).filter(([member, value]) => !user || !same(value, user[member]));
       const body = { ...Object.fromEntries(rights), ...(password.value ? { password: password.value } : {}) };
-      if (!user) await checkIsNew("user", name.value.trim());
-      tellPending(await api.call(user ? "PATCH" : "PUT", api.path("users", user?.name ?? name.value.trim()), body));
+      tellPending(await (user ? api.call("PATCH", api.path("users", user.name), body) : add("user", name.value.trim(), body)));
       if (isFirst) store.set({ me: await api.get("/v1/me") });
       await look();
     },
@@ -163,8 +162,8 @@ function editRole(role, look) {
     isWide: true,
     content: [!role && field("Name", name), field("Rights (JSON)", grants, GRANTS_HELP)],
     submit: async () => {
-      if (!role) await checkIsNew("role", name.value.trim());
-      tellPending(await api.call("PUT", api.path("roles", role?.name ?? name.value.trim()), { grants: readGrants(grants.value) }));
+      const body = { grants: readGrants(grants.value) };
+      tellPending(await (role ? api.call("PUT", api.path("roles", role.name), body) : add("role", name.value.trim(), body)));
       await look();
     },
   });
