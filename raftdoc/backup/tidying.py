@@ -93,20 +93,26 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int) -> int:
     since_ms = now_ms - keep_ms
     # Not the one that begins last: an older one may have gone on behind its end.
     last = newest(listing.chains) if listing.chains else None
+    loose = {backup.name for backup in listing.loose}
     # What cannot be used now may be whole again when a store answers, or a missing file is back. It may need all that
     # is older.
     is_certain = all(name < moment_name(since_ms) for name in listing.unusable)
+    unread = listing.unusable.keys() - loose - set(listing.broken)
+    if unread and (last is None or listing.lost_behind(last) is not None):
+        # The newest chain is not known, and it stays at any age.
+        is_certain = False
     ended = [chain for chain in listing.chains if chain is not last and chain.until_ms < since_ms]
     outdated = {chain.backups[0].name for chain in ended if is_certain}
     used = {backup.name for chain in listing.chains for backup in chain.backups}
-    loose = {backup.name for backup in listing.loose}
+    # Such a chain may go on behind a backup that it does not use now.
+    cut_short = {chain.backups[0].name for chain in listing.chains if listing.lost_behind(chain) is not None}
 
     def is_old(backup: Manifest) -> bool:
         if backup.base_name in outdated:
             return True
         if backup.name in loose:
             return is_certain and backup.until_ms < since_ms
-        return backup.name not in used and backup.until_ms < now_ms - SPARE_MS
+        return backup.name not in used and backup.base_name not in cut_short and backup.until_ms < now_ms - SPARE_MS
 
     old = [backup for backup in listing.backups if is_old(backup)]
     # The last ones first: what is left in between can always be used.

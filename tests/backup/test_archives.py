@@ -23,6 +23,17 @@ def archive(tmp_path: Path) -> SmallArchive:
     return SmallArchive(Folder(tmp_path))
 
 
+class Failing(Folder):
+    """Gives no answer for the files whose names have `lost` in them."""
+
+    lost = ""
+
+    def read(self, name: str) -> bytes:
+        if self.lost and self.lost in name:
+            raise OSError("no answer in 30 s")
+        return super().read(name)
+
+
 def _names(backups: Iterable[Manifest]) -> set[str]:
     return {backup.name for backup in backups}
 
@@ -163,15 +174,6 @@ def test_what_may_be_whole_again_is_kept_as_long_as_the_rest(archive: SmallArchi
 @pytest.mark.parametrize("number", [0, 1, 2])
 def test_nothing_goes_because_a_store_fails_to_answer_for_a_moment(tmp_path: Path, number: int) -> None:
     """Without one of its backups, a chain seems to have ended long ago."""
-
-    class Failing(Folder):
-        lost = ""
-
-        def read(self, name: str) -> bytes:
-            if self.lost and self.lost in name:
-                raise OSError("no answer in 30 s")
-            return super().read(name)
-
     target = Failing(tmp_path)
     archive = SmallArchive(target, step_ms=HOUR_MS)
     base = archive.add(0, 5)
@@ -181,6 +183,51 @@ def test_nothing_goes_because_a_store_fails_to_answer_for_a_moment(tmp_path: Pat
     prune(archive, archive.listing(), now_ms=40 * HOUR_MS, keep_ms=25 * HOUR_MS)
     target.lost = ""
     assert archive.restored(18 * HOUR_MS) == list(range(1, 19))
+
+
+@pytest.mark.parametrize("other_base", [None, 3, 8])
+@pytest.mark.parametrize("number", [0, 1, 2])
+def test_the_newest_backups_stay_at_any_age_while_one_cannot_be_read(
+    tmp_path: Path, number: int, other_base: int | None
+) -> None:
+    """Those behind it seem to be of no use, and another chain may seem to be the newest."""
+    target = Failing(tmp_path)
+    archive = SmallArchive(target)
+    base = archive.add(0, 5)
+    backups = [base, archive.add(5, 7, base=base), archive.add(7, 9, base=base)]
+    if other_base is not None:
+        archive.add(0, other_base)
+    target.lost = backups[number].name
+    prune(archive, archive.listing(), now_ms=100, keep_ms=1)
+    target.lost = ""
+    assert archive.restored() == list(range(1, 10))
+
+
+def test_the_backup_of_one_of_two_writers_stays_while_what_follows_it_cannot_be_read(tmp_path: Path) -> None:
+    """The backup of the other writer seems to have taken its place."""
+    target = Failing(tmp_path)
+    archive = SmallArchive(target)
+    base = archive.add(0, 5)
+    archive.add(5, 7, base=base)
+    archive.add(5, 8, base=base)
+    target.lost = archive.add(7, 9, base=base).name
+    archive.add(9, 20, base=base)
+    prune(archive, archive.listing(), now_ms=2 * SPARE_MS, keep_ms=30 * SPARE_MS)
+    target.lost = ""
+    assert archive.restored() == list(range(1, 21))
+
+
+def test_a_backup_that_can_never_be_read_does_not_keep_others_for_ever(tmp_path: Path) -> None:
+    """An encrypted manifest that is damaged is like this."""
+    target = Failing(tmp_path)
+    archive = SmallArchive(target)
+    base = archive.add(0, 5)
+    archive.add(5, 6, base=base)
+    target.lost = archive.add(6, 7, base=base).name
+    archive.add(7, 8, base=base)
+    later = archive.add(5, 9, base=base)
+    assert prune(archive, archive.listing(), now_ms=2 * SPARE_MS, keep_ms=1) == 2
+    assert archive.listing().backups == [base, later]
 
 
 @pytest.mark.parametrize("file", [MANIFEST, "000001.ndjson.zst"])
