@@ -20,6 +20,9 @@ PATIENCE: Final[Any] = {"max_retries": 5, "retry_timeout": timedelta(seconds=30)
 PARTS_AT_ONCE: Final = 2
 """Of a long file, each of 5 MiB. They share the line, and each has to arrive in time (`server.config.STORE_TIMES`)."""
 MISSING: Final = 'object stores need the extra: pip install "raftdoc[backup]"'
+UNUSABLE: Final = (
+    "check the settings of the store (an endpoint begins with https:// or http://); the library has failed"
+)
 
 
 class ObjectStore:
@@ -81,6 +84,11 @@ class ObjectStore:
             raise
         except self._fault as error:
             raise OSError(f"{self._url}: {_reason(error)}") from None
+        except BaseException as error:
+            # The library panics if it cannot make a request of its settings. That class cannot be imported.
+            if type(error).__name__ != "PanicException":
+                raise
+            raise OSError(f"{self._url}: {UNUSABLE}: {error}") from None
 
 
 def _reason(error: Exception) -> str:

@@ -86,6 +86,13 @@ def test_a_store_without_https_names_the_setting_that_it_needs(server: str, monk
         stores.ObjectStore(PLACE).files("")
 
 
+def test_an_endpoint_that_is_no_url_is_a_fault_like_others(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The library panics. That would end the process of a schedule, and its status would name no fault."""
+    monkeypatch.setenv("AWS_ENDPOINT_URL", server.removeprefix("http://"))
+    with pytest.raises(OSError, match="an endpoint begins with https:// or http://"):
+        stores.ObjectStore(PLACE).files("")
+
+
 @pytest.mark.processes
 def test_a_database_goes_to_a_store_and_back(
     server: str, raftdoc_cluster: LocalCluster, raftdoc_database: Database, capsys: pytest.CaptureFixture[str]
