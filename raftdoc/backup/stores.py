@@ -80,8 +80,8 @@ class ObjectStore:
         """Raise what the store refuses as an OSError of one line."""
         try:
             yield
-        except FileNotFoundError:
-            raise
+        except FileNotFoundError as error:
+            raise FileNotFoundError(f"{self._url}: {_reason(error)}") from None
         except self._fault as error:
             raise OSError(f"{self._url}: {_reason(error)}") from None
         except BaseException as error:
@@ -94,11 +94,17 @@ class ObjectStore:
 def _reason(error: Exception) -> str:
     """Return what a store says, or else what the library does, in one line."""
     text = str(error)
-    code, message = (re.search(rf"<{member}>([^<]+)</{member}>", text) for member in ("Code", "Message"))
+    # Azure adds lines with the time and the id of the request.
+    code, message = (re.search(rf"<{member}>([^<\n]+)", text) for member in ("Code", "Message"))
     if code is not None and message is not None:
         return f"{code[1]}: {message[1]}"
     line = text.partition("\n")[0]
     # The library says no more than this when it refuses an endpoint without TLS.
     if " http://" in line and line.endswith("builder error"):
-        return f"{line}: a store without HTTPS needs AWS_ALLOW_HTTP=true"
+        store = "AZURE" if "MicrosoftAzure" in line else "AWS"
+        return f"{line}: a store without HTTPS needs {store}_ALLOW_HTTP=true"
+    # The line is the same as for a store that is down.
+    if refused := re.search(r"InvalidCertificate\(\s*(\w+)", text):
+        hint = ": name the file of its CA in SSL_CERT_FILE" if refused[1] == "UnknownIssuer" else ""
+        return f"the certificate of the store is refused ({refused[1]}){hint}"
     return line

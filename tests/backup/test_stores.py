@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 import urllib.request
 from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +18,7 @@ from raftdoc.cli.main import main
 from raftdoc.client.blocking import Database
 from raftdoc.server.config import STORE_TIMES
 from raftdoc.testing import LocalCluster
+from tests.certificates import Certificates
 
 from .archives import SmallArchive
 
@@ -91,6 +95,55 @@ def test_an_endpoint_that_is_no_url_is_a_fault_like_others(server: str, monkeypa
     monkeypatch.setenv("AWS_ENDPOINT_URL", server.removeprefix("http://"))
     with pytest.raises(OSError, match="an endpoint begins with https:// or http://"):
         stores.ObjectStore(PLACE).files("")
+
+
+class NoContainer(BaseHTTPRequestHandler):
+    """Answers as Azure does where a container is missing."""
+
+    def do_PUT(self) -> None:
+        body = b"<Error><Code>ContainerNotFound</Code><Message>There is none.\nRequestId:1\nTime:2</Message></Error>"
+        self.send_response(404)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+@pytest.fixture
+def azure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """The address of a store with HTTPS, whose CA is trusted by SSL_CERT_FILE."""
+    certificates = Certificates(tmp_path)
+    certificates.node()
+    with HTTPServer(("127.0.0.1", 0), NoContainer) as server:
+        server.socket = certificates.server_tls().wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        address = f"127.0.0.1:{server.server_port}"
+        monkeypatch.setattr(stores, "PATIENCE", {"max_retries": 0})
+        monkeypatch.setenv("AZURE_STORAGE_ENDPOINT", f"https://{address}")
+        monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_NAME", "somebody")
+        monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_KEY", "aGlkZGVu")
+        monkeypatch.setenv("SSL_CERT_FILE", str(certificates.ca))
+        yield address
+        server.shutdown()
+
+
+def test_what_azure_refuses_is_one_line(azure: str) -> None:
+    with pytest.raises(OSError, match=r"\Aaz://box: ContainerNotFound: There is none\.\Z"):
+        stores.ObjectStore("az://box").write("file", b"")
+
+
+def test_a_store_with_an_unknown_ca_names_the_setting_that_it_needs(
+    azure: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", str(Certificates(tmp_path / "other", "another CA").ca))
+    with pytest.raises(OSError, match=r"certificate .* \(UnknownIssuer\): .* SSL_CERT_FILE"):
+        stores.ObjectStore("az://box").write("file", b"")
+
+
+def test_azure_without_https_names_its_own_setting(azure: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AZURE_STORAGE_ENDPOINT", f"http://{azure}")
+    monkeypatch.delenv("AZURE_ALLOW_HTTP", raising=False)
+    with pytest.raises(OSError, match="needs AZURE_ALLOW_HTTP=true"):
+        stores.ObjectStore("az://box").write("file", b"")
 
 
 @pytest.mark.processes
