@@ -17,7 +17,7 @@ from world import World
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.access.accounts import UserChange
-from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, FILES, UPKEEP, StoredFile
+from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, FILES, UPKEEP, StoredFile, file_of
 from raftdoc.database.files.turns import Turns, Written
 from raftdoc.database.files.upload import SENT_MAX
 from raftdoc.database.requests import Request
@@ -441,3 +441,18 @@ async def test_a_retry_in_a_database_with_parts_stores_nothing_twice(world: Worl
     assert await put_there(LARGE, "n3") == first._replace(replayed=True)
     with pytest.raises(KeyReused):
         await put_there(SMALL, "n1")
+
+
+# Files of drivers ---------------------------------------------------------------------------------
+
+
+def described(**members: Any) -> dict[str, Any]:
+    """Return a document of `fs.files` as a driver writes it."""
+    uploaded = {"$date": "2026-01-01T00:00:00Z"}
+    return {"_id": "logo", "length": 3, "chunkSize": 9, "uploadDate": uploaded, "filename": "logo"} | members
+
+
+@pytest.mark.parametrize("id", ["logo", {"$oid": "65f0" * 6}])
+def test_a_version_has_a_tag_of_its_own_although_a_driver_has_used_its_id_before(id: Any) -> None:
+    old, new = described(_id=id), described(_id=id, uploadDate={"$date": "2026-01-01T00:00:00.001Z"})
+    assert file_of(old).tag != file_of(new).tag

@@ -98,4 +98,4 @@ def test_an_upload_arrives_whole_although_the_leader_is_killed(through: str) -> 
             info = shop.with_options(timeout_s=30).upload("film", content)
             assert content.pid == 0
             assert shop.download("film").read() == CONTENT
-            assert [found["_id"] for found in shop["fs.files"].find()] == [{"$oid": info.revision.strip('"')}]
+            assert (shop["fs.files"].count_documents(), shop.file_info("film")) == (1, info)

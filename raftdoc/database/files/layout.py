@@ -19,7 +19,7 @@ from mimetypes import MimeTypes
 from typing import Any, Final, NamedTuple, TypeGuard
 
 import orjson
-from xxhash import xxh3_64_hexdigest
+from xxhash import xxh3_64_hexdigest, xxh3_128_hexdigest
 
 from raftdoc.document import DocumentId, encode_json, id_key
 from raftdoc.document.tagged import binary_of, date_ms_of
@@ -71,10 +71,8 @@ class StoredFile(NamedTuple):
 
     @property
     def tag(self) -> str:
-        """The entity tag, without its quotes. No other version has it."""
-        if is_object_id(self.id):
-            return str(self.id["$oid"]).lower()
-        return xxh3_64_hexdigest(id_key(self.id))
+        """The entity tag, without its quotes. No other version has it, even if a driver gives it the same id."""
+        return xxh3_128_hexdigest(b"%d %d %b" % (self.uploaded_ms, self.length, id_key(self.id)))
 
     @property
     def has_known_chunks(self) -> bool:
