@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import gc
 import hashlib
 import weakref
@@ -456,3 +457,10 @@ def described(**members: Any) -> dict[str, Any]:
 def test_a_version_has_a_tag_of_its_own_although_a_driver_has_used_its_id_before(id: Any) -> None:
     old, new = described(_id=id), described(_id=id, uploadDate={"$date": "2026-01-01T00:00:00.001Z"})
     assert file_of(old).tag != file_of(new).tag
+
+
+def test_metadata_of_a_driver_is_a_checksum_only_in_hexadecimal_digits() -> None:
+    digest = hashlib.sha256(b"new")
+    text = digest.hexdigest()
+    forms = [text, text.upper(), base64.b64encode(digest.digest()).decode(), f"sha256:{text}", text[:8], 7]
+    assert [file_of(described(metadata={"sha256": form})).sha256 for form in forms] == [text, text, "", "", "", ""]

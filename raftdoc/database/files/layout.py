@@ -15,6 +15,7 @@ A third collection is raftdoc's own:
 from __future__ import annotations
 
 import binascii
+import re
 from mimetypes import MimeTypes
 from typing import Any, Final, NamedTuple, TypeGuard
 
@@ -55,6 +56,7 @@ for _ending, _type in (
 _DATA: Final = b',"data":{"$binary":{"base64":"'
 _END: Final = b'","subType":"00"}}}'
 _OBJECT_ID_TIME_DIGITS: Final = 8
+_SHA256: Final = re.compile("[0-9a-fA-F]{64}")
 
 
 class StoredFile(NamedTuple):
@@ -121,8 +123,13 @@ def file_of(document: dict[str, Any]) -> StoredFile:
         chunk_bytes,
         date_ms_of(uploaded),
         media_type if is_media_type(media_type) else guessed_type(name),
-        checksum if isinstance(checksum := known.get("sha256"), str) else "",
+        _sha256_of(known.get("sha256")),
     )
+
+
+def _sha256_of(value: object) -> str:
+    """Return a checksum in small hexadecimal digits; empty: a driver has stored something else under its name."""
+    return value.lower() if isinstance(value, str) and _SHA256.fullmatch(value) else ""
 
 
 def _whole(document: dict[str, Any], name: str) -> int:
