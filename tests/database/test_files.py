@@ -24,7 +24,7 @@ from raftdoc.database.files.upload import SENT_MAX
 from raftdoc.database.requests import Request
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk_writes import BulkResult
-from raftdoc.document import parse_document
+from raftdoc.document import encode_json, parse_document
 from raftdoc.errors import (
     AccessDenied,
     KeyReused,
@@ -464,3 +464,24 @@ def test_metadata_of_a_driver_is_a_checksum_only_in_hexadecimal_digits() -> None
     text = digest.hexdigest()
     forms = [text, text.upper(), base64.b64encode(digest.digest()).decode(), f"sha256:{text}", text[:8], 7]
     assert [file_of(described(metadata={"sha256": form})).sha256 for form in forms] == [text, text, "", "", "", ""]
+
+
+async def test_chunks_of_a_deleted_version_are_not_read_for_a_new_one_with_its_id(world: World) -> None:
+    """The chunks of a deleted file stay for a while, and with parts no unique index keeps a driver from adding more."""
+    database = world.database("n1")
+    await database.create_database(world.request(), "big", {"parts": 2})
+
+    async def put_as_driver(chunk: str, content: bytes) -> None:
+        data = {"$binary": {"base64": base64.b64encode(content).decode(), "subType": "00"}}
+        for name, each in ((CHUNKS, {"_id": chunk, "files_id": "logo", "n": 0, "data": data}), (FILES, described())):
+            body = encode_json(each)
+            await database.put_document(
+                world.request(), "big", name, each["_id"], body, if_match=None, if_none_match=True
+            )
+
+    await put_as_driver("a", b"old")
+    await database.files.delete(world.request(), "big", "logo")
+    await put_as_driver("b", b"new")
+    file = await database.files.get(world.request(), "big", "logo")
+    with pytest.raises(Unavailable, match="chunk 0 of logo is stored twice"):
+        await anext(database.files.read(world.request(), "big", file))

@@ -76,8 +76,18 @@ class Download:
         return None if stored is None else chunk_data(self._file.id, n, stored.body)
 
     async def _found(self, n: int) -> bytes | None:
-        body = {"filter": {"files_id": self._file.id, "n": n}, "limit": 1}
+        """Return a chunk that a driver has written; None: there is none.
+
+        Raises:
+            Unavailable: there are several. With parts, no unique index prevents that.
+        """
+        body = {"filter": {"files_id": self._file.id, "n": n}, "limit": 2}
         documents, _ = await find(self._store, self._step("linearizable"), self._database, CHUNKS, body)
+        if len(documents) > 1:
+            raise Unavailable(
+                f"chunk {n} of {self._file.name} is stored twice, because two uploads had the same id: "
+                "delete the file with a driver, and store it again"
+            )
         return chunk_data(self._file.id, n, encode_json(documents[0])) if documents else None
 
     def _step(self, consistency: Consistency) -> Request:
