@@ -56,6 +56,9 @@ DELETED_IN_WINDOW: Final = 750
 """This many deletions among DELETED_WINDOW neighbours make a file due for compaction, however few files there are.
 Until then a scan goes over every deletion, at 0.3 us each. Work that is taken from the front of an index, and documents
 that expire, would leave hundreds of thousands there."""
+DELETED_SHARE: Final = 0.5
+"""A file with this share of deletions is due as well. A few deletions of large documents free much space, and a node
+with a full disk gets no writes that would start a compaction."""
 
 UNFLUSHED_KEYS: Final = ("rocksdb.num-entries-active-mem-table", "rocksdb.num-entries-imm-mem-tables")
 UNFLUSHED_DELETIONS: Final = ("rocksdb.num-deletes-active-mem-table", "rocksdb.num-deletes-imm-mem-tables")
@@ -389,7 +392,7 @@ def _options(write_buffer_bytes: int, write_buffers_max: int, open_files_max: in
     options.set_bytes_per_sync(1 * MIB)
     # Levels count from the one that a small state has, so only what a flush writes is left as it is.
     options.set_compression_per_level([DBCompressionType.none()] + [DBCompressionType.lz4()] * 6)
-    options.add_compact_on_deletion_collector_factory(DELETED_WINDOW, DELETED_IN_WINDOW, 0.0)
+    options.add_compact_on_deletion_collector_factory(DELETED_WINDOW, DELETED_IN_WINDOW, DELETED_SHARE)
     options.set_keep_log_file_num(4)
     options.set_max_log_file_size(4 * MIB)
     options.set_stats_dump_period_sec(0)

@@ -81,8 +81,17 @@ def test_small_state_is_compressed_once_it_is_compacted(tmp_path: Path) -> None:
 
 def test_many_deletions_side_by_side_are_compacted_away_without_further_writes(tmp_path: Path) -> None:
     # Every scan of the range would go over them, five times a second where documents expire.
-    engine = RocksEngine(tmp_path)
-    keys = [b"%09d" % number for number in range(5000)]
+    _delete_until_compacted(tmp_path, 5000)
+
+
+def test_a_few_deletions_give_their_space_back_without_further_writes(tmp_path: Path) -> None:
+    # They may be of large documents, on a full disk.
+    _delete_until_compacted(tmp_path, 200)
+
+
+def _delete_until_compacted(directory: Path, count: int) -> None:
+    engine = RocksEngine(directory)
+    keys = [b"%09d" % number for number in range(count)]
     engine.write(dict.fromkeys(keys, b"x"))
     engine.flush()
     engine.write(dict.fromkeys(keys))
