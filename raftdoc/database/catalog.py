@@ -55,11 +55,7 @@ class Catalog:
         part_count = options.get("parts", 1)
         assert isinstance(part_count, int), part_count
         await self._router.catalog_barrier(request)
-        attempt = 0
-        while obstacle := self._obstacle():
-            await self._router.back_off(attempt, request.deadline_ns, NoLeader(obstacle))
-            attempt += 1
-        (replicas, leader), *parts = self._placements(part_count)
+        (replicas, leader), *parts = await self._placements(name, part_count, request.deadline_ns)
         command = commands.create_database(
             name,
             options,
@@ -100,11 +96,24 @@ class Catalog:
             return f"too few nodes can take a new database: {present} of {needed}. The others are down or drained"
         return ""
 
-    def _placements(self, part_count: int) -> list[tuple[tuple[NodeId, ...], NodeId]]:
-        """Return where each group of a new database belongs, and which node is to lead it: its home group first."""
-        view = self._views.view()
+    async def _placements(
+        self, name: str, part_count: int, deadline_ns: int
+    ) -> list[tuple[tuple[NodeId, ...], NodeId]]:
+        """Return where each group of a new database belongs, and which node is to lead it: its home group first.
+
+        Raises:
+            DeadlineExceeded: too few nodes could take it until then.
+        """
         group_count = 1 if part_count == 1 else 1 + part_count
-        return choose_all(view, self._replica_count, group_count)
+        attempt = 0
+        while obstacle := self._obstacle():
+            known = self._directory.database(name)
+            if known is not None:
+                # The command finds the database, and places nothing. If it is dropped first, its nodes get the new one.
+                return [(known.placement, known.placement[0])] * group_count
+            await self._router.back_off(attempt, deadline_ns, NoLeader(obstacle))
+            attempt += 1
+        return choose_all(self._views.view(), self._replica_count, group_count)
 
     async def finish_opening(self, record: DatabaseRecord, deadline_ns: int) -> None:
         """Tell the groups of a database with parts what they serve, then open it. Safe to repeat."""

@@ -9,7 +9,8 @@ from world import World
 
 from raftdoc.database.members import steward
 from raftdoc.errors import DeadlineExceeded
-from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.ids import CATALOG_GROUP, NodeId, StoreId
+from raftdoc.statemachine import commands
 
 FOUNDERS = ("n1", "n2", "n3")
 
@@ -61,3 +62,17 @@ async def test_a_leader_that_has_just_lost_the_others_does_not_place_a_database_
         world.hub.heal()
         _, info = await creating
         assert len(info.replicas) >= 2
+
+
+async def test_a_database_that_is_there_is_found_while_no_new_one_can_be_placed() -> None:
+    """An import, and many an application, begins by creating its database."""
+    async with World(1) as world:
+        await world.create("shop")
+        # As after `raftdoc cluster recover`: the lost nodes have no vote, and are members until they are removed.
+        for id in map(NodeId, ("n2", "n3")):
+            lost = commands.register_node(id, StoreId(id), http=f"http://{id}", peer=f"{id}:1", host=id)
+            await world.router("n1").write(CATALOG_GROUP, lost, world.request().deadline_ns, has_key=True)
+        outcome, info = await world.database("n1").create_database(world.request(), "shop", {})
+        assert (outcome.created, info.replicas) == (False, ("n1",))
+        with pytest.raises(DeadlineExceeded, match="too few nodes"):
+            await world.database("n1").create_database(world.request(timeout_ms=200), "new", {})
