@@ -98,7 +98,8 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int) -> int:
     # is older.
     is_certain = all(name < moment_name(since_ms) for name in listing.unusable)
     unread = listing.unusable.keys() - loose - set(listing.broken)
-    if unread and (last is None or listing.lost_behind(last) is not None):
+    is_end_known = last is not None and listing.lost_behind(last) is None
+    if not is_end_known and (unread or last is not None):
         # The newest chain is not known, and it stays at any age.
         is_certain = False
     ended = [chain for chain in listing.chains if chain is not last and chain.until_ms < since_ms]
@@ -119,7 +120,7 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int) -> int:
     for backup in reversed(old):
         archive.delete(backup)
     broken = []
-    if last is not None and loose.issubset([backup.name for backup in old]):
+    if is_end_known and loose.issubset([backup.name for backup in old]):
         # Nothing is left that could be used with them, if what they lack came back.
         broken = [name for name in listing.broken if name < moment_name(since_ms)]
     _delete_folders(archive, listing, broken)

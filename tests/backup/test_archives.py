@@ -203,6 +203,19 @@ def test_the_newest_backups_stay_at_any_age_while_one_cannot_be_read(
     assert archive.restored() == list(range(1, 10))
 
 
+@pytest.mark.parametrize("number", [0, 1])
+def test_the_newest_backups_stay_at_any_age_while_one_lacks_a_file(archive: SmallArchive, number: int) -> None:
+    """The place may be a copy that is not complete yet."""
+    base = archive.add(0, 5)
+    lacking = [archive.add(5, 7, base=base), archive.add(7, 9, base=base)][number]
+    name = f"shop/{lacking.name}/{lacking.files[0].name}"
+    data = archive.target.read(name)
+    archive.target.delete(name)
+    prune(archive, archive.listing(), now_ms=2 * SPARE_MS, keep_ms=1)
+    archive.target.write(name, data)
+    assert archive.restored() == list(range(1, 10))
+
+
 def test_the_backup_of_one_of_two_writers_stays_while_what_follows_it_cannot_be_read(tmp_path: Path) -> None:
     """The backup of the other writer seems to have taken its place."""
     target = Failing(tmp_path)
