@@ -113,7 +113,9 @@ class Archive:
             gone = {name for name in by_name if f"{self.database}/{name}/{MANIFEST}" not in now}
             unusable = {name: reason for name, reason in unusable.items() if name not in gone}
             broken = [name for name in broken if name not in gone]
-            loose = [backup for backup in loose if backup.name not in gone]
+            # Safety: a share that is away for a moment looks the same. What was read of it until then is not all.
+            backups = [backup for backup in backups if backup.name not in gone]
+            chains, loose = join(backups)
         if loose:
             more = f", nor can {len(loose) - 1} others" if len(loose) > 1 else ""
             has_base = any(backup.name == loose[0].base for backup in backups)

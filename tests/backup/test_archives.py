@@ -315,6 +315,34 @@ def test_a_backup_that_is_deleted_while_the_place_is_listed_is_no_fault(tmp_path
     assert archive.chains() == ([Chain((last,))], [])
 
 
+def test_backups_are_not_taken_for_deleted_because_a_share_is_away_for_a_moment(tmp_path: Path) -> None:
+    """Its files are missing then, and its listing is empty."""
+
+    class Share(Folder):
+        lost = ""
+        is_away = False
+
+        def read(self, name: str) -> bytes:
+            if self.lost and self.lost in name:
+                self.is_away = True
+                raise FileNotFoundError(name)
+            return super().read(name)
+
+        def files(self, prefix: str) -> dict[str, int]:
+            return {} if self.is_away else super().files(prefix)
+
+    share = Share(tmp_path)
+    archive = SmallArchive(share)
+    base = archive.add(0, 5)
+    share.lost = archive.add(5, 7, base=base).name
+    archive.add(7, 9, base=base)
+    listing = archive.listing()
+    share.lost, share.is_away = "", False
+    prune(archive, listing, now_ms=2 * SPARE_MS, keep_ms=30 * SPARE_MS)
+    assert archive.restored() == list(range(1, 10))
+    assert not listing.chains, "a restore would take the end of what was read for the last moment"
+
+
 def test_only_backups_are_deleted(archive: SmallArchive) -> None:
     archive.add(0, 5)
     others = ("shop/1969/report.csv", "shop/1969-export/data/000001.ndjson.zst", "shop/000000.csv")
