@@ -57,6 +57,11 @@ class Listing(NamedTuple):
     locked: str | None
     """Why one cannot be read without a key."""
 
+    @property
+    def unread(self) -> set[str]:
+        """The names of those whose manifest could not be read: they may be whole."""
+        return self.unusable.keys() - {backup.name for backup in self.loose} - set(self.broken)
+
     def lost_behind(self, chain: Chain) -> str | None:
         """Return why a later backup than those of a chain brings nothing back; None: no later one is unusable."""
         end = chain.backups[-1]
@@ -140,7 +145,11 @@ class Archive:
         found = self.listing()
         if found.locked is not None:
             raise Locked(f"{found.locked}, or write backups without a key to another place")
-        return (newest(found.chains) if found.chains else None), found
+        chain = newest(found.chains) if found.chains else None
+        if chain is not None and chain.backups[0].cuts and found.unread and found.lost_behind(chain) is not None:
+            # Safety: the next backup would take the place of all behind this chain, without their moments over parts.
+            return None, found
+        return chain, found
 
     def has(self, chain: Chain) -> bool:
         """Return whether the backups at both ends of a chain are still there.

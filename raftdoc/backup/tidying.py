@@ -97,9 +97,8 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int) -> int:
     # What cannot be used now may be whole again when a store answers, or a missing file is back. It may need all that
     # is older.
     is_certain = all(name < moment_name(since_ms) for name in listing.unusable)
-    unread = listing.unusable.keys() - loose - set(listing.broken)
     is_end_known = last is not None and listing.lost_behind(last) is None
-    if not is_end_known and (unread or last is not None):
+    if not is_end_known and (listing.unread or last is not None):
         # The newest chain is not known, and it stays at any age.
         is_certain = False
     ended = [chain for chain in listing.chains if chain is not last and chain.until_ms < since_ms]

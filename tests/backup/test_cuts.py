@@ -21,7 +21,9 @@ class SpreadArchive(Archive):
     home: int | None = None
     """Where home stands, if nothing is written there."""
 
-    def add(self, second: int, base: Manifest | None = None) -> Manifest:
+    def add(self, second: int, base: Manifest | None = None, after: int | None = None) -> Manifest:
+        """`after`: the second of the backup that it follows, if that is not the one before."""
+        after = after or second - 1
         writer = BackupWriter(self.target, "shop", second * SECOND_MS, base=None if base is None else base.base_name)
         for place in ("0", "9"):
             # The clock of the second part is ahead.
@@ -32,14 +34,14 @@ class SpreadArchive(Archive):
         return writer.finish(
             cluster="x",
             release="1",
-            after=self.home or second - 1,
+            after=self.home or after,
             from_ms=time_ms if base is None else time_ms - SECOND_MS,
             until_ms=time_ms,
             position=self.home or second,
             revision=0,
             token="",
             collections=(),
-            behind=None if base is None else {"home": self.home or second - 1, "0": second - 1, "9": second - 1},
+            behind=None if base is None else {"home": self.home or after, "0": after, "9": after},
             cuts=(Cut(time_ms, {"home": self.home or second, "0": second, "9": second}),),
         )
 
@@ -61,6 +63,29 @@ def test_a_time_means_the_last_moment_over_all_parts_before_it(tmp_path: Path) -
     assert archive.at(4 * SECOND_MS + 100) == (3500, _documents(3))
     assert archive.at(4 * SECOND_MS + 500) == (4500, _documents(4))
     assert archive.at(None) == (5500, _documents(5))
+
+
+def test_no_moment_is_lost_because_a_store_fails_to_answer_before_the_next_backup(tmp_path: Path) -> None:
+    """A backup that follows an earlier one takes the place of all behind that, and has only the moment of its end."""
+
+    class Failing(Folder):
+        lost = ""
+
+        def read(self, name: str) -> bytes:
+            if self.lost and self.lost in name:
+                raise OSError("no answer in 30 s")
+            return super().read(name)
+
+    target = Failing(tmp_path)
+    archive = SpreadArchive(target, "shop")
+    base = archive.add(1)
+    backups = [archive.add(second, base) for second in range(2, 6)]
+    target.lost = backups[1].name
+    chain, _ = archive.to_go_on()
+    target.lost = ""
+    follows = None if chain is None else chain.backups[-1]
+    archive.add(6, follows, None if follows is None else follows.position)
+    assert archive.at(5500) == (5500, _documents(5))
 
 
 def test_of_the_moments_of_an_hour_one_for_each_minute_is_left(tmp_path: Path) -> None:
