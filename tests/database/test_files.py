@@ -485,3 +485,40 @@ async def test_chunks_of_a_deleted_version_are_not_read_for_a_new_one_with_its_i
     file = await database.files.get(world.request(), "big", "logo")
     with pytest.raises(Unavailable, match="chunk 0 of logo is stored twice"):
         await anext(database.files.read(world.request(), "big", file))
+
+
+async def store_as_driver(world: World, content: bytes, **members: Any) -> None:
+    """Store a file as a driver does: its chunks, here of one byte, with new ids; and then its document."""
+    database, file = world.database("n1"), described(length=len(content), chunkSize=1, **members)
+    for n in range(len(content)):
+        id = f"{content.hex()}-{n}"
+        data = {"$binary": {"base64": base64.b64encode(content[n : n + 1]).decode(), "subType": "00"}}
+        chunk = encode_json({"_id": id, "files_id": file["_id"], "n": n, "data": data})
+        await database.create_document(world.request(), "shop", CHUNKS, id, chunk)
+    await database.create_document(world.request(), "shop", FILES, file["_id"], encode_json(file))
+
+
+async def test_a_download_does_not_end_with_another_file_that_a_driver_has_stored_under_its_id(world: World) -> None:
+    database = world.database("n1")
+    await store_as_driver(world, b"old")
+    file = await database.files.get(world.request(), "shop", "logo")
+    reading = database.files.read(world.request(), "shop", file)
+    assert await anext(reading) == b"o"
+    # The next chunk is read ahead: that has begun before the deletion.
+    await asyncio.sleep(0)
+    for collection in (FILES, CHUNKS):
+        everything = Wanted(filter={}, is_delete=True, multi=True)
+        await database.change_documents(world.request(), "shop", collection, everything)
+    await store_as_driver(world, b"new", uploadDate={"$date": "2026-01-02T00:00:00Z"})
+    with pytest.raises(Unavailable, match="of logo"):
+        _ = [piece async for piece in reading]
+    assert await content_of(world, "logo") == b"new"
+
+
+async def test_a_download_of_the_file_of_a_driver_outlasts_its_replacement_over_http(world: World) -> None:
+    files = world.database("n1").files
+    await store_as_driver(world, b"old")
+    reading = files.read(world.request(), "shop", await files.get(world.request(), "shop", "logo"))
+    first = await anext(reading)
+    await put(world, "logo", SMALL)
+    assert first + b"".join([piece async for piece in reading]) == b"old"

@@ -1,7 +1,7 @@
 """The bytes of one version of a file, chunk by chunk; the next one is read while the last one is sent.
 
 A chunk never changes, so whichever node has it can answer, however old its state is. Only if it has none, the
-newest state is asked.
+newest state is asked. But a driver may store another file under the same id: see `_check_first`.
 """
 
 from __future__ import annotations
@@ -9,14 +9,20 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator
+from typing import NamedTuple
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.files.layout import CHUNKS, StoredFile, chunk_data, chunk_id
 from raftdoc.database.files.rights import check_rights
 from raftdoc.database.requests import Consistency, Request
 from raftdoc.database.store import Store, find, get
-from raftdoc.document import encode_json
+from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import Unavailable
+
+
+class _Chunk(NamedTuple):
+    id: DocumentId
+    data: bytes
 
 
 class Download:
@@ -44,13 +50,16 @@ class Download:
             return
         is_whole = (self._start, self._stop) == (0, file.length) and file.sha256
         checksum = hashlib.sha256()
-        last = (self._stop - 1) // size
-        ahead = asyncio.ensure_future(self._read(self._start // size))
+        first, last = self._start // size, (self._stop - 1) // size
+        ahead = asyncio.ensure_future(self._read(first))
         try:
-            for n in range(self._start // size, last + 1):
-                data = await ahead
+            first_id = (await ahead).id
+            for n in range(first, last + 1):
+                data = (await ahead).data
                 if n < last:
                     ahead = asyncio.ensure_future(self._read(n + 1))
+                elif n > first and not self._is_known:
+                    await self._check_first(first, first_id)
                 if is_whole:
                     checksum.update(data)
                     if n == last and checksum.hexdigest() != file.sha256:
@@ -61,21 +70,31 @@ class Download:
             # A task keeps the error that ended it, and the error this frame.
             del ahead
 
-    async def _read(self, n: int) -> bytes:
-        data = await self._known(n, "stale") or await self._known(n, "linearizable") if self._is_known else None
-        if data is None:
-            self._is_known = False
-            data = await self._found(n)
-        if data is None or len(data) != self._file.chunk_length(n):
-            raise Unavailable(f"chunk {n} of {self._file.name} is missing: the file was deleted, or never was complete")
-        return data
+    async def _check_first(self, n: int, id: DocumentId) -> None:
+        """Refuse to end a download whose first chunk is gone: the later ones may be those of another file.
 
-    async def _known(self, n: int, consistency: Consistency) -> bytes | None:
+        A driver deletes all chunks before it uses the id of a file again, and gives the new ones new ids.
+        """
+        chunk = await self._found(n)
+        if chunk is None or chunk.id != id:
+            raise Unavailable(f"the bytes of {self._file.name} were deleted or replaced during the download")
+
+    async def _read(self, n: int) -> _Chunk:
+        chunk = await self._known(n, "stale") or await self._known(n, "linearizable") if self._is_known else None
+        if chunk is None:
+            self._is_known = False
+            chunk = await self._found(n)
+        if chunk is None or len(chunk.data) != self._file.chunk_length(n):
+            raise Unavailable(f"chunk {n} of {self._file.name} is missing: the file was deleted, or never was complete")
+        return chunk
+
+    async def _known(self, n: int, consistency: Consistency) -> _Chunk | None:
         id = chunk_id(self._file.id, n)
         stored = await get(self._store, self._step(consistency), self._database, CHUNKS, id)
-        return None if stored is None else chunk_data(self._file.id, n, stored.body)
+        data = None if stored is None else chunk_data(self._file.id, n, stored.body)
+        return _Chunk(id, data) if data else None
 
-    async def _found(self, n: int) -> bytes | None:
+    async def _found(self, n: int) -> _Chunk | None:
         """Return a chunk that a driver has written; None: there is none.
 
         Raises:
@@ -88,7 +107,8 @@ class Download:
                 f"chunk {n} of {self._file.name} is stored twice, because two uploads had the same id: "
                 "delete the file with a driver, and store it again"
             )
-        return chunk_data(self._file.id, n, encode_json(documents[0])) if documents else None
+        data = chunk_data(self._file.id, n, encode_json(documents[0])) if documents else None
+        return _Chunk(documents[0]["_id"], data) if data else None
 
     def _step(self, consistency: Consistency) -> Request:
         """Return the request for a chunk.
