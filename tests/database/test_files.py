@@ -9,6 +9,7 @@ import hashlib
 import weakref
 from collections.abc import AsyncIterator
 from itertools import chain
+from random import Random
 from typing import Any
 
 import orjson
@@ -22,6 +23,7 @@ from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, FILES, UPKEEP, St
 from raftdoc.database.files.turns import Turns, Written
 from raftdoc.database.files.upload import SENT_MAX
 from raftdoc.database.requests import Request
+from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk_writes import BulkResult
 from raftdoc.document import encode_json, parse_document
@@ -522,3 +524,19 @@ async def test_a_download_of_the_file_of_a_driver_outlasts_its_replacement_over_
     first = await anext(reading)
     await put(world, "logo", SMALL)
     assert first + b"".join([piece async for piece in reading]) == b"old"
+
+
+async def test_an_upload_does_not_end_a_version_that_a_driver_has_just_renamed(world: World) -> None:
+    database = world.database("n1")
+    await store_as_driver(world, b"old")
+
+    async def rename() -> list[TransactionWrite]:
+        """Come between the search for the versions of the name and the transaction."""
+        body = encode_json(described(chunkSize=1, filename="kept"))
+        await database.put_document(world.request(), "shop", FILES, "logo", body, if_match=None, if_none_match=False)
+        return []
+
+    empty = file_of(described(_id="empty", length=0))
+    written = await Turns(database, Random(0)).change(world.request(), "shop", "logo", empty, None, own=rename)
+    assert (await content_of(world, "kept"), await content_of(world, "logo")) == (b"old", b"")
+    assert written.is_new

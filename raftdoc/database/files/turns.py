@@ -179,7 +179,8 @@ class Turns:
             condition(present[0] if present else None)
         if len(present) > VERSIONS_MAX:
             raise LimitReached(f"a driver has written more than {VERSIONS_MAX} versions of {name}: delete some by it")
-        writes = [self._take_turn(number, turn), *(await own() if own else ()), *self._replace(present, file)]
+        ended = [(old.id, await self._revision_of(request, database, old)) for old in present]
+        writes = [self._take_turn(number, turn), *(await own() if own else ()), *self._replace(ended, file)]
         answer = b'{"is_new":%b,"file":%b}' % (
             b"false" if present else b"true",
             b"null" if file is None else file.document(),
@@ -201,19 +202,34 @@ class Turns:
             return earlier
         return Written(file, not present, False, done.time_ms)
 
+    async def _revision_of(self, request: Request, database: str, file: StoredFile) -> int:
+        """Return the revision of the document of a version. A driver takes no turn when it renames or replaces one.
+
+        Raises:
+            _Overtaken: the document is not this version of this name any more.
+        """
+        stored = await get(self._store, self.step(request), database, FILES, file.id)
+        with suppress(InvalidDocument):
+            if stored is not None and file_of(orjson.loads(stored.body)) == file:
+                return stored.revision
+        raise _Overtaken(PreconditionFailed(f"somebody else has changed {file.name}"))
+
     def _take_turn(self, number: int, turn: StoredDocument | None) -> TransactionWrite:
         document = encode_json({"_id": number, "last": self.new_id()})
         expected = 0 if turn is None else turn.revision
         step = update_steps.replace(id_key(number), document, expected=expected, upsert=True)
         return TransactionWrite(UPKEEP, BulkItem(number, step, None, len(document)))
 
-    def _replace(self, present: Sequence[StoredFile], file: StoredFile | None) -> list[TransactionWrite]:
-        """Return the writes that put a version, or none, in the place of others. The chunks of these go later."""
+    def _replace(self, ended: Sequence[tuple[DocumentId, int]], file: StoredFile | None) -> list[TransactionWrite]:
+        """Return the writes that put a version, or none, in the place of others. The chunks of these go later.
+
+        `ended` has the id and the revision of each.
+        """
         writes = []
         delete_after_ms = self._store.wall_ms() + FILE_KEPT_MS
-        for old in present:
+        for old, revision in ended:
             id = self.new_id()
-            writes += [delete(FILES, old.id), insert(UPKEEP, id, note_of(id, old.id, delete_after_ms))]
+            writes += [delete(FILES, old, revision=revision), insert(UPKEEP, id, note_of(id, old, delete_after_ms))]
         if file is not None:
             writes.append(insert(FILES, file.id, file.document()))
         return writes
