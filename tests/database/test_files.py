@@ -540,3 +540,11 @@ async def test_an_upload_does_not_end_a_version_that_a_driver_has_just_renamed(w
     written = await Turns(database, Random(0)).change(world.request(), "shop", "logo", empty, None, own=rename)
     assert (await content_of(world, "kept"), await content_of(world, "logo")) == (b"old", b"")
     assert written.is_new
+
+
+async def test_a_list_has_the_version_that_is_read_if_several_have_one_time(world: World) -> None:
+    for id in ("b", "a", "c"):
+        await store_as_driver(world, id.encode(), _id=id)
+    files = world.database("n1").files
+    listed = await files.list(world.request(), "shop", prefix="logo", limit=9)
+    assert listed.files == [await files.get(world.request(), "shop", "logo")]

@@ -95,7 +95,9 @@ class Files:
         for document in documents:
             with suppress(InvalidDocument):
                 file = file_of(document)
-                newest[file.name] = file
+                # Of versions with one time, the first counts, as in `get`.
+                if file.name not in newest or file.uploaded_ms > newest[file.name].uploaded_ms:
+                    newest[file.name] = file
         if not is_more and len(newest) <= limit:
             return FileList([*newest.values()], None)
         # There may be a newer version of the last one on the next page.
