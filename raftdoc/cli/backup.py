@@ -215,12 +215,21 @@ def _put_back(arguments: argparse.Namespace, archive: Archive, moment: Moment) -
         complain(f"the backup does not have {', '.join(missing)} at this moment: nothing was written")
         return EXIT_BAD_NEWS
 
+    written: list[str] = []
+
     async def write() -> None:
         async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
-            await put_back(client, arguments.database, [record for record in found.values() if record is not None])
+            for name, record in found.items():
+                assert record is not None, name
+                await put_back(client, arguments.database, record)
+                written.append(name)
 
-    asyncio.run(write())
-    print(f"{arguments.database}: {', '.join(found)} as in the backup")
+    try:
+        asyncio.run(write())
+    finally:
+        # They stay, also if a later one is refused.
+        if written:
+            print(f"{arguments.database}: {', '.join(written)} as in the backup", flush=True)
     return 0
 
 

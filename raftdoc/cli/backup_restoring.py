@@ -218,13 +218,12 @@ def newest_of(backups: Iterable[tuple[Manifest, Iterator[Record]]], names: Seque
     }
 
 
-async def put_back(client: AsyncClient, database: str, records: Iterable[Record]) -> None:
-    """Write documents as they were, over what is there."""
+async def put_back(client: AsyncClient, database: str, record: Record) -> None:
+    """Write a document as it was, over what is there."""
+    assert record.document is not None, record
     options = CallOptions(timeout_s=CALL_TIMEOUT_S)
-    for record in records:
-        assert record.document is not None, record
-        path = f"/v1/dbs/{database}/collections/{record.collection}/bulk"
-        answer = await client.call("POST", path, options, body=bulk_line(record), media=NDJSON, is_write=True)
-        line = orjson.loads(answer.body)
-        if line["status"] >= HTTPStatus.BAD_REQUEST:
-            raise ArchiveFault(f"document {line['_id']} of {record.collection}: {line['error']['detail']}")
+    path = f"/v1/dbs/{database}/collections/{record.collection}/bulk"
+    answer = await client.call("POST", path, options, body=bulk_line(record), media=NDJSON, is_write=True)
+    line = orjson.loads(answer.body)
+    if line["status"] >= HTTPStatus.BAD_REQUEST:
+        raise ArchiveFault(f"document {line['_id']} of {record.collection}: {line['error']['detail']}")

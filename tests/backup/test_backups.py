@@ -194,6 +194,16 @@ def test_single_documents_come_back_into_the_living_database(run: Run, shop: Dat
     assert (code, "orders/none" in faults) == (1, True)
 
 
+def test_documents_that_came_back_before_a_refused_one_are_named(run: Run, shop: Database, tmp_path: Path) -> None:
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    shop["notes"].replace_one({"_id": "ä/1"}, {"text": "overwritten"})
+    shop["notes"].insert_one({"_id": 2, "text": 'says "document": {"x": 1}'})
+    shop["notes"].create_index({"text": 1}, unique=True)
+    only = ["--only=orders/7", "--only=notes/ä/1", "--only=orders/8"]
+    code, printed, faults = run("restore", shop.name, str(tmp_path), *only)
+    assert (code, printed, "ä/1 of notes" in faults) == (1, f"{shop.name}: orders/7 as in the backup\n", True)
+
+
 def test_a_single_document_is_named_by_the_json_of_an_id_that_is_no_text(
     run: Run, shop: Database, tmp_path: Path
 ) -> None:
