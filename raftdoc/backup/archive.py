@@ -23,6 +23,7 @@ from raftdoc.backup.manifest import (
     Manifest,
     StoredCollection,
     StoredFile,
+    Unread,
     parse_manifest,
     shown_time,
 )
@@ -298,7 +299,8 @@ class Archive:
         try:
             data = self.target.read(name)
         except OSError as error:
-            raise ArchiveFault(f"{name} cannot be read: {error.strerror or error}") from None
+            fault = ArchiveFault if isinstance(error, FileNotFoundError) else Unread
+            raise fault(f"{name} cannot be read: {error.strerror or error}") from None
         if hashlib.sha256(data).hexdigest() != file.sha256:
             raise ArchiveFault(f"{name} is damaged: its checksum does not fit")
         return zstandard.ZstdDecompressor().decompress(data, max_output_size=2 * FILE_BYTES_MAX).splitlines()

@@ -25,6 +25,10 @@ class Damaged(ArchiveFault):
     """What a file holds is not what was written. No key and no other release can read it."""
 
 
+class Unread(ArchiveFault):
+    """The place has not handed a file out, and does not say that it is missing. The file may be whole."""
+
+
 class Locked(ArchiveFault):
     """It is encrypted, and no key was given."""
 

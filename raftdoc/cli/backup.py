@@ -324,7 +324,7 @@ def _show(arguments: argparse.Namespace) -> int:
 
 
 def _verify(arguments: argparse.Namespace) -> int:
-    from raftdoc.backup.manifest import ArchiveFault, shown_time
+    from raftdoc.backup.manifest import ArchiveFault, Unread, shown_time
     from raftdoc.backup.verify import verify
 
     faults = []
@@ -335,6 +335,9 @@ def _verify(arguments: argparse.Namespace) -> int:
             moments = f"from {shown_time(chain.from_ms)} to {shown_time(chain.until_ms)}"
             try:
                 verify(archive, chain)
+            except Unread as error:
+                faults.append(f"{error}: the backups {moments} are not verified; try again when the file can be read")
+                continue
             except ArchiveFault as error:
                 # The others may be what is left.
                 faults.append(f"{error}: the backups {moments} bring nothing back as it was")

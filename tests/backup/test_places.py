@@ -43,3 +43,19 @@ def test_the_url_of_an_unknown_store_is_not_taken_for_a_folder(
 def test_no_part_of_the_url_of_a_store_is_left_out(place: str) -> None:
     with pytest.raises(InvalidRequest, match=r"cannot have \? or #"):
         open_place(place)
+
+
+def test_a_file_that_the_place_does_not_hand_out_is_not_called_lost(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Busy(Folder):
+        def read(self, name: str) -> bytes:
+            if name.endswith(".zst"):
+                raise OSError("SlowDown")
+            return super().read(name)
+
+    SmallArchive(Folder(tmp_path)).add(0, 5)
+    monkeypatch.setattr("raftdoc.backup.places.Folder", Busy)
+    assert main(["backup", "verify", str(tmp_path)]) == 1
+    told = capsys.readouterr().err
+    assert ("SlowDown" in told, "are not verified" in told, "nothing back" in told) == (True, True, False)
