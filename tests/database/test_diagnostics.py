@@ -30,6 +30,14 @@ async def test_any_node_tells_of_all() -> None:
             assert world.processes[node].directory.group_count() == 2
 
 
+async def test_a_part_is_named_with_its_number() -> None:
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), "big", {"parts": 2})
+        info = await world.database("n1").diagnostics.health.look(world.request())
+        (found,) = [finding for finding in info.findings if finding.code == "few_replicas"]
+        assert found.text.startswith("big, big (part 1) and big (part 2) have fewer than 3 replicas")
+
+
 async def test_a_node_that_is_gone_is_named() -> None:
     async with World(3) as world:
         await world.kill(NodeId("n3"))

@@ -53,12 +53,16 @@ class Group(NamedTuple):
     replicas: tuple[NodeId, ...]
     database: str | None = None
     """None: the caller may not know it; or it is the catalog."""
+    part: int | None = None
+    """Its number among the parts of the database, from 1 on."""
 
     @property
     def name(self) -> str:
         if self.id == CATALOG_GROUP:
             return "The catalog"
-        return f"Group {self.id}" if self.database is None else self.database
+        if self.database is None:
+            return f"Group {self.id}"
+        return self.database if self.part is None else f"{self.database} (part {self.part})"
 
 
 class Backup(NamedTuple):

@@ -51,13 +51,13 @@ class ClusterHealth:
     def _cluster(self, request: Request, reports: dict[NodeId, Report]) -> Cluster:
         directory, caller = self._directory, request.caller
         names = {
-            group: record.name
+            group: (record.name, part or None)
             for record in directory.catalog.databases.values()
             if record.state == "open" and (caller is None or caller.rights.sees(record.name))
-            for group in (record.group, *record.parts)
+            for part, group in enumerate((record.group, *record.parts))
         }
         groups = {
-            group: Group(group, record.replicas, names.get(group))
+            group: Group(group, record.replicas, *names.get(group, (None, None)))
             for group, record in sorted(directory.catalog.groups.items())
         }
         voters = self._node.replicas[CATALOG_GROUP].core.configuration.voters
