@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from contextlib import suppress
 from typing import Any
@@ -12,7 +13,11 @@ from world import World
 
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.requests import OperationInfo
+from raftdoc.document import id_key
 from raftdoc.errors import Conflict, DuplicateKey, InvalidQuery, NotFound, NotIndexable
+from raftdoc.limits import INDEX_STEPS_IN_FLIGHT_MAX
+from raftdoc.node.proposals import Proposal
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 DB, C = "shop", "orders"
@@ -89,6 +94,36 @@ async def test_build_survives_the_leader_while_writes_go_on() -> None:
         await world.start(leader)
         await world.until("it is ready here too", lambda: states(world) == ["ready"] * 3)
         await are_alike(world)
+
+
+async def test_build_goes_on_behind_a_step_of_the_former_leader_that_is_applied_late(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    late_stop, starts = id_key("d00007"), list[bytes]()
+    build_index = commands.build_index
+
+    def after_a_late_step(*arguments: Any) -> bytes:
+        *ref, start, _ = arguments
+        if not starts:
+            leader = world.leader_of(DB)
+            assert leader is not None
+            replica = world.processes[leader].directory.replica(DB)
+            assert replica is not None
+            waiter = asyncio.get_running_loop().create_future()
+            late = Proposal(build_index(*ref, start, late_stop), waiter, world.request().deadline_ns)
+            world.node(leader).propose(replica, late)
+        starts.append(start)
+        return build_index(*arguments)
+
+    monkeypatch.setattr(commands, "build_index", after_a_late_step)
+    async with World() as world:
+        await world.create()
+        await put_many(world, 3000)
+        await make_index(world, fields={"n": 1})
+        await world.until("it is built", lambda: states(world) == ["ready"] * 3)
+        # The steps before do nothing, as they begin at other ids. They must not go over the whole collection.
+        assert starts.index(late_stop) <= INDEX_STEPS_IN_FLIGHT_MAX
+        assert [machine.index_infos(C)[0].entry_count for machine in machines(world)] == [3000] * 3
 
 
 async def test_duplicate_fails_a_unique_build_and_the_operation_names_both() -> None:

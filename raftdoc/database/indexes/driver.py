@@ -78,10 +78,11 @@ class IndexDriver:
             self._busy.discard(replica.group)
 
     async def _build(self, replica: Replica, machine: DatabaseMachine, build: Build) -> None:
-        """Propose the steps of a build, several at a time, until the index is built or dropped, or a step was lost."""
+        """Propose the steps of a build, several at a time, until the index is built or dropped, or a step fails."""
         start: bytes | None = build.built_to
         pace = Pace(self._node, replica)
         steps: deque[asyncio.Future[Outcome]] = deque()
+        stops: deque[bytes | None] = deque()
         try:
             while steps or start is not None:
                 step_count_max, documents_max = pace.look()
@@ -91,6 +92,7 @@ class IndexDriver:
                     )
                     command = commands.build_index(*build.ref, start, stop)
                     steps.append(self._start(replica, command, is_patient=pace.is_busy))
+                    stops.append(stop)
                     start = stop
                     # An entry is applied in one go. If nobody else writes, the turn makes an entry of each step.
                     await asyncio.sleep(pace.next_step_s())
@@ -98,6 +100,10 @@ class IndexDriver:
                 outcome = await steps.popleft()
                 if outcome.data != "building" or not replica.is_leader:
                     return
+                # A step of the former leader may have come first. Then these begin at other ids, and all do nothing.
+                if not any(now.ref == build.ref and now.built_to in stops for now in machine.index_builds()):
+                    return
+                stops.popleft()
         finally:
             for step in steps:
                 step.cancel()
