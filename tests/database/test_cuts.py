@@ -13,13 +13,16 @@ import pytest_asyncio
 from world import World
 
 from raftdoc.cluster.directory import Directory, database_machine
+from raftdoc.database.calls import values as calls
 from raftdoc.database.cuts import holds
 from raftdoc.database.cuts.cuts import Cuts
 from raftdoc.database.cuts.holds import Holds
-from raftdoc.database.requests import Pinned, Request
+from raftdoc.database.parts.home import Home
+from raftdoc.database.requests import Cut, Pinned, Request
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
+from raftdoc.document.place import part_of, place_of
 from raftdoc.errors import DeadlineExceeded, NoLeader, NotLeader, Unavailable
 from raftdoc.ids import GroupId, Index, NodeId, Term
 from raftdoc.limits import MIB
@@ -148,6 +151,39 @@ async def test_collections_are_told_as_of_a_moment_at_which_no_part_has_what_hom
         replicas = [process.node.replicas.get(group) for process in world.processes.values()]
         machines = [database_machine(replica) for replica in replicas if replica is not None]
         assert not max(machines, key=lambda machine: machine.applied_index).has_collection("accounts")
+
+
+@pytest.mark.parametrize("pipeline", [[], [{"$unionWith": "new"}]], ids=["read", "joined"])
+async def test_documents_are_not_hidden_because_a_part_does_not_have_their_collection_yet(
+    world: World, monkeypatch: pytest.MonkeyPatch, pipeline: list[Any]
+) -> None:
+    may_settle, settle, take = asyncio.Event(), Home.settle, Cuts.take
+
+    async def settle_later(home: Home, database: str, deadline_ns: int) -> None:
+        await may_settle.wait()
+        await settle(home, database, deadline_ns)
+
+    async def take_before_it_is_settled(cuts: Cuts, request: Request, database: str) -> Cut:
+        cut = await take(cuts, request, database)
+        may_settle.set()
+        return cut
+
+    monkeypatch.setattr(Home, "settle", settle_later)
+    monkeypatch.setattr(Cuts, "take", take_before_it_is_settled)
+    groups, router = world.processes[NodeId("n1")].directory.catalog.databases["bank"], world.router("n1")
+    deadline_ns, database = world.request(timeout_ms=60_000).deadline_ns, world.database("n1")
+    await router.write(groups.group, commands.create_collection("new"), deadline_ns, has_key=True)
+    unsettled = await database._parts._home._road.do_in(groups.group, calls.UNSETTLED, world.request(), "bank")
+    part = groups.parts[part_of(place_of(id_key("a")), len(groups.parts))]
+    await router.write(part, commands.align(*unsettled), deadline_ns, has_key=True)
+    await database.put_document(world.request(), "bank", "new", "a", b'{"_id":"a"}', if_match=None, if_none_match=False)
+
+    parse, make = KINDS["aggregate"]
+    asked = Asked.of(parse({"pipeline": pipeline}), make)
+    found = await database.run_query(
+        snapshot(world), "bank", "accounts" if pipeline else "new", asked, max_time_ms=None
+    )
+    assert b'{"_id":"a"}' in found.documents
 
 
 async def test_a_moment_is_one_of_a_single_database_also_if_another_one_gets_the_name_meanwhile(

@@ -41,6 +41,10 @@ SHARED_MAX: Final = 32
 LET_GO_MS: Final = 1000
 
 
+class _Unsettled(Exception):
+    """A cut was taken while the parts had different collections."""
+
+
 class _Waiter:
     """A request that waits for a cut."""
 
@@ -112,6 +116,9 @@ class Cuts:
             asked = replace(request, cut=cut)
             try:
                 found = await act(asked)
+            except _Unsettled:
+                reason = Unavailable(f"the parts of {database} do not have the same collections yet")
+                await self._router.back_off(attempt, request.deadline_ns, reason)
             except RaftdocError as error:
                 if not goes_on(error):
                     request.take_in(asked)
@@ -135,21 +142,24 @@ class Cuts:
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
             return await self._road.do_in_each((record.group, *record.parts), kind, request, database)
 
-        async def act(asked: Request) -> list[Result] | None:
+        async def act(asked: Request) -> list[Result]:
             assert asked.cut is not None, database
+            await self.check_settled(asked, database)
             places = asked.cut.places
-            home = places[0]
-            # A copy of the request: if the answer is no, it does not have this state.
-            if not await self._road.do_at(home.node, home.group, calls.IS_SETTLED, replace(asked), database):
-                return None
             return await together(self._road.do_at(each.node, each.group, kind, asked, database) for each in places)
 
-        attempt = 0
-        while (found := await self.read(request, database, act)) is None:
-            reason = Unavailable(f"the parts of {database} do not have the same collections yet")
-            await self._router.back_off(attempt, request.deadline_ns, reason)
-            attempt += 1
-        return found
+        return await self.read(request, database, act)
+
+    async def check_settled(self, request: Request, database: str) -> None:
+        """Make sure that every part has the collections of home, as of the cut that `read` has given to a request.
+
+        If one has not, this ends the act, and `read` does it again with another cut.
+        """
+        assert request.cut is not None, database
+        home = request.cut.places[0]
+        # A copy of the request: the answer does not depend on the documents of home.
+        if not await self._road.do_at(home.node, home.group, calls.IS_SETTLED, replace(request), database):
+            raise _Unsettled
 
     def let_go(self, request: Request, database: str, cut: Cut) -> None:
         """Have all nodes forget what they keep for a request."""

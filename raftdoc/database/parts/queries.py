@@ -215,11 +215,13 @@ class PartQueries:
                 return await self._ask_each(request, reading, terms)
             except NotFound as missing:
                 groups = [reading.places[part].group for part in terms]
-                if (
-                    missing.what != "collection"
-                    or request.cut is not None
-                    or await self._is_missing(request, reading.database, reading.collection, groups)
-                ):
+                if missing.what != "collection":
+                    raise
+                if request.cut is not None:
+                    # Safety: one part may lack a collection that has documents in the others.
+                    await self._cuts.check_settled(request, reading.database)
+                    raise
+                if await self._is_missing(request, reading.database, reading.collection, groups):
                     raise
                 # A part may lack it for long: one whose last state is read, or that cannot follow home now.
                 if attempt:
