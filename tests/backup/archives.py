@@ -9,7 +9,7 @@ import orjson
 from raftdoc.backup.archive import Archive
 from raftdoc.backup.contents import Totals
 from raftdoc.backup.manifest import Manifest, StoredCollection
-from raftdoc.backup.target import Target
+from raftdoc.backup.target import Folder, Target
 from raftdoc.backup.writer import BackupWriter
 from raftdoc.document import check_id, id_key
 from raftdoc.statemachine.collection import document_share
@@ -69,3 +69,14 @@ class SmallArchive(Archive):
             share = document_share(0, id_key(check_id(position)), 0, position * self._step_ms, document)
             totals.count_in(share, document)
         return StoredCollection("c", 0, options, [], totals.count, totals.byte_count, str(totals))
+
+
+class Failing(Folder):
+    """Gives no answer for the files whose names have `lost` in them."""
+
+    lost = ""
+
+    def read(self, name: str) -> bytes:
+        if self.lost and self.lost in name:
+            raise OSError("no answer in 30 s")
+        return super().read(name)

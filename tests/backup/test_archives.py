@@ -15,23 +15,12 @@ from raftdoc.backup.target import Folder
 from raftdoc.backup.tidying import HOUR_MS, SPARE_MS, merge, mergeable, prune
 from raftdoc.backup.verify import verify
 
-from .archives import SmallArchive
+from .archives import Failing, SmallArchive
 
 
 @pytest.fixture
 def archive(tmp_path: Path) -> SmallArchive:
     return SmallArchive(Folder(tmp_path))
-
-
-class Failing(Folder):
-    """Gives no answer for the files whose names have `lost` in them."""
-
-    lost = ""
-
-    def read(self, name: str) -> bytes:
-        if self.lost and self.lost in name:
-            raise OSError("no answer in 30 s")
-        return super().read(name)
 
 
 def _names(backups: Iterable[Manifest]) -> set[str]:

@@ -12,6 +12,8 @@ from raftdoc.backup.target import Folder
 from raftdoc.backup.tidying import HOUR_MS, merge, mergeable
 from raftdoc.backup.writer import BackupWriter
 
+from .archives import Failing
+
 SECOND_MS = 1000
 
 
@@ -67,15 +69,6 @@ def test_a_time_means_the_last_moment_over_all_parts_before_it(tmp_path: Path) -
 
 def test_no_moment_is_lost_because_a_store_fails_to_answer_before_the_next_backup(tmp_path: Path) -> None:
     """A backup that follows an earlier one takes the place of all behind that, and has only the moment of its end."""
-
-    class Failing(Folder):
-        lost = ""
-
-        def read(self, name: str) -> bytes:
-            if self.lost and self.lost in name:
-                raise OSError("no answer in 30 s")
-            return super().read(name)
-
     target = Failing(tmp_path)
     archive = SpreadArchive(target, "shop")
     base = archive.add(1)

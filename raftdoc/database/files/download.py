@@ -95,7 +95,7 @@ class Download:
         return _Chunk(id, data) if data else None
 
     async def _found(self, n: int) -> _Chunk | None:
-        """Return a chunk that a driver has written; None: there is none.
+        """Return a chunk that a driver has written, or None if the file has no such chunk.
 
         Raises:
             Unavailable: there are several. With parts, no unique index prevents that.
