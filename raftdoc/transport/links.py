@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import struct
 from collections.abc import Callable
 from typing import Protocol, cast
 
@@ -81,7 +82,9 @@ class OutboundLink(asyncio.Protocol):
             self._transport.close()
 
     def abort(self, reason: str) -> None:
-        """Close at once."""
+        """Close at once. An open link ends with a reset: an orderly end would tell the peer that nothing was lost."""
+        if self.is_open and self._transport is not None:
+            _end_with_reset(self._transport)
         self.reason = reason
         self._set_closed()
         if self._transport is not None:
@@ -350,6 +353,13 @@ def _certified(transport: asyncio.Transport) -> frozenset[str] | None:
     if transport.get_extra_info("ssl_object") is None:
         return None
     return certified_names(transport.get_extra_info("peercert"))
+
+
+def _end_with_reset(transport: asyncio.Transport) -> None:
+    sock = transport.get_extra_info("socket")
+    # Below TLS, the socket is closed a turn of the loop before the link learns of it.
+    if sock is not None and sock.fileno() != -1:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 def configure_socket(transport: asyncio.Transport, settings: TcpSettings) -> None:

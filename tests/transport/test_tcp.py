@@ -195,6 +195,21 @@ async def test_a_message_that_nobody_sends_again_is_lost_only_with_its_link(
     await until(lambda: a.is_connected(N2))
 
 
+@pytest.mark.parametrize("world", ["tls"], indirect=True)
+async def test_a_link_that_was_given_up_is_reported_although_the_next_one_came_before_its_end(world: TcpWorld) -> None:
+    """With TLS the peer reads the old link to its end, and must not take that for the end of a renewed link."""
+    a, b = await world.start(N1), await world.start(N2)
+    await connect([a, b])
+    old = b.transport._listener._admitted[N1, Lane.BULK]._transport
+    old.pause_reading()
+    a.reports.clear()
+    b.reports.clear()
+    a.transport._senders[N2, Lane.BULK].abort()
+    await until(lambda: a.reports and a.is_connected(N2))
+    old.resume_reading()
+    await until(lambda: N1 in b.reports)
+
+
 async def test_an_answer_waits_for_the_next_dial(narrow: TcpWorld) -> None:
     """After a break, the peer may have its link first, and ask again."""
     a, b = await narrow.start(N1), await narrow.start(N2)
@@ -428,14 +443,17 @@ async def test_a_peer_that_is_not_there_yet_is_no_news_at_first(
 # Ending -----------------------------------------------------------------------------------------------
 
 
-@BOTH_WAYS
-async def test_what_was_written_leaves_before_the_links_close(world: TcpWorld) -> None:
+@pytest.mark.parametrize("has_tls", [False, True], ids=["tcp", "tls"])
+async def test_what_was_written_leaves_before_the_links_close(certificates: PeerCertificates, has_tls: bool) -> None:
+    settings = TcpSettings(close_timeout_ms=PATIENT_MS, silence_ms_max=PATIENT_MS)
+    world = TcpWorld(settings, certificates.tls) if has_tls else TcpWorld(settings)
     a, b = await world.start(N1), await world.start(N2)
     await connect([a, b])
     a.transport.send(N2, Lane.BULK, bulk(7, 3_000_000))
     await world.stop(N1)
     await until(lambda: b.frames)
     assert b.frames == [(N1, bulk(7, 3_000_000))]
+    await world.close()
 
 
 def open_sockets() -> set[str]:
