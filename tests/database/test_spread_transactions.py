@@ -13,15 +13,17 @@ from raftdoc.database.transactions.coordinator import Coordinator, Work
 from raftdoc.database.transactions.reading import see_committed
 from raftdoc.database.transactions.settler import settle
 from raftdoc.document import id_key, with_id
-from raftdoc.errors import KeyExpired, KeysFull
+from raftdoc.errors import DeadlineExceeded, KeyExpired, KeysFull
 from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_S, TRANSACTION_MS
 from raftdoc.statemachine import checks, commands, update_steps
 from raftdoc.statemachine.commands import Op, Part
+from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.locks import BUSY
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.prepare_commands import ABORTED
 from raftdoc.statemachine.service import MOVED
+from raftdoc.storage.memory import MemoryEngine
 
 from .spread_faults import FAULTS, Fault, first_found
 from .spread_world import HOME, A, B, World
@@ -178,3 +180,31 @@ async def test_a_commit_that_home_has_no_room_for_is_done_by_no_late_copy_of_its
         await left
     assert not any(world.groups[group].machine.has_locks for group in (A, B))
     assert [world.groups[HOME].apply(command).code for command in late] == [ABORTED]
+
+
+async def test_a_commit_that_meets_a_closed_collection_in_home_is_done_by_no_late_copy_of_its_message() -> None:
+    """A new `whole` collection is closed only until every part has it."""
+    world = World(1)
+    world.loop.close()
+    home = world.groups[HOME]
+    home.machine = DatabaseMachine(MemoryEngine(), home.keys)
+    home.apply(commands.serve(None))
+    created = home.apply(commands.create_collection("slots", {"whole": True}))
+    begun: list[Coroutine[Any, Any, None]] = []
+    late: list[bytes] = []
+
+    async def ask(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        if commands.op_of(command) == Op.DECIDE:
+            late.append(command)
+        return world.groups[group].apply(command)
+
+    coordinator = Coordinator(ask, begun.append, lambda: 0, world.wall_ms, Random(1))
+    write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
+    own, other = (Part([], [write], numbers=([], [position])) for position in range(2))
+    with pytest.raises(DeadlineExceeded, match="locked"):
+        await coordinator.commit(Work(HOME, own, {A: other}, [None, None], MIB, Idempotency("t", bytes(16)), ask), 0)
+    for left in begun:
+        await left
+    assert not world.groups[A].machine.has_locks
+    home.apply(commands.settle(created.entry_index, ["slots"]))
+    assert [home.apply(command).code for command in late] == [ABORTED]
