@@ -16,10 +16,12 @@ import pytest_asyncio
 from world import World
 
 from raftdoc.cluster.directory import database_machine
+from raftdoc.database.calls import values as calls
 from raftdoc.database.database import Database
 from raftdoc.database.members import steward
 from raftdoc.database.parts.home import Home
 from raftdoc.database.requests import Request
+from raftdoc.database.road import Road
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.updates.plan import Wanted
@@ -39,7 +41,7 @@ from raftdoc.errors import (
     PreconditionFailed,
     UpgradeUnfinished,
 )
-from raftdoc.ids import NodeId
+from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import MIB
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.reads.answers import aggregate_work
@@ -686,6 +688,64 @@ async def test_a_drop_does_nothing_while_a_part_has_no_leader() -> None:
         await world.database("n1").drop_collection(world.request(), "shop", "orders")
         with pytest.raises(NotFound, match="collection"):
             await get(world, "n1", IDS[0])
+
+
+async def test_no_part_answers_for_a_whole_request_while_home_has_no_leader() -> None:
+    """A part knows only its share of a bulk, and may have refused a retry of what home has done."""
+    async with World(5) as world:
+        first = world.database("n1")
+        await first.create_database(world.request(), "shop", {"parts": PART_COUNT})
+        catalog = world.processes[NodeId("n1")].directory.catalog
+        record = catalog.databases["shop"]
+        lost = [node for node in record.replicas if node != "n1"][:2]
+        left = [not set(lost) <= set(catalog.groups[part].replicas) for part in record.parts]
+        id = next(id for id in IDS if left[part_of(place_of(id_key(id), None), PART_COUNT)])
+        await first.create_collection(world.request(), "shop", "orders", {"whole": True})
+        await put(world, "n1", id)
+        await first.delete_document(with_fresh_key(world, "deletion"), "shop", "orders", id, if_match=None)
+        await first.drop_collection(world.request(), "shop", "orders")
+        again = with_fresh_key(world, "deletion")
+        assert (await world.database("n2").delete_document(again, "shop", "orders", id, if_match=None)).replayed
+        items = [(id, orjson.dumps({"_id": id})) for id in IDS]
+        await first.create_documents(world.request(key="bulk"), "shop", "orders", items, atomic=False)
+        await put(world, "n1", id, with_fresh_key(world, "one"))
+        for node in lost:
+            await world.kill(node)
+        homes = [each.node.replicas.get(record.group) for each in world.processes.values()]
+        await world.until("home has no leader", lambda: not any(home and home.is_leader for home in homes))
+        await get(world, "n1", id)
+        asked = [
+            first.request_outcome(world.request(timeout_ms=1000), "shop", key) for key in ("one", "bulk", "deletion")
+        ]
+        one, *others = await asyncio.gather(*asked, return_exceptions=True)
+        assert all(isinstance(told, NOT_NOW) for told in others), others
+        assert not isinstance(one, BaseException)
+        assert one.outcome.is_ok
+
+
+async def test_a_bulk_that_begins_while_its_outcome_is_looked_up_is_not_told_by_one_share(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, do_in = world.database("n1"), Road.do_in
+    await put(world, "n1", "ada")
+    late = world.processes[NodeId("n1")].directory.catalog.databases["shop"].parts[0]
+    others: list[asyncio.Task[Any] | None] = []
+
+    async def ask_one_part_late(road: Road, group: GroupId, kind: calls.Kind[Any], *arguments: Any) -> Any:
+        if kind is calls.REQUEST and group != late:
+            others.append(asyncio.current_task())
+        elif kind is calls.REQUEST:
+            await world.until(
+                "the others have answered", lambda: sum(bool(t and t.done()) for t in others) == PART_COUNT
+            )
+            items = [(id, orjson.dumps({"_id": id})) for id in IDS]
+            await database.create_documents(world.request(key="bulk"), "shop", "orders", items, atomic=False)
+        return await do_in(road, group, kind, *arguments)
+
+    monkeypatch.setattr(Road, "do_in", ask_one_part_late)
+    fate = await database.request_outcome(world.request(timeout_ms=60_000), "shop", "bulk")
+    assert fate.total == len(IDS)
+    assert fate.is_finished == (fate.done == len(IDS))
 
 
 def lose_parts_when(world: World, monkeypatch: pytest.MonkeyPatch, is_due: Callable[[DatabaseMachine], object]) -> None:

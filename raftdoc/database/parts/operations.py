@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -249,27 +250,41 @@ class PartOperations:
     # Requests -------------------------------------------------------------------------------------
 
     async def request(self, request: Request, database: str, key: str) -> Fate:
-        """Return what became of the write with an idempotency key, from the groups that have done it."""
+        """Return what became of the write with an idempotency key, from the groups that have done it.
+
+        Raises:
+            RaftdocError: a group does not answer, and the others do not show that the whole write was done.
+        """
         home, parts = await self._groups(request, database)
         missing: RaftdocError = NotFound("request", key)
+        silence: RaftdocError | None = None
         asked = [self._road.do_in(group, calls.REQUEST, request, database, key) for group in (home, *parts)]
+        answers = await asyncio.gather(*asked, return_exceptions=True)
         fates = []
-        for fate in await asyncio.gather(*asked, return_exceptions=True):
-            if isinstance(fate, Fate):
-                fates.append(fate)
-            elif not isinstance(fate, RaftdocError):
-                raise fate
-            elif not isinstance(fate, NotFound):
-                missing = fate
-        # Home comes first. A part says with a claim that home decides.
-        claim = next((fate for fate in fates if is_claim(fate.outcome.data)), None)
+        for answer in answers:
+            if isinstance(answer, Fate):
+                fates.append(answer)
+            elif not isinstance(answer, RaftdocError):
+                raise answer
+            elif isinstance(answer, KeyExpired):
+                missing = answer
+            elif not isinstance(answer, NotFound):
+                silence = answer
         done = [fate for fate in fates if not is_claim(fate.outcome.data)]
         if not done:
-            raise missing
-        if claim is not None and claim.groups is not None:
-            return fate_of_parts(claim, done)
+            raise silence or missing
         # After a drop, a first step or a retry may have come to another group than the one that did the write.
-        return max(done, key=lambda fate: (has_succeeded(fate), is_done(fate)))
+        found = max(done, key=lambda fate: (has_succeeded(fate), is_done(fate)))
+        at_home = answers[0]
+        if not isinstance(at_home, Fate) and found.done is not None:
+            # Only home knows whether this is one share of several. It may have answered before the request began.
+            with suppress(NotFound, KeyExpired):
+                at_home = await self._road.do_in(home, calls.REQUEST, request, database, key)
+        if isinstance(at_home, Fate) and at_home.groups is not None:
+            found = fate_of_parts(at_home, done)
+        if silence is not None and not has_succeeded(found):
+            raise silence
+        return found
 
     async def changes(self, request: Request, database: str) -> ChangesInfo:
         """Return the settings of the change logs, which are those of home, and the size of all."""
