@@ -7,7 +7,7 @@ position to another, the way with the fewest files is taken.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import combinations
 from typing import NamedTuple, TypeAlias
 
@@ -92,6 +92,24 @@ def join(backups: Iterable[Manifest]) -> tuple[list[Chain], list[Manifest]]:
             ways[place] = way
             ends[backup.base_name] = max(ends.get(backup.base_name, way), way, key=lambda each: each.rank)
     return sorted((way.chain() for way in ends.values()), key=lambda chain: chain.from_ms), loose
+
+
+def dispensable(
+    backups: Iterable[Manifest], chains: Iterable[Chain], is_old: Callable[[Manifest], bool]
+) -> list[Manifest]:
+    """Return the old backups that can be deleted, so that something still leads to each of the others.
+
+    The last one comes first: this holds also if only the first ones of them are deleted.
+    """
+    reached = {(backup.base_name, _positions(backup.positions)) for chain in chains for backup in chain.backups}
+    needed: set[tuple[str, _Positions]] = set()
+    found = []
+    for backup in sorted(backups, key=_order, reverse=True):
+        if is_old(backup) and (backup.base_name, _positions(backup.positions)) not in needed:
+            found.append(backup)
+        elif (start := (backup.base_name, _positions(backup.start))) not in reached:
+            needed.add(start)
+    return found
 
 
 def rivals(chains: Sequence[Chain]) -> list[str]:

@@ -11,7 +11,7 @@ from itertools import groupby
 from typing import Final
 
 from raftdoc.backup.archive import Archive, Listing
-from raftdoc.backup.chains import Chain, newest
+from raftdoc.backup.chains import Chain, dispensable, newest
 from raftdoc.backup.manifest import MANIFEST, Cut, Manifest
 from raftdoc.backup.writer import NAME, BackupWriter, moment_name
 
@@ -114,9 +114,8 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int) -> int:
             return is_certain and backup.until_ms < since_ms
         return backup.name not in used and backup.base_name not in cut_short and backup.until_ms < now_ms - SPARE_MS
 
-    old = [backup for backup in listing.backups if is_old(backup)]
-    # The last ones first: what is left in between can always be used.
-    for backup in reversed(old):
+    old = dispensable(listing.backups, listing.chains, is_old)
+    for backup in old:
         archive.delete(backup)
     broken = []
     if is_end_known and loose.issubset([backup.name for backup in old]):

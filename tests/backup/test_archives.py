@@ -115,6 +115,18 @@ def test_short_backups_of_an_hour_become_one_and_each_moment_still_comes_back(tm
     assert archive.chains() == ([shorter], [])
 
 
+def test_short_backups_that_became_one_go_together(archive: SmallArchive) -> None:
+    """Without the first ones, the others would be told as a fault, and keep all old chains from being deleted."""
+    base = archive.add(0, 5)
+    runs = [tuple([archive.add(after, after + 1, base=base) for after in range(start, start + 3)]) for start in (5, 8)]
+    chain = Chain((base, *[merge(archive, run) for run in runs]))
+    counts = []
+    for position in range(6, 13):
+        counts.append(prune(archive, archive.listing(), now_ms=SPARE_MS + position, keep_ms=30 * SPARE_MS))
+        assert archive.chains() == ([chain], [])
+    assert counts == [0, 0, 0, 3, 0, 0, 3]
+
+
 def test_a_change_comes_back_also_if_a_clock_was_ahead_when_the_merged_backups_began(archive: SmallArchive) -> None:
     """One that has an index and no change begins by the clock of a node, and the next one by that of the leader."""
     base = archive.add(0, 5)
