@@ -23,6 +23,7 @@ from raftdoc.backup.manifest import (
     Manifest,
     StoredCollection,
     StoredFile,
+    Undecrypted,
     Unread,
     parse_manifest,
     shown_time,
@@ -298,6 +299,8 @@ class Archive:
         name = self._path(backup, file)
         try:
             data = self.target.read(name)
+        except Undecrypted:
+            raise ArchiveFault(f"{name} is damaged: the key of its manifest does not open it") from None
         except OSError as error:
             fault = ArchiveFault if isinstance(error, FileNotFoundError) else Unread
             raise fault(f"{name} cannot be read: {error.strerror or error}") from None

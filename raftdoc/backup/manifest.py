@@ -33,6 +33,10 @@ class Locked(ArchiveFault):
     """It is encrypted, and no key was given."""
 
 
+class Undecrypted(OSError):
+    """The place has handed a file out, but the key does not open it."""
+
+
 class StoredFile(NamedTuple):
     name: str
     byte_count: int

@@ -14,6 +14,7 @@ from typing import Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from raftdoc.backup.manifest import Undecrypted
 from raftdoc.backup.target import Target, sync_folder
 from raftdoc.errors import InvalidRequest
 
@@ -39,12 +40,12 @@ class Sealed:
     def read(self, name: str) -> bytes:
         data = self._target.read(name)
         if not data.startswith(MAGIC):
-            raise OSError(f"{name} is not encrypted: leave out --key-file")
+            raise Undecrypted(f"{name} is not encrypted: leave out --key-file")
         nonce, sealed = data[len(MAGIC) :][:NONCE_BYTES], data[len(MAGIC) + NONCE_BYTES :]
         try:
             opened: bytes = self._cipher.decrypt(nonce, sealed, name.encode())
         except InvalidTag:
-            raise OSError(f"{name} was encrypted with another key, or is damaged") from None
+            raise Undecrypted(f"{name} was encrypted with another key, or is damaged") from None
         return opened
 
     def write(self, name: str, data: bytes) -> None:

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from raftdoc.backup.chains import Chain
-from raftdoc.backup.manifest import MANIFEST, SEALED, ArchiveFault, Manifest
+from raftdoc.backup.manifest import MANIFEST, SEALED, ArchiveFault, Manifest, Unread
 from raftdoc.backup.sealed import KEY_BYTES, Sealed
 from raftdoc.backup.target import Folder
 from raftdoc.backup.tidying import HOUR_MS, SPARE_MS, merge, mergeable, prune
@@ -266,6 +266,20 @@ def test_what_cannot_be_read_for_want_of_a_key_is_not_taken_for_damaged(archive:
     archive.add(0, 9)
     assert prune(archive, archive.listing(), now_ms=2 * SPARE_MS, keep_ms=1) == 0
     assert backup in sealed.listing().backups
+
+
+@pytest.mark.parametrize("at", [0, -1])
+def test_an_encrypted_file_that_is_damaged_is_not_taken_for_one_that_may_be_whole(tmp_path: Path, at: int) -> None:
+    """The key has opened its manifest."""
+    archive = SmallArchive(Sealed(Folder(tmp_path), bytes(KEY_BYTES)))
+    base = archive.add(0, 5)
+    (path,) = tmp_path.rglob("*.zst")
+    data = bytearray(path.read_bytes())
+    data[at] ^= 1
+    path.write_bytes(data)
+    with pytest.raises(ArchiveFault, match="is damaged") as raised:
+        verify(archive, Chain((base,)))
+    assert not isinstance(raised.value, Unread)
 
 
 def test_what_was_broken_off_long_ago_is_deleted(archive: SmallArchive) -> None:
