@@ -11,7 +11,7 @@ from typing import Any, Final
 from raftdoc.backup.access import store_access
 from raftdoc.backup.archive import Archive
 from raftdoc.backup.chains import Chain, newest
-from raftdoc.backup.manifest import ArchiveFault, Manifest
+from raftdoc.backup.manifest import ArchiveFault, Manifest, Unread
 from raftdoc.backup.schedule import Schedule, Status
 from raftdoc.backup.tidying import merge, mergeable, prune
 from raftdoc.backup.verify import verify
@@ -203,13 +203,18 @@ class Keeping:
         started_ms = _now_ms()
         listing = await asyncio.to_thread(self._archive.listing)
         self._is_in_doubt |= bool(listing.faults)
+        # A store may fail for a moment: what it does not hand out counts as lost only in the next attempt.
+        is_first_attempt = PROOF not in self._faults
+        if is_first_attempt and listing.unread:
+            raise Unread(listing.unusable[min(listing.unread)])
         if not listing.chains:
             raise ArchiveFault(f"there is no backup left in {self._archive.target}")
         chain = newest(listing.chains)
         try:
             await asyncio.to_thread(verify, self._archive, chain)
-        except ArchiveFault:
-            self._damaged = chain.backups[0].name
+        except ArchiveFault as fault:
+            if not (is_first_attempt and isinstance(fault, Unread)):
+                self._damaged = chain.backups[0].name
             raise
         self._damaged = None
         self._note(verified_until_ms=chain.until_ms, verified_ms=started_ms)

@@ -9,15 +9,15 @@ from typing import cast
 import pytest
 
 from raftdoc.backup.chains import Chain
-from raftdoc.backup.manifest import ArchiveFault, Manifest
+from raftdoc.backup.manifest import MANIFEST, ArchiveFault, Manifest
 from raftdoc.backup.schedule import Schedule
 from raftdoc.backup.target import Folder, Target
 from raftdoc.backup.verify import verify
 from raftdoc.cli import backup_keeping
-from raftdoc.cli.backup_keeping import Keeping
+from raftdoc.cli.backup_keeping import PROOF, Keeping
 from raftdoc.client.client import AsyncClient
 
-from .archives import SmallArchive
+from .archives import Failing, SmallArchive
 
 CHANGES = 2
 """Documents that come between two looks at the database, one in each millisecond."""
@@ -111,3 +111,37 @@ async def test_the_last_moment_can_be_restored_after_a_backup_was_lost_while_it_
     await asyncio.wait({keeping._next})
     await keeping._write()
     assert archive.restored() == list(range(1, REST + 1))
+
+
+@pytest.mark.parametrize(("failures", "bases"), [(1, 1), (2, 2)])
+async def test_all_documents_are_written_again_only_if_a_file_cannot_be_read_twice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failures: int, bases: int
+) -> None:
+    """A store may fail for a moment, but a disk for good."""
+    target = Failing(tmp_path)
+    archive = SmallArchive(target)
+    archive.add(0, 1)
+    keeping = _keeping_at_rest(archive, monkeypatch)
+    target.lost = ".zst"
+    for _ in range(failures):
+        with keeping._told(PROOF):
+            await keeping._verify()
+    await keeping._write()
+    if keeping._next is not None:
+        await keeping._next
+    assert len(archive.listing().chains) == bases
+
+
+async def test_a_verification_that_could_not_read_a_manifest_is_tried_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else the backups behind it would wait for a day. One that can never be read must not stop verifications."""
+    target = Failing(tmp_path)
+    archive = SmallArchive(target)
+    target.lost = f"{archive.add(1, REST, base=archive.add(0, 1)).name}/{MANIFEST}"
+    keeping = _keeping_at_rest(archive, monkeypatch)
+    for verified_ms in (None, REST + 1):
+        with keeping._told(PROOF):
+            await keeping._verify()
+        assert keeping._status.verified_ms == verified_ms
+        assert "no answer" in (keeping._status.fault or "")
