@@ -100,7 +100,7 @@ class Archive:
             # A store answers one question in some 30 ms, and there may be hundreds.
             read = list(readers.map(self._manifest, names))
         by_name = {name.split("/")[-2]: found for name, found in zip(names, read, strict=True)}
-        unusable = {name: str(found) for name, found in by_name.items() if isinstance(found, Exception)}
+        unusable = {name: str(found) for name, found in by_name.items() if isinstance(found, ArchiveFault)}
         broken = [name for name, found in by_name.items() if isinstance(found, Damaged)]
         backups = []
         for backup in (found for found in read if isinstance(found, Manifest)):
@@ -127,7 +127,8 @@ class Archive:
             more = f", nor can {len(loose) - 1} others" if len(loose) > 1 else ""
             has_base = any(backup.name == loose[0].base for backup in backups)
             before = "what comes before it" if has_base else f"its base {loose[0].base}"
-            reason = f"{self.database}/{loose[0].name} cannot be used{more}: {before} is missing"
+            state = "may be a backup that cannot be read" if unusable.keys() - set(broken) else "is missing"
+            reason = f"{self.database}/{loose[0].name} cannot be used{more}: {before} {state}"
             unusable |= {backup.name: reason for backup in loose}
         faults = [*dict.fromkeys(unusable.values()), *[f"{self.database}: {fault}" for fault in rivals(chains)]]
         locked = next((str(found) for found in read if isinstance(found, Locked)), None)
@@ -170,12 +171,17 @@ class Archive:
         """Return a file of a backup that is not there whole, by a list of files."""
         return next((file for file in backup.files if files.get(self._path(backup, file)) != file.byte_count), None)
 
-    def _manifest(self, name: str) -> Manifest | ArchiveFault | OSError:
+    def _manifest(self, name: str) -> Manifest | ArchiveFault:
         """Return a manifest, or what is wrong with it."""
         try:
             return parse_manifest(name, self.target.read(name))
-        except (ArchiveFault, OSError) as fault:
+        except ArchiveFault as fault:
             return fault
+        except Undecrypted as error:
+            # It may have another key.
+            return Unread(str(error))
+        except OSError as error:
+            return Unread(f"{name} cannot be read: {error.strerror or error}")
 
     def delete(self, backup: Manifest) -> None:
         """Delete a backup: its manifest first, so that what is left of it counts as nothing."""
@@ -191,9 +197,10 @@ class Archive:
         """
         listing = self.listing()
         chains = listing.chains
+        if not chains and listing.faults:
+            raise ArchiveFault(f"none of the backups of {self.database} can be used: {listing.faults[0]}")
         if not chains:
-            reason = f": {listing.faults[0]}" if listing.faults else ""
-            raise ArchiveFault(f"there is no backup of {self.database} in {self.target}{reason}")
+            raise ArchiveFault(f"there is no backup of {self.database} in {self.target}")
         last = newest(chains)
         lost = listing.lost_behind(last)
         if time_ms is None:
@@ -208,6 +215,11 @@ class Archive:
             return moment_in((exact or covering)[-1], time_ms)
         moments = [moment for chain in chains for moment in (chain.from_ms, chain.until_ms)]
         near = min(moments, key=lambda moment: abs(moment - time_ms))
+        if listing.unread:
+            raise ArchiveFault(
+                f"{listing.unusable[min(listing.unread)]}. The moment {shown_time(time_ms)} may need such a backup; "
+                f"the nearest without it is {shown_time(near)}"
+            )
         end = ""
         if time_ms > max(moments):
             end = f": {lost}" if lost else ", where the last one ends: later changes, if there were any, are in none"

@@ -299,9 +299,9 @@ def _show(arguments: argparse.Namespace) -> int:
     from raftdoc.backup.manifest import shown_time
 
     archive = _archive(arguments)
-    chains, faults = archive.chains()
+    chains, faults = _chains_of(archive)
     if not chains:
-        complain(*faults, f"there is no backup of {arguments.database} in {arguments.place}")
+        complain(*faults)
         return EXIT_BAD_NEWS
     rows = [
         (

@@ -208,7 +208,7 @@ class Keeping:
         if is_first_attempt and listing.unread:
             raise Unread(listing.unusable[min(listing.unread)])
         if not listing.chains:
-            raise ArchiveFault(f"there is no backup left in {self._archive.target}")
+            raise ArchiveFault(next(iter(listing.faults), f"there is no backup left in {self._archive.target}"))
         chain = newest(listing.chains)
         try:
             await asyncio.to_thread(verify, self._archive, chain)
