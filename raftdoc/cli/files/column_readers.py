@@ -182,8 +182,8 @@ def _code(column: Column) -> Place | None:
 
 
 def _word(column: Column) -> Place | None:
-    is_mixed = column.is_number or VALUE in column.shapes
-    return column.find((WORD, WITH_UNIT)) if is_mixed else None
+    is_mixed = _could_be_more(column) or VALUE in column.shapes
+    return column.find((WORD, WITH_UNIT, MARKS)) if is_mixed else None
 
 
 def _could_be_more(column: Column) -> bool:

@@ -165,6 +165,21 @@ def test_semicolons_separate_where_commas_would_cut_numbers(tmp_path: Path) -> N
             "text among other values: 'Total' in id (line 3): --type id:text makes all text; or correct these lines",
         ),
         (
+            "title\nEmma\nTrue\n",
+            "text among other values: 'Emma' in title (line 2): "
+            "--type title:text makes all text; or correct these lines",
+        ),
+        (
+            "until\n2024-03-05 10:00:00+00\ninfinity\n",
+            "text among other values: 'infinity' in until (line 3): "
+            "--type until:text makes all text; or correct these lines",
+        ),
+        (
+            "at\n2024-03-05 10:00:00+01\n1890-01-01 00:53:28+00:53:28\n",
+            "text among other values: '1890-01-01 00:53:28+00:53:28' in at (line 3): "
+            "--type at:text makes all text; or correct these lines",
+        ),
+        (
             "zip\n01234\n80331\n",
             "text, as numbers would lose something: '01234' in zip (line 2): --type zip:number makes numbers of it",
         ),
