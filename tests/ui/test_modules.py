@@ -94,6 +94,27 @@ def test_a_filter_is_what_people_mean(run: Any, typed: str, filter: str) -> None
 
 
 @pytest.mark.parametrize(
+    ("typed", "element"),
+    [
+        ("2024", '"2024"'),
+        ("2024", "2024"),
+        ("2024-03-05", '"2024-03-05"'),
+        ("19.90", '{"$numberDecimal":"19.90"}'),
+        ("65f000000000000000000001", '{"$oid":"65f000000000000000000001"}'),
+    ],
+)
+def test_a_bare_value_for_a_list_has_the_type_of_its_elements(run: Any, typed: str, element: str) -> None:
+    read = """async (m, text, documents) => {
+        const [{ Fields }, json] = await Promise.all([import("/ui/core/fields.js"), import("/ui/core/json.js")]);
+        const fields = new Fields();
+        fields.learn(json.parse(documents));
+        return json.write(new m.FilterField({ text, fields, run() {} }).read());
+    }"""
+    documents = f'[{{"tags":[]}},{{"tags":[null,null,{element}]}}]'
+    assert run("widgets/filter-field.js", read, f"tags = {typed}", documents) == f'{{"tags":{element}}}'
+
+
+@pytest.mark.parametrize(
     ("typed", "fault"),
     [
         ("state sent", "After state must come one of = != > >= < <= in contains begins exists missing."),

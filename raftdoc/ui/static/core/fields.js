@@ -7,6 +7,7 @@
  * @property {string} path
  * @property {number} count documents that have it
  * @property {Map<Type, number>} types
+ * @property {Map<Type, number>} comparedTypes of what a filter compares: in place of a list, its elements
  * @property {Map<string, any>} values the first different short values, by their JSON
  * @property {number} width the longest of its texts, in characters
  */
@@ -17,6 +18,7 @@ const VALUES_MAX = 24;
 const VALUE_LENGTH_MAX = 40;
 const DEPTH_MAX = 5;
 const FIELDS_MAX = 400;
+const ELEMENTS_MAX = 20;
 
 /** @param {any} value @returns {Type} */
 export function typeOf(value) {
@@ -25,6 +27,17 @@ export function typeOf(value) {
   if (value instanceof Exact) return "number";
   if (value instanceof Map) return tagOf(value) ?? "object";
   return /** @type {Type} */ (typeof value);
+}
+
+/** @param {Map<Type, number>} counts @param {Type} type */
+function tally(counts, type) {
+  counts.set(type, (counts.get(type) ?? 0) + 1);
+}
+
+/** @param {Map<Type, number> | undefined} counts @returns {Type | null} never "null" */
+function mostFrequent(counts) {
+  const types = [...(counts ?? [])].filter(([type]) => type !== "null");
+  return types.sort(([, one], [, other]) => other - one)[0]?.[0] ?? null;
 }
 
 export class Fields {
@@ -63,20 +76,20 @@ export class Fields {
     let field = this.all.get(path);
     if (!field) {
       if (this.all.size >= FIELDS_MAX) return;
-      field = { path, count: 0, types: new Map(), values: new Map(), width: 0 };
+      field = { path, count: 0, types: new Map(), comparedTypes: new Map(), values: new Map(), width: 0 };
       this.all.set(path, field);
     }
     if (!seen.has(path)) field.count++;
     seen.add(path);
     const type = typeOf(value);
-    field.types.set(type, (field.types.get(type) ?? 0) + 1);
+    tally(field.types, type);
+    const elements = type === "array" ? value.slice(0, ELEMENTS_MAX) : null;
+    for (const compared of elements ?? [value]) tally(field.comparedTypes, typeOf(compared));
     if (type === "object" || type === "array") field.width = Math.max(field.width, 30);
     else this.note(field, value);
     if (depth >= DEPTH_MAX) return;
     if (type === "object") this.members(value, `${path}.`, seen, depth + 1);
-    if (type === "array") {
-      for (const element of value.slice(0, 20)) if (typeOf(element) === "object") this.members(element, `${path}.`, seen, depth + 1);
-    }
+    for (const element of elements ?? []) if (typeOf(element) === "object") this.members(element, `${path}.`, seen, depth + 1);
   }
 
   /** @param {Field} field @param {any} value */
@@ -89,8 +102,12 @@ export class Fields {
 
   /** Return the type that most values at a path have. @param {string} path @returns {Type | null} */
   typeAt(path) {
-    const types = [...(this.all.get(path)?.types ?? [])].filter(([type]) => type !== "null");
-    return types.sort(([, one], [, other]) => other - one)[0]?.[0] ?? null;
+    return mostFrequent(this.all.get(path)?.types);
+  }
+
+  /** Return the type that a value in a filter needs: for lists, that of their elements. @param {string} path @returns {Type | null} */
+  comparedTypeAt(path) {
+    return mostFrequent(this.all.get(path)?.comparedTypes);
   }
 
   /** The members of the top level, in the order in which documents have them. */

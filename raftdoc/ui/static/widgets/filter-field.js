@@ -59,7 +59,7 @@ export class FilterField {
   /** Return the filter, null if it cannot be read; the fault is then shown. */
   read() {
     try {
-      const filter = readFilter(this.text, (path) => this.fields.typeAt(path));
+      const filter = readFilter(this.text, (path) => this.fields.comparedTypeAt(path));
       this.told.className = "filter-told muted";
       this.told.replaceChildren(...(this.text && !this.text.startsWith("{") ? [h("code", null, write(filter))] : []));
       this.input.removeAttribute("aria-invalid");
