@@ -28,6 +28,7 @@ from typing import Any, Final, Self
 
 from rocksdict import (
     AccessType,
+    BlockBasedIndexType,
     BlockBasedOptions,
     Cache,
     ChecksumType,
@@ -407,6 +408,10 @@ def _table_options(block_cache_bytes: int) -> BlockBasedOptions:
     table.set_block_size(BLOCK_BYTES)
     table.set_bloom_filter(10, False)
     table.set_cache_index_and_filter_blocks(True)
+    # In one piece, the index and the filter of a file have up to megabytes. Once those of all files do not fit into
+    # the cache, most lookups would read them anew.
+    table.set_index_type(BlockBasedIndexType.two_level_index_search())
+    table.set_partition_filters(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     table.set_checksum_type(ChecksumType.xxh3())
     table.set_format_version(5)

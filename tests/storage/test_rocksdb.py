@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from raftdoc.errors import DiskFull, StateCorrupt
-from raftdoc.limits import MIB
+from raftdoc.limits import KIB, MIB
 from raftdoc.storage.engine import EngineBusy
-from raftdoc.storage.rocksdb import RocksEngine
+from raftdoc.storage.rocksdb import BLOCK_BYTES, RocksEngine
 
 from .engines import small_rocks
 
@@ -66,6 +66,29 @@ def test_what_is_there_is_opened_with_cache_and_filters(tmp_path: Path) -> None:
         engine.close()
     log = (tmp_path / "LOG").read_text()
     assert '"filter_policy": "bloomfilter"' in log
+
+
+def bytes_read() -> int:
+    """Return how much this thread has asked the system to read."""
+    return int(Path("/proc/thread-self/io").read_text().split()[1])
+
+
+@pytest.mark.skipif(not Path("/proc/thread-self/io").exists(), reason="the system does not count what a thread reads")
+def test_a_lookup_reads_a_few_blocks_although_the_indexes_of_the_files_do_not_fit_into_the_cache(
+    tmp_path: Path,
+) -> None:
+    count = 200_000
+    engine = RocksEngine(tmp_path, block_cache_bytes=128 * KIB)
+    engine.write({b"key%07d" % number: b"value" for number in range(count)})
+    engine.flush()
+    engine._db.compact_range(None, None)
+    engine.close()
+    engine = RocksEngine(tmp_path, block_cache_bytes=128 * KIB)
+    keys = [b"key%07d" % number for number in range(0, count, 1000)]
+    before = bytes_read()
+    assert {engine.get(key) for key in keys} == {b"value"}
+    assert (bytes_read() - before) / len(keys) < 4 * BLOCK_BYTES
+    engine.close()
 
 
 def test_small_state_is_compressed_once_it_is_compacted(tmp_path: Path) -> None:
