@@ -40,6 +40,8 @@ DOCUMENT_TEXT_FACTOR: Final = 3
 """By how much white space and escapes may make a text longer. An escape of JSON has up to three times the bytes of a
 character outside ASCII."""
 DOCUMENT_DEPTH_MAX: Final = 100
+BODY_DEPTH_MAX: Final = DOCUMENT_DEPTH_MAX + 10
+"""Of a body or a line that is about documents: a transaction has five levels around the members of a `$set`."""
 DOCUMENT_ID_BYTES_MAX: Final = 512
 NAME_LENGTH_MAX: Final = 120
 INTEGER_MIN: Final = -(1 << 63)

@@ -6,7 +6,7 @@ import json
 import re
 from typing import Final
 
-from raftdoc.limits import DOCUMENT_DEPTH_MAX, INTEGER_MAX, INTEGER_MIN
+from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 
 _TOKEN = re.compile(r"""[ \t\n\r]*+(?:("(?:[^"\\]++|\\.)*+")|([{\[])|([}\]])|([,:])|([-0-9a-zA-Z.+]++))""", re.DOTALL)
 _INTEGER = re.compile(r"-?[0-9]+")
@@ -34,7 +34,7 @@ def name_problem(token: str) -> str:
     return f"the name {_shown(token)} stands twice in one object"
 
 
-def find_fault(text: str, search_max: int) -> str | None:
+def find_fault(text: str, search_max: int, *, depth_max: int) -> str | None:
     """Return the first fault with its line and column, None if the first search_max characters have none.
 
     The grammar has to be right up to the fault.
@@ -52,8 +52,8 @@ def find_fault(text: str, search_max: int) -> str | None:
         elif opening is not None:
             open_names.append(set() if opening == "{" else None)
             is_name_next = opening == "{"
-            if len(open_names) > DOCUMENT_DEPTH_MAX:
-                problem = f"more than {DOCUMENT_DEPTH_MAX} levels"
+            if len(open_names) > depth_max:
+                problem = f"more than {depth_max} levels"
         elif closing is not None:
             open_names.pop()
             is_name_next = False

@@ -1,7 +1,7 @@
 """JSON, strictly: what RFC 8259 leaves open is closed here, and a refusal names its place.
 
 Refused beside what is no JSON: duplicate names, NaN and infinities (also by overflow), integers outside
-int64, bytes that are not UTF-8, lone surrogates, more than DOCUMENT_DEPTH_MAX levels.
+int64, bytes that are not UTF-8, lone surrogates, more levels than the caller allows.
 
 The standard decoder does the work with hooks that stop at what it would let pass; where it was, a hook does
 not know, so the place is then looked for token by token (`json_fault`). That is slow, hence only in the first
@@ -41,18 +41,18 @@ class _Refused(Exception):
     """A hook met something that is JSON but not accepted; the argument says what."""
 
 
-def parse_json(body: bytes) -> JsonValue:
+def parse_json(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> JsonValue:
     """Return the value of a JSON text.
 
     Raises:
-        TooDeep: it is JSON, but has more than DOCUMENT_DEPTH_MAX levels.
+        TooDeep: it is JSON, but has more than depth_max levels.
         MalformedJson: with line and column, counted from 1 in characters. TooDeep is one.
     """
-    value = parse_normal(body)
-    return parse_strictly(body) if value is NOT_NORMAL else value
+    value = parse_normal(body, depth_max=depth_max)
+    return parse_strictly(body, depth_max=depth_max) if value is NOT_NORMAL else value
 
 
-def parse_normal(body: bytes) -> Any:
+def parse_normal(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> Any:
     """Return the value of a JSON text that is written as `json_writer` writes it; NOT_NORMAL: it is not.
 
     What re-encodes to itself has nothing that orjson silently lets pass: a duplicate name, or an integer of 2^64 and
@@ -63,7 +63,7 @@ def parse_normal(body: bytes) -> Any:
     except orjson.JSONDecodeError:
         return NOT_NORMAL
     # The depth first: orjson reads deeper than it writes.
-    if is_too_deep(value, body) or encode_json(value) != body or may_have_large_integers(body):
+    if is_too_deep(value, body, depth_max=depth_max) or encode_json(value) != body or may_have_large_integers(body):
         return NOT_NORMAL
     return value
 
@@ -73,7 +73,7 @@ def may_have_large_integers(normal: bytes) -> bool:
     return _NINETEEN_DIGITS in normal.translate(DIGITS_TO_ZEROS)
 
 
-def parse_strictly(body: bytes) -> JsonValue:
+def parse_strictly(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> JsonValue:
     """Do the same as `parse_json`, for a text that is not normal."""
     text = _decode(body)
     try:
@@ -81,25 +81,25 @@ def parse_strictly(body: bytes) -> JsonValue:
     except json.JSONDecodeError as error:
         raise MalformedJson(f"line {error.lineno}, column {error.colno}: {error.msg}") from None
     except _Refused as refused:
-        raise MalformedJson(_with_place(text, str(refused))) from None
+        raise MalformedJson(_with_place(text, str(refused), depth_max)) from None
     except RecursionError:
-        raise MalformedJson(_with_place(text, f"more than {DOCUMENT_DEPTH_MAX} levels")) from None
-    if is_too_deep(value, body):
-        raise TooDeep(_with_place(text, f"more than {DOCUMENT_DEPTH_MAX} levels"))
+        raise MalformedJson(_with_place(text, f"more than {depth_max} levels", depth_max)) from None
+    if is_too_deep(value, body, depth_max=depth_max):
+        raise TooDeep(_with_place(text, f"more than {depth_max} levels", depth_max))
     # Only an escape can bring a surrogate.
     if ("\\ud" in text or "\\uD" in text) and _has_lone_surrogate(value):
-        raise MalformedJson(_with_place(text, "a lone surrogate in a string"))
+        raise MalformedJson(_with_place(text, "a lone surrogate in a string", depth_max))
     return value
 
 
-def is_too_deep(value: JsonValue, body: bytes) -> bool:
-    """Return whether value has more than DOCUMENT_DEPTH_MAX levels of arrays and objects."""
-    if body.count(b"{") + body.count(b"[") <= DOCUMENT_DEPTH_MAX or not isinstance(value, dict | list):
+def is_too_deep(value: JsonValue, body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> bool:
+    """Return whether value has more than depth_max levels of arrays and objects."""
+    if body.count(b"{") + body.count(b"[") <= depth_max or not isinstance(value, dict | list):
         return False
-    if _is_surely_shallow(body):
+    if _is_surely_shallow(body, depth_max):
         return False
     containers: list[Any] = [value]
-    for _ in range(DOCUMENT_DEPTH_MAX):
+    for _ in range(depth_max):
         members = chain.from_iterable([one.values() if type(one) is dict else one for one in containers])
         containers = [member for member in members if type(member) is list or type(member) is dict]
         if not containers:
@@ -107,7 +107,7 @@ def is_too_deep(value: JsonValue, body: bytes) -> bool:
     return True
 
 
-def _is_surely_shallow(body: bytes) -> bool:
+def _is_surely_shallow(body: bytes, depth_max: int) -> bool:
     """Return whether the brackets alone show that there are not too many levels: in a tenth of the time.
 
     Of the text are left brackets and the quotation marks around strings. Two of these that meet are a string without
@@ -117,7 +117,7 @@ def _is_surely_shallow(body: bytes) -> bool:
     if b"\\" in body:
         body = body.replace(b"\\\\", b"").replace(b'\\"', b"")
     skeleton = body.translate(None, _NO_BRACKETS).replace(b'""', b"")
-    for _ in range(DOCUMENT_DEPTH_MAX // 2):
+    for _ in range(depth_max // 2):
         before = len(skeleton)
         skeleton = skeleton.replace(b"{}", b"").replace(b"[]", b"")
         if len(skeleton) in (0, before):
@@ -139,8 +139,8 @@ def _decode(body: bytes) -> str:
         raise MalformedJson(f"line {line}, column {column}: not UTF-8: {shown}") from None
 
 
-def _with_place(text: str, problem: str) -> str:
-    return find_fault(text, PLACE_SEARCH_MAX) or problem
+def _with_place(text: str, problem: str, depth_max: int) -> str:
+    return find_fault(text, PLACE_SEARCH_MAX, depth_max=depth_max) or problem
 
 
 def _has_lone_surrogate(value: JsonValue) -> bool:

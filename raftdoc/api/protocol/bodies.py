@@ -13,7 +13,7 @@ from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.request_fields import content_coding, expects_continue
 from raftdoc.document import parse_json
 from raftdoc.errors import DeadlineExceeded, InvalidRequest, TooLarge, shown
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
 from raftdoc.wire.codings import CodingError, Unpacker
 
 
@@ -130,7 +130,7 @@ async def discard(call: Call, limit: int, now_ns: Callable[[], int]) -> None:
         size += len(await _next_piece(call, now_ns))
 
 
-def parse_object(body: bytes) -> dict[str, object]:
+def parse_object(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> dict[str, object]:
     """Return the JSON object of a body; none at all counts as `{}`.
 
     Raises:
@@ -138,7 +138,7 @@ def parse_object(body: bytes) -> dict[str, object]:
     """
     if not body.strip():
         return {}
-    value = parse_json(body)
+    value = parse_json(body, depth_max=depth_max)
     if not isinstance(value, dict):
         raise InvalidRequest(f"the body must be a JSON object, not {shown(value)}")
     return dict(value)

@@ -37,6 +37,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId, check_id, id_text, parse_json
 from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, shown, unknown_member
+from raftdoc.limits import BODY_DEPTH_MAX
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import Mode
 
@@ -107,7 +108,7 @@ class Batches:
         Raises:
             InvalidRequest: it asks for nothing that there is.
         """
-        value = parse_json(line)
+        value = parse_json(line, depth_max=BODY_DEPTH_MAX)
         if not isinstance(value, dict):
             raise InvalidRequest("a line must be an object", pointer="")
         kinds = [name for name in value if name in KINDS]

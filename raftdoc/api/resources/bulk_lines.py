@@ -19,6 +19,7 @@ from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, check_id, document_of, id_key, parse_json, with_id
 from raftdoc.document.document import ParsedDocument
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidRequest, RaftdocError, shown, unknown_member
+from raftdoc.limits import BODY_DEPTH_MAX
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.commands import expected_revision
 
@@ -36,7 +37,7 @@ def parse_bulk_line(line: bytes, position: int, *, identify: Identifier, bytes_m
     Raises:
         InvalidRequest: it describes none.
     """
-    value = parse_json(line)
+    value = parse_json(line, depth_max=BODY_DEPTH_MAX)
     if not isinstance(value, dict) or len(value) != 1 or next(iter(value)) not in VERBS:
         raise InvalidRequest(f"a line must be an object with exactly one member: {', '.join(VERBS)}", pointer="")
     ((verb, arguments),) = value.items()

@@ -19,6 +19,7 @@ from raftdoc.database.updates.plan import Wanted
 from raftdoc.document import DocumentId, JsonValue, parse_json
 from raftdoc.document.patch import parse_json_patch
 from raftdoc.errors import InvalidPatch, RaftdocError, shown
+from raftdoc.limits import BODY_DEPTH_MAX
 from raftdoc.query.updates.update import parse_update
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import ChangeKind
@@ -78,7 +79,7 @@ class Patches:
 
 def _parse(text: bytes, *, media: str) -> tuple[ChangeKind | None, JsonValue]:
     """Return what is to be done at apply, and the patch; None: it cannot be done there."""
-    body = parse_json(text)
+    body = parse_json(text, depth_max=BODY_DEPTH_MAX)
     if media == MERGE_PATCH:
         if not isinstance(body, dict):
             raise InvalidPatch(f"a merge patch must be a JSON object, not {shown(body)}", pointer="")

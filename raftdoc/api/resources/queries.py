@@ -31,7 +31,7 @@ from raftdoc.database.cancellation import Cancellation, told_if_cancelled
 from raftdoc.database.outputs.asked import Output, split_output
 from raftdoc.document import encode_json
 from raftdoc.errors import AccessDenied, Fatal, InvalidRequest, RaftdocError
-from raftdoc.limits import NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.limits import BODY_DEPTH_MAX, NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer, Stats, ValuesAnswer
@@ -233,7 +233,7 @@ class Queries:
 
     async def _parse(self, call: Call, read: Callable[[Body], T]) -> T:
         return await self._parser.parse(
-            lambda text: read(parse_object(text)),
+            lambda text: read(parse_object(text, depth_max=BODY_DEPTH_MAX)),
             call.body,
             call.request.deadline_ns,
             at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX,

@@ -24,6 +24,7 @@ from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.document import DocumentId
 from raftdoc.errors import InvalidRequest, shown, unknown_member
+from raftdoc.limits import BODY_DEPTH_MAX
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import Answer
 
@@ -151,7 +152,7 @@ class Members:
             MalformedJson, InvalidRequest: the body is no JSON object.
             UnknownOption: a member that means nothing here.
         """
-        self._members: dict[str, Any] = parse_object(body)
+        self._members: dict[str, Any] = parse_object(body, depth_max=BODY_DEPTH_MAX)
         for name in self._members:
             if name not in known:
                 raise unknown_member(name, known)
