@@ -23,6 +23,7 @@ from typing import Any, Final
 from raftdoc.document import JsonValue
 from raftdoc.document.json_writer import encode_json
 from raftdoc.ids import GroupId, Index
+from raftdoc.statemachine.depth import encode_for_apply
 
 CHECKS_MAX: Final = 1000
 """The maximal number of checks in one transaction, because they are evaluated in one go."""
@@ -41,11 +42,11 @@ def revision(key: bytes, expected: int) -> Check:
 
 
 def matches(key: bytes, filter: JsonValue) -> Check:
-    return int(CheckKind.FILTER), key, encode_json(filter)
+    return int(CheckKind.FILTER), key, encode_for_apply(filter, encode_json)
 
 
 def unchanged(filter: JsonValue, indexes: Iterable[tuple[GroupId, Index]]) -> Check:
-    return int(CheckKind.SINCE), None if filter is None else encode_json(filter), tuple(indexes)
+    return int(CheckKind.SINCE), None if filter is None else encode_for_apply(filter, encode_json), tuple(indexes)
 
 
 def placed(check: Check, near: str | None) -> Check:

@@ -41,6 +41,7 @@ from raftdoc.errors import (
     TooLarge,
 )
 from raftdoc.query.filters.named import only_names_id
+from raftdoc.statemachine.depth import encode_for_apply
 
 STEPS_MAX: Final = 128
 """The steps in a command that is not atomic, at most. It is applied in one go, and its answer must fit a stored one."""
@@ -142,9 +143,14 @@ class StepResult(NamedTuple):
 def change(
     kind: ChangeKind, body: JsonValue, *, array_filters: JsonValue = None, guard: JsonValue = None
 ) -> EncodedChange:
-    """Return a change. `guard` is a filter that may run inside apply. None: every document passes."""
-    filters = None if array_filters is None else encode_to_keep(array_filters)
-    return int(kind), encode_to_keep(body), filters, None if guard is None else encode_to_keep(guard)
+    """Return a change. `guard` is a filter that may run inside apply. None: every document passes.
+
+    Raises:
+        InvalidQuery: one of its values has too many levels.
+    """
+    filters = None if array_filters is None else encode_for_apply(array_filters, encode_to_keep)
+    condition = None if guard is None else encode_for_apply(guard, encode_to_keep)
+    return int(kind), encode_for_apply(body, encode_to_keep), filters, condition
 
 
 def change_of(step: Step) -> int | None:

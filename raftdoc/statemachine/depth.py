@@ -1,0 +1,28 @@
+"""The levels of the filters and updates in a command.
+
+Apply parses and compiles them by recursion. If it ran out of stack, every replica would stop at the same entry, and
+again after each start. So the proposer refuses what is too deep, whichever protocol has brought it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftdoc.document import JsonValue
+from raftdoc.document.strict_json import is_too_deep
+from raftdoc.errors import InvalidQuery
+from raftdoc.errors.mongo_codes import BAD_VALUE
+from raftdoc.limits import BODY_DEPTH_MAX
+
+
+def encode_for_apply(value: JsonValue, encode: Callable[[JsonValue], bytes]) -> bytes:
+    """Return a filter or an update as JSON.
+
+    Raises:
+        InvalidQuery: it has more than BODY_DEPTH_MAX levels of objects and arrays.
+    """
+    text = encode(value)
+    if is_too_deep(value, text, depth_max=BODY_DEPTH_MAX):
+        detail = f"a filter or an update of a write can have at most {BODY_DEPTH_MAX} levels of objects and arrays"
+        raise InvalidQuery(detail, pointer="", mongo_code=BAD_VALUE)
+    return text
