@@ -241,3 +241,15 @@ async def test_a_node_learns_that_a_collection_that_was_whole_was_made_anew_over
         changed = await other.change_documents(world.request(), "work", "again", Wanted(filter=FREE, update=TAKE))
         assert changed.modified == 1, options
         await first.drop_collection(world.request(), "work", "again")
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_the_answer_has_the_revision_of_the_changed_document(world: World, key: str | None) -> None:
+    """Without one, it says that the document does not exist."""
+    taken = await change(world, "n1", key, filter=FREE, update=TAKE, sort={"n": 1}, answer=Answer.AFTER)
+    document = world.database("n1").get_document(world.request(), "work", "jobs", JOBS[0])
+    stored = document if document is None or isinstance(document, tuple) else await document
+    assert stored is not None
+    assert taken.revision == stored.revision
+    deleted = await change(world, "n1", key and "other", filter=FREE, is_delete=True, answer=Answer.BEFORE)
+    assert (deleted.modified, deleted.revision) == (1, 0)

@@ -525,6 +525,7 @@ def change_of_one(outcome: Outcome, plan: Plan) -> Changed:
             answer = orjson.loads(data["answer"])
             if FORGOTTEN in answer:
                 raise AnswerForgotten(NOT_KEPT)
+            changed.revision = result.revision
             if result.flags & Flag.CREATED:
                 changed.upserted_id = answer["id"]
             else:
