@@ -162,6 +162,16 @@ def test_filter_that_is_too_deep_is_refused() -> None:
         parse_filter(filter)
 
 
+@pytest.mark.parametrize("operator", ["$not", "$elemMatch"])
+def test_operators_of_a_field_count_as_levels(operator: str) -> None:
+    condition: JsonValue = {"$eq": 1}
+    for _ in range(100):
+        condition = {operator: condition}
+    parse_filter({"a": condition})
+    with pytest.raises(InvalidQuery, match="levels"):
+        parse_filter({"a": {operator: condition}})
+
+
 @pytest.mark.parametrize(
     ("filter", "pointer"),
     [

@@ -11,7 +11,7 @@ from raftdoc.document.tagged import binary_of, tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
-from raftdoc.limits import FILTER_VALUES_MAX, INTEGER_MAX
+from raftdoc.limits import FILTER_DEPTH_MAX, FILTER_VALUES_MAX, INTEGER_MAX
 from raftdoc.query.filters.ast import (
     All,
     Always,
@@ -239,6 +239,8 @@ class FieldReader:
         Raises:
             InvalidQuery: an operator is unknown, or its argument is not valid.
         """
+        if depth > FILTER_DEPTH_MAX:
+            fail(f"a filter can have at most {FILTER_DEPTH_MAX} levels", pointer)
         children = [
             self._operator(path, name, spec, child_pointer(pointer, name), depth)
             for name in spec
