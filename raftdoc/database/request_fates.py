@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftdoc.access.grants import Verb
@@ -91,10 +91,11 @@ class _Tally(NamedTuple):
 
 
 class RequestFates:
-    def __init__(self, directory: Directory, reads: Reads, router: Router) -> None:
+    def __init__(self, directory: Directory, reads: Reads, router: Router, time_ms: Callable[[], int]) -> None:
         self._directory = directory
         self._reads = reads
         self._router = router
+        self._time_ms = time_ms
 
     async def get(self, request: Request, database: str | None, key: str) -> Fate:
         """Return the outcome of the write with this idempotency key; without a database, of a write to the catalog.
@@ -102,7 +103,7 @@ class RequestFates:
         It is told to who has sent the write, and to those who may know all that there is.
 
         Raises:
-            NotFound: nothing was decided under it.
+            NotFound: nothing was decided under it, or it is a caller's own key that is free again.
             KeyExpired: it may have been, and is forgotten.
         """
         machine: CatalogMachine | DatabaseMachine
@@ -116,6 +117,9 @@ class RequestFates:
         if record is None:
             if (uuid7_time_ms(key) or machine.request_horizon_ms + 1) <= machine.request_horizon_ms:
                 raise error_of("key_expired", {})
+            raise NotFound("request", key)
+        if record.expires_ms <= self._time_ms() and uuid7_time_ms(key) is None:
+            # An idle group forgets it only with its next entry, and that may be of another request with this key.
             raise NotFound("request", key)
         if is_claim(record.outcome.data):
             # The groups that do the write tell more.

@@ -256,6 +256,12 @@ async def test_a_retry_under_one_key_stores_nothing_twice(world: World, content:
         await put(world, "film", b"other", identify=identify)
 
 
+async def test_a_key_whose_time_is_over_stores_a_file_although_its_idle_group_still_has_it(world: World) -> None:
+    await put(world, "film", SMALL, identify=lambda digest: Idempotency("k1", digest[:16], retention_ms=0))
+    again = await put(world, "film", b"newer", identify=lambda digest: Idempotency("k1", digest[:16]))
+    assert (again.replayed, await content_of(world, "film")) == (False, b"newer")
+
+
 async def test_what_became_of_an_upload_is_told_also_where_others_came_before_it(world: World) -> None:
     keys = [Idempotency(f"k{number}", bytes(16)) for number in range(6)]
     await asyncio.gather(*(put(world, "same", SMALL, identify=lambda _, key=key: key) for key in keys))

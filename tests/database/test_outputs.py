@@ -29,6 +29,7 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
+from raftdoc.statemachine.outcome import Idempotency
 
 ADD = [{"$set": {"n": {"$add": ["$n", "$$new.n"]}}}]
 MADE = [{"_id": "a", "n": 1}, {"_id": "b", "n": 5}, {"_id": "a", "n": 10}, {"_id": "a", "n": 100}]
@@ -356,3 +357,13 @@ async def test_a_refusal_says_whether_something_was_written(
     with pytest.raises(error) as refused:
         await write(world, {"$merge": {"into": "report", **spec}}, [{"_id": "c"}, {"_id": "c"}])
     assert (refused.value.outcome, refused.value.pointer) == (outcome, "/pipeline/0/$merge")
+
+
+async def test_a_key_whose_time_is_over_writes_again_although_its_idle_group_still_has_it(world: World) -> None:
+    """A group forgets keys only with its next entry."""
+    stage = {"$merge": {"into": "report", "whenMatched": ADD}}
+    request = world.request()
+    request.idempotency = Idempotency("nightly", bytes(16), retention_ms=0)
+    await write(world, stage, [{"_id": "a", "n": 1}], request=request)
+    assert not (await write(world, stage, [{"_id": "a", "n": 10}], key="nightly")).replayed
+    assert await report(world) == [{"_id": "a", "n": 11, "note": "kept"}]

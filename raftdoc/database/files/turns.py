@@ -198,7 +198,8 @@ class Turns:
         if done.replayed and key is not None:
             # The same request was here at the same time, and was quicker.
             _, earlier = await self.earlier(request, database, key)
-            assert earlier is not None, key
+            if earlier is None:
+                raise _Overtaken(OutcomeUnknown("the idempotency key has expired, and is not forgotten yet"))
             return earlier
         return Written(file, not present, False, done.time_ms)
 
