@@ -41,7 +41,7 @@ from raftdoc.errors import (
     PreconditionFailed,
     UpgradeUnfinished,
 )
-from raftdoc.ids import GroupId, NodeId
+from raftdoc.ids import GroupId, NodeId, timed_uuid
 from raftdoc.limits import MIB
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.reads.answers import aggregate_work
@@ -49,6 +49,7 @@ from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.statemachine import checks, commands, update_steps
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.update_steps import ChangeKind, Mode
 
 PART_COUNT = 4
@@ -746,6 +747,30 @@ async def test_a_bulk_that_begins_while_its_outcome_is_looked_up_is_not_told_by_
     fate = await database.request_outcome(world.request(timeout_ms=60_000), "shop", "bulk")
     assert fate.total == len(IDS)
     assert fate.is_finished == (fate.done == len(IDS))
+
+
+@pytest.mark.parametrize("is_timed", [False, True], ids=["own", "UUIDv7"])
+async def test_an_idle_part_does_not_answer_for_a_request_that_home_has_forgotten(world: World, is_timed: bool) -> None:
+    """A group forgets keys only with its next entry."""
+    database, request = world.database("n1"), world.request()
+    await put(world, "n1", "ada")
+    key = timed_uuid(world.node("n1").time_ms(), 1) if is_timed else "bulk"
+    request.idempotency = Idempotency(key, bytes(16), retention_ms=0)
+    items = [(id, orjson.dumps({"_id": id})) for id in IDS]
+    await database.create_documents(request, "shop", "orders", items, atomic=False)
+    await put(world, "n1", "ada", world.request(key="other"))
+    with pytest.raises(KeyExpired if is_timed else NotFound):
+        await database.request_outcome(world.request(), "shop", key)
+
+
+async def test_an_idle_part_does_not_answer_for_a_later_request_with_the_same_key(world: World) -> None:
+    database, first = world.database("n1"), world.request()
+    first.idempotency = Idempotency("k", bytes(16), retention_ms=0)
+    places = {part_of(place_of(id_key(id), None), PART_COUNT): id for id in IDS}
+    await put(world, "n1", places[0], first)
+    with pytest.raises(NotFound, match="document"):
+        await database.delete_document(world.request(key="k"), "shop", "orders", places[1], if_match=None)
+    assert not (await database.request_outcome(world.request(), "shop", "k")).outcome.is_ok
 
 
 def lose_parts_when(world: World, monkeypatch: pytest.MonkeyPatch, is_due: Callable[[DatabaseMachine], object]) -> None:

@@ -253,6 +253,7 @@ class PartOperations:
         """Return what became of the write with an idempotency key, from the groups that have done it.
 
         Raises:
+            KeyExpired: a part remembers what may be its share, and home may have forgotten the whole.
             RaftdocError: a group does not answer, and the others do not show that the whole write was done.
         """
         home, parts = await self._groups(request, database)
@@ -278,7 +279,7 @@ class PartOperations:
         at_home = answers[0]
         if not isinstance(at_home, Fate) and found.done is not None:
             # Only home knows whether this is one share of several. It may have answered before the request began.
-            with suppress(NotFound, KeyExpired):
+            with suppress(NotFound):
                 at_home = await self._road.do_in(home, calls.REQUEST, request, database, key)
         if isinstance(at_home, Fate) and at_home.groups is not None:
             found = fate_of_parts(at_home, done)
