@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import ast
 import time
 from collections.abc import Coroutine, Sequence
+from importlib import import_module
+from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
-from raftdoc.database.transactions.coordinator import Coordinator, Work
+from raftdoc.database.transactions.coordinator import BEFORE_WRITES, UNSETTLED, Coordinator, Work
 from raftdoc.database.transactions.reading import see_committed
 from raftdoc.database.transactions.settler import settle
 from raftdoc.document import id_key, with_id
 from raftdoc.errors import DeadlineExceeded, KeyExpired, KeysFull
 from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_S, TRANSACTION_MS
-from raftdoc.statemachine import checks, commands, update_steps
+from raftdoc.statemachine import checks, commands, requests, update_steps
 from raftdoc.statemachine.commands import Op, Part
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.locks import BUSY
@@ -157,6 +160,28 @@ async def test_a_commit_whose_key_is_forgotten_before_its_answer_comes_is_not_ta
         assert machine.get("slots", id_key("s")) is not None
 
 
+async def test_a_commit_whose_own_key_expires_before_its_answer_comes_is_not_taken_back() -> None:
+    """The question is sent again, and home answers `aborted`, as it decides a transaction only once."""
+    world = World(1)
+    world.loop.close()
+    begun: list[Coroutine[Any, Any, None]] = []
+
+    async def ask(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        if commands.op_of(command) == Op.DECIDE:
+            assert world.groups[group].apply(command).is_ok
+        return world.groups[group].apply(command)
+
+    coordinator = Coordinator(ask, begun.append, lambda: 0, world.wall_ms, Random(1))
+    write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
+    own, other = (Part([], [write], numbers=([], [position])) for position in range(2))
+    key = Idempotency("t", bytes(16), retention_ms=0)
+    with pytest.raises(DeadlineExceeded):
+        await coordinator.commit(Work(HOME, own, {A: other}, [None, None], MIB, key, ask), 0)
+    for left in begun:
+        await left
+    assert all(world.groups[group].machine.get("slots", id_key("s")) for group in (HOME, A))
+
+
 async def test_a_commit_that_home_has_no_room_for_is_done_by_no_late_copy_of_its_message_either() -> None:
     """Such a refusal is not remembered, so a copy that comes later could commit what the other groups have given up."""
     world = World(1)
@@ -208,3 +233,31 @@ async def test_a_commit_that_meets_a_closed_collection_in_home_is_done_by_no_lat
     assert not world.groups[A].machine.has_locks
     home.apply(commands.settle(created.entry_index, ["slots"]))
     assert [home.apply(command).code for command in late] == [ABORTED]
+
+
+def calls_of(name: str, tree: ast.AST) -> list[ast.Call]:
+    return [node for node in ast.walk(tree) if isinstance(node, ast.Call) and ast.unparse(node.func) == name]
+
+
+def codes_in(module: str, tree: ast.AST) -> set[str]:
+    """Return the codes of the outcomes that a piece of a module of the state machine makes."""
+    names = vars(import_module(f"raftdoc.statemachine.{module}"))
+    given = [call.args[0] for call in calls_of("Outcome", tree)]
+    either = [each for code in given for each in ((code.body, code.orelse) if isinstance(code, ast.IfExp) else (code,))]
+    return {names[code.id] if isinstance(code, ast.Name) else ast.literal_eval(code) for code in either}
+
+
+def test_the_coordinator_knows_every_refusal_that_the_state_machine_does_not_remember() -> None:
+    trees = {path.stem: ast.parse(path.read_text()) for path in Path(requests.__file__).parent.glob("*.py")}
+    undecided: set[str] = set()
+    for module, tree in trees.items():
+        for definition in tree.body:
+            # No transaction runs the handlers of MODIFY and WRITE_MANY.
+            if getattr(definition, "name", None) not in ("modify", "write_many"):
+                for call in calls_of("Undecided", definition):
+                    assert codes_in(module, call), (module, call.lineno)
+                    undecided |= codes_in(module, call)
+    (records,) = [each for each in trees["requests"].body if getattr(each, "name", None) == "Requests"]
+    assert undecided <= set(BEFORE_WRITES)
+    # Only a PREPARE is told that its group is busy.
+    assert undecided - {BUSY} | codes_in("requests", records) == UNSETTLED

@@ -33,7 +33,7 @@ Begin: TypeAlias = Callable[[Coroutine[Any, Any, None]], None]
 
 FINISH_TIMEOUT_MS: Final = 5_000
 FORGET_AFTER_S: Final = 0.1
-UNSETTLED: Final = frozenset((KeyAhead.code, KeyExpired.code, KeyReused.code, KeysFull.code, MOVED, LOCKED))
+UNSETTLED: Final = frozenset((KeyAhead.code, KeyExpired.code, KeyReused.code, KeysFull.code, MOVED, LOCKED, ABORTED))
 """The codes with which home refuses a decision without remembering it: another copy of the message may have committed
 the transaction, or may still do it."""
 BEFORE_WRITES: Final = (MOVED, BUSY, CONFLICT, LOCKED, ABORTED)
