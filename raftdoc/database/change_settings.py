@@ -16,6 +16,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NOT_NOW, RaftdocError
+from raftdoc.ids import GroupId
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.limits import NS_PER_S
 from raftdoc.statemachine import commands
@@ -78,17 +79,23 @@ class ChangeSettings:
         outcome = await self._writes.write(at_home, database, command)
         request.take_in(at_home)
         try:
-            if action == ChangesAction.KEEP:
-                # Of two changes at the same time, the parts get what home has in the end.
-                info = await self._road.do_in(record.group, CHANGES, request, database)
-                old, keep_ms = info.old, info.keep_ms
-            same = commands.set_changes(action, old=old, keep_ms=keep_ms)
-            for part in [request.in_part(group) for group in record.parts]:
-                part.idempotency = None
-                await self._writes.write(part, database, same)
-                request.take_in(part)
+            told = None
+            # Safety: home is asked again at the end. Else the slower of two changes would stay in the parts.
+            while (same := await self._as_at_home(request, database, record.group)) != told:
+                for part in [request.in_part(group) for group in record.parts]:
+                    part.idempotency = None
+                    await self._writes.write(part, database, same)
+                    request.take_in(part)
+                told = same
         except RaftdocError as error:
             error.outcome = "unknown"
             error.detail += "; some parts may not do so yet: send the same request again"
             raise
         return outcome
+
+    async def _as_at_home(self, request: Request, database: str, home: GroupId) -> bytes:
+        """Return the command that gives a part the settings that home has now."""
+        info = await self._road.do_in(home, CHANGES, self._road.own_request(request.deadline_ns), database)
+        if not info.always:
+            return commands.set_changes(ChangesAction.STOP)
+        return commands.set_changes(ChangesAction.KEEP, old=info.old, keep_ms=info.keep_ms)

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
+from itertools import count
 from typing import Any
 
 import pytest
 from world import World
 
 from raftdoc.cluster.directory import database_machine
-from raftdoc.database.requests import DatabaseInfo
+from raftdoc.database.requests import DatabaseInfo, Request
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NoLeader
 from raftdoc.limits import CHANGES_KEEP_MS
 from raftdoc.statemachine.changes import Change
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.outcome import ChangesInfo
+from raftdoc.statemachine.outcome import ChangesInfo, Outcome
 
 DB, C = "shop", "orders"
+HOUR_MS = 3_600_000
 
 
 async def _info(world: World, on: str) -> DatabaseInfo:
@@ -90,3 +93,37 @@ async def test_settings_that_a_part_does_not_have_yet_are_not_said_to_be_done(mo
         machines = [replica.machine for replica in world.node("n1").replicas.values()]
         logs = [machine.change_log for machine in machines if isinstance(machine, DatabaseMachine)]
         assert [log is not None and log.is_kept for log in logs] == [True] * 3
+
+
+def _set(world: World, keep_ms: int | None, key: str | None = None) -> Awaitable[object]:
+    """Have changes kept for so long. None: switch the log off."""
+    database, request = world.database("n1"), world.request(key=key)
+    if keep_ms is None:
+        return database.stop_changes(request, DB)
+    return database.keep_changes(request, DB, old=None, keep_ms=keep_ms)
+
+
+def _kept_ms(world: World) -> list[int | None]:
+    """Return how long each group keeps its changes."""
+    machines = [replica.machine for replica in world.node("n1").replicas.values()]
+    logs = [machine.change_log for machine in machines if isinstance(machine, DatabaseMachine)]
+    return [None if log is None else log.keep_ms for log in logs]
+
+
+@pytest.mark.parametrize(("first", "last"), [(HOUR_MS, 9 * HOUR_MS), (None, HOUR_MS), (HOUR_MS, None)])
+async def test_parts_have_the_settings_of_home_after_a_change_that_was_overtaken_or_is_sent_again(
+    monkeypatch: pytest.MonkeyPatch, first: int | None, last: int | None
+) -> None:
+    write, counted = Writes.write, count()
+
+    async def be_overtaken(writes: Writes, request: Request, database: str, command: bytes) -> Outcome:
+        if next(counted) == 1:
+            await _set(world, last)
+        return await write(writes, request, database, command)
+
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), DB, {"parts": 2})
+        monkeypatch.setattr(Writes, "write", be_overtaken)
+        for _ in range(2):
+            await _set(world, first, key="k")
+            assert _kept_ms(world) == [last] * 3
