@@ -169,6 +169,32 @@ async def test_a_drained_node_is_empty_and_comes_back() -> None:
         await found_everywhere(world, writers.acknowledged)
 
 
+async def test_a_conductor_that_is_late_to_admit_a_node_does_not_end_its_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has seen the node joining. Then another one leads the catalog, and admits the node."""
+    set_state, is_due, has_ended = conductor.Conductor._set_state, asyncio.Event(), asyncio.Event()
+    late: list[conductor.Conductor] = []
+
+    async def be_late_once(self: conductor.Conductor, *arguments: Any) -> None:
+        if late:
+            return await set_state(self, *arguments)
+        late.append(self)
+        other = next(id for id in world.founders if id != self._node.node)
+        await world.database(other).transfer_leader(CATALOG_GROUP, other)
+        await is_due.wait()
+        try:
+            await set_state(self, *arguments)
+        finally:
+            has_ended.set()
+
+    monkeypatch.setattr(conductor.Conductor, "_set_state", be_late_once)
+    async with World() as world:
+        await world.join("n4")
+        await world.database("n1").drain_member(world.request(), NodeId("n4"), undo=False)
+        is_due.set()
+        await has_ended.wait()
+        assert (await world.database("n1").member(world.request(), NodeId("n4"))).state == "draining"
+
+
 async def test_a_drain_waits_for_the_only_free_node_and_names_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conductor, "ALIVE_GRACE_NS", 500 * NS_PER_MS)
     async with World() as world:

@@ -26,6 +26,7 @@ from raftdoc.errors import NOT_NOW, NoLeader
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
+from raftdoc.node.proposals import Proposal
 from raftdoc.raft import MembershipChange
 from raftdoc.sharding import (
     Change,
@@ -44,6 +45,7 @@ from raftdoc.sharding import (
 from raftdoc.sharding.steps import CAUGHT_UP
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import GroupRecord
+from raftdoc.statemachine.outcome import Outcome
 from raftdoc.wire.messages import GroupAnswer
 
 log = logging.getLogger("raftdoc.database")
@@ -160,11 +162,11 @@ class Conductor:
             if node.state == "joining":
                 self._is_busy = True
                 if state.fitness.get(node.id) == CAUGHT_UP and node.is_alive:
-                    await self._set_state(node.id, "member")
+                    await self._set_state(node.id, "joining", "member")
             elif node.state == "leaving":
                 self._is_busy = True
                 if node.id not in state.voters and not self._has_replicas(node.id):
-                    await self._set_state(node.id, "removed")
+                    await self._set_state(node.id, "leaving", "removed")
 
     def _with_late_founders(self, view: View, catalog: GroupState) -> View:
         """Return the cluster with those first members that have a vote in the catalog's group, and no record there yet.
@@ -179,9 +181,20 @@ class Conductor:
     def _has_replicas(self, node: NodeId) -> bool:
         return any(node in record.replicas for record in self._directory.catalog.groups.values())
 
-    async def _set_state(self, node: NodeId, state: NodeState) -> None:
-        await self._write(commands.set_node_state(node, state))
-        log.info("node changed node=%s state=%s", node, state)
+    async def _set_state(self, node: NodeId, before: NodeState, state: NodeState) -> None:
+        """Bring a node from the state `before` into the next one, if it still has that and this node still leads.
+
+        Safety: the command that admits a node also ends a drain. So it is never sent on, or sent again, to a leader
+        that may have admitted the node already.
+        """
+        deadline_ns = self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
+        replica = await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
+        if self._directory.catalog.nodes[node].state != before:
+            return
+        outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        self._node.propose(replica, Proposal(commands.set_node_state(node, state), outcome, deadline_ns))
+        if (await outcome).is_ok:
+            log.info("node changed node=%s state=%s", node, state)
 
     # Groups -----------------------------------------------------------------------------------------
 
