@@ -175,8 +175,9 @@ async def test_a_commit_whose_own_key_expires_before_its_answer_comes_is_not_tak
     write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
     own, other = (Part([], [write], numbers=([], [position])) for position in range(2))
     key = Idempotency("t", bytes(16), retention_ms=0)
-    with pytest.raises(DeadlineExceeded):
+    with pytest.raises(DeadlineExceeded) as raised:
         await coordinator.commit(Work(HOME, own, {A: other}, [None, None], MIB, key, ask), 0)
+    assert raised.value.outcome == "unknown"
     for left in begun:
         await left
     assert all(world.groups[group].machine.get("slots", id_key("s")) for group in (HOME, A))
@@ -226,8 +227,10 @@ async def test_a_commit_that_meets_a_closed_collection_in_home_is_done_by_no_lat
     coordinator = Coordinator(ask, begun.append, lambda: 0, world.wall_ms, Random(1))
     write = "slots", update_steps.insert("s", with_id(b"{}", "s"))
     own, other = (Part([], [write], numbers=([], [position])) for position in range(2))
-    with pytest.raises(DeadlineExceeded, match="locked"):
+    with pytest.raises(DeadlineExceeded, match="locked") as raised:
         await coordinator.commit(Work(HOME, own, {A: other}, [None, None], MIB, Idempotency("t", bytes(16)), ask), 0)
+    # Home has not been asked yet to give it up for good.
+    assert raised.value.outcome == "unknown"
     for left in begun:
         await left
     assert not world.groups[A].machine.has_locks

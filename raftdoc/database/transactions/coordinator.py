@@ -15,7 +15,7 @@ from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.database.together import check_answers, together
-from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull
+from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S, TRANSACTION_MS
 from raftdoc.statemachine import commands
@@ -84,6 +84,8 @@ class _Lost(Exception):
         super().__init__(reason)
         self.time_ms = time_ms
         self.was_slow = was_slow
+        self.is_unsettled = False
+        """Whether another copy of its decision may still commit it."""
 
 
 class Coordinator:
@@ -109,18 +111,24 @@ class Coordinator:
             DeadlineExceeded: its `outcome` says whether the transaction may still be committed.
             RaftdocError: a group does not answer.
         """
-        attempt, slow_count, log_ms = 0, 0, 0
-        while True:
-            try:
-                # The groups judge by their log time, and this node's clock may be far behind that.
-                end_ms = max(self._wall_ms(), log_ms) + TRANSACTION_MS
-                id = commands.transaction_id(end_ms, self._random.randbytes(7), slow_count)
-                return await self._attempt(id, work, deadline_ns, is_patient=attempt > 0)
-            except _Lost as lost:
-                slow_count = min(slow_count + lost.was_slow, SLOW_COUNT_MAX)
-                log_ms = max(log_ms, lost.time_ms)
-                await self._rest(attempt, deadline_ns, str(lost))
-            attempt += 1
+        attempt, slow_count, log_ms, is_unsettled = 0, 0, 0, False
+        try:
+            while True:
+                try:
+                    # The groups judge by their log time, and this node's clock may be far behind that.
+                    end_ms = max(self._wall_ms(), log_ms) + TRANSACTION_MS
+                    id = commands.transaction_id(end_ms, self._random.randbytes(7), slow_count)
+                    return await self._attempt(id, work, deadline_ns, is_patient=attempt > 0)
+                except _Lost as lost:
+                    slow_count = min(slow_count + lost.was_slow, SLOW_COUNT_MAX)
+                    log_ms = max(log_ms, lost.time_ms)
+                    is_unsettled |= lost.is_unsettled
+                    await self._rest(attempt, deadline_ns, str(lost))
+                attempt += 1
+        except RaftdocError as error:
+            if is_unsettled:
+                error.outcome = "unknown"
+            raise
 
     async def _attempt(self, id: bytes, work: Work, deadline_ns: int, *, is_patient: bool) -> Decided:
         is_committed: bool | None = False
@@ -148,6 +156,9 @@ class Coordinator:
                 # These votes have written nothing, but come after what an earlier attempt may have written.
                 votes = {group: vote._replace(violations=None) for group, vote in votes.items()}
             return Decided(outcome, {work.home: outcome, **votes})
+        except _Lost as lost:
+            lost.is_unsettled = is_committed is None
+            raise
         finally:
             if is_committed is not None and work.parts:
                 self._begin(self._finish(id, work, is_committed=is_committed))
