@@ -13,6 +13,7 @@ from world import World
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
+from raftdoc.cluster.directory import database_machine
 from raftdoc.database.feeds import feeds
 from raftdoc.database.feeds.batches import Event, Told
 from raftdoc.database.feeds.feeds import Since
@@ -286,6 +287,31 @@ async def test_who_follows_a_database_that_nobody_writes_to_keeps_its_change_log
         clock.days = 8
         await put(world, "n1", "a", {"n": 1})
         assert shown(await feed.next("n1")) == [("insert", "a")]
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_a_reader_that_is_at_its_end_already_keeps_the_change_log_on(options: dict[str, Any]) -> None:
+    """A backup reads so in each group in which nothing has changed, and in home hardly anything does."""
+    clock = LateClock()
+    async with World(1, clock=clock) as world:
+        await world.database("n1").create_database(world.request(), "shop", options)
+        await put(world, "n1", "a", {"n": 1})
+        feed = Feed(world)
+        await feed.next("n1", 0)
+        request = world.request()
+        request.consistency = "snapshot"
+        await world.database("n1").collections(request, "shop")
+        ending = Feed(world, Subject("orders", until=request.indexes), feed.since)
+        await ending.next("n1")
+        machines = [database_machine(world.node("n1").replicas[group]) for group, _ in request.indexes]
+        clock.days, read_ms = 2, clock.wall_ms() + feeds.MARK_MS
+        assert shown(await ending.next("n1")) == [("end", "")]
+        await world.until(
+            "that is noted", lambda: all(each.change_log and each.change_log.read_ms > read_ms for each in machines)
+        )
+        clock.days = 8
+        await put(world, "n1", "b", {"n": 1})
+        assert shown(await feed.next("n1")) == [("insert", "b")]
 
 
 async def test_below_level_2_there_are_no_feeds() -> None:

@@ -114,6 +114,9 @@ class Feeds:
         if end is None and scope.subject.until:
             raise InvalidRequest("until must be the Raftdoc-Index of an answer of this database", pointer="/until")
         if end is not None and has_ended(reached, end):
+            if (log := database_machine(replica).change_log) is not None:
+                # The reader will need the log when something has changed.
+                self._mark(replica, log)
             return Told(life, _ended(scope, reached), EVERYTHING)
         batch = await self._next(replica, scope, reached, until_ns, request.deadline_ns)
         if life != (life := self._life(replica)) and isinstance(since, bytes):
