@@ -31,7 +31,7 @@ LOOK_S: Final = 0.5
 PAUSE_S: Final = 5.0
 """Before a process that has ended is started again."""
 PROOF_MS: Final = 365 * 24 * 3600 * 1000
-"""How long a process gets in. It ends with the node, and nobody else has the proof."""
+"""How long a process gets in. Nobody else has the proof. After half of this time, a new process gets a new one."""
 NOTE_TIMEOUT_MS: Final = 5000
 NOTE_EVERY_MS: Final = 30_000
 """How often the other nodes learn how far the backups have come, if that is the only news."""
@@ -58,8 +58,12 @@ class ScheduledBackups:
 
     async def run(self) -> None:
         """Start and end processes as leaders and schedules change; runs until cancelled."""
+        proved_ms = self._database.wall_ms()
         try:
             while True:
+                if self._database.wall_ms() - proved_ms >= PROOF_MS // 2:
+                    await self._end(list(self._writers.values()))
+                    self._writers, proved_ms = {}, self._database.wall_ms()
                 schedules = self._directory.catalog.backups.values()
                 self._measure(schedules)
                 led = {each._replace(status_json=NOTHING_YET) for each in schedules if self._leads(each)}

@@ -16,6 +16,7 @@ from raftdoc.client.blocking import Client
 from raftdoc.client.errors import NotFound
 from raftdoc.client.options import CallOptions
 from raftdoc.limits import NAME_LENGTH_MAX
+from raftdoc.server.backups import PROOF_MS
 from raftdoc.testing import LocalCluster
 from tests.cli.dev_process import leader_of, wait_until
 
@@ -119,6 +120,22 @@ def test_backups_that_are_gone_do_not_count_while_nothing_changes(client: Client
     place.mkdir()
     wait_until(lambda: archive.chains()[0], "a backup on the new disk")
     client.end_backup("quiet")
+
+
+def test_the_backups_of_a_locked_cluster_go_on_if_a_node_leads_for_a_year(tmp_path: Path) -> None:
+    clock = tmp_path / "clock"
+    clock.write_text('{"offset_ms": 0, "rate": 1.0}')
+    with LocalCluster(nodes=1, settings={"backup-folder": str(tmp_path), "clock-file": str(clock)}) as cluster:
+        with Client(cluster.urls) as client:
+            client.create_user("ada", password="correct horse", roles=["root"])
+        with Client(cluster.urls, user="ada", password="correct horse") as client:
+            client.create_database("shop")["orders"].insert_one({"_id": 1})
+            client.schedule_backup("shop", str(tmp_path), every="1s")
+            until(client, "shop", lambda backup: backup["verified_until_ms"] is not None)
+            clock.write_text(f'{{"offset_ms": {PROOF_MS}, "rate": 1.0}}')
+            # The clock of a client is now too far behind for a write. A lost backup makes work as well.
+            (tmp_path / "shop").rename(tmp_path / "gone")
+            wait_until(lambda: Archive(Folder(tmp_path), "shop").chains()[0], "a new backup")
 
 
 def test_schedules_are_commands_too(
