@@ -73,8 +73,15 @@ class Listing(NamedTuple):
         return next((reason for name, reason in self.unusable.items() if name > last), None)
 
     def fuller_before(self, chain: Chain) -> Chain | None:
-        """Return what ended before a chain began, if there were more documents then: perhaps in another database."""
-        ended = [each for each in self.chains if each.until_ms < chain.from_ms]
+        """Return what ended before a chain began, if there were more documents then: perhaps in another database.
+
+        Chains that lead up to it count as a part of it: a schedule begins a new one each week.
+        """
+        first = chain
+        for each in reversed(self.chains):
+            if each.leads_to(first):
+                first = each
+        ended = [each for each in self.chains if each.until_ms < first.from_ms]
         if not ended:
             return None
         before = newest(ended)

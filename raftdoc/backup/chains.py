@@ -41,6 +41,12 @@ class Chain(NamedTuple):
         """At the end."""
         return sum([collection.document_count for collection in self.backups[-1].collections])
 
+    def leads_to(self, later: Chain) -> bool:
+        """Return whether a later chain begins before this one ends, or with the documents that this one ends with."""
+        if self.cluster != later.cluster or self.from_ms >= later.from_ms:
+            return False
+        return self.until_ms >= later.from_ms or self.backups[-1].collections == later.backups[0].collections
+
 
 class _Way(NamedTuple):
     """From a base to a position."""

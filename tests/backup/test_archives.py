@@ -92,6 +92,23 @@ def test_an_emptier_database_is_not_taken_for_all_that_there_was(archive: SmallA
     assert listing.fuller_before(listing.chains[-1]) is None
 
 
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_the_earlier_chains_of_a_schedule_are_not_taken_for_another_database(
+    archive: SmallArchive, is_idle: bool
+) -> None:
+    """A database may shrink. While nothing changes, a chain ends some time before the next one begins."""
+    lost = Chain((archive.add(0, 9),))
+    chains = [lost]
+    for week, (begun, ended) in enumerate([(8, 7), (7, 6), (6, 5)], 1):
+        # Only times and numbers of documents count here.
+        base = archive.add(0, begun)._replace(from_ms=week * 1000)
+        last = archive.add(0, ended)._replace(until_ms=(week + 1) * 1000 - is_idle)
+        chains.append(Chain((base, last)))
+    listing = archive.listing()
+    assert listing._replace(chains=chains[1:]).fuller_before(chains[-1]) is None
+    assert listing._replace(chains=chains).fuller_before(chains[-1]) == lost
+
+
 def test_short_backups_of_an_hour_become_one_and_each_moment_still_comes_back(tmp_path: Path) -> None:
     step_ms = HOUR_MS // 6
     archive = SmallArchive(Folder(tmp_path), step_ms)
