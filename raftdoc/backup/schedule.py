@@ -24,7 +24,7 @@ class Schedule(NamedTuple):
     keep_ms: int = 30 * DAY_MS
     """How far back one can go."""
     verify_ms: int = DAY_MS
-    """How often everything is read and compared."""
+    """How often the newest chain is read and compared."""
     drill_ms: int = 0
     """How often the newest backup is restored to a database that is then deleted; 0: never."""
 

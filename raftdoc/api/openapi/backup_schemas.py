@@ -13,7 +13,7 @@ _SETTINGS: Final[dict[str, Any]] = {
     "every": TEXT | {"description": "How soon a change is in a backup: `10s` by default."},
     "base": TEXT | {"description": "How often all documents are written again: `7d` by default."},
     "keep": TEXT | {"description": "How far back one can go: `30d` by default."},
-    "verify": TEXT | {"description": "How often everything is read and compared: `1d` by default."},
+    "verify": TEXT | {"description": "How often the newest base and what follows it are checked: `1d` by default."},
     "drill": {
         "type": ["string", "null"],
         "description": "How often the newest backup is restored to a database that is then deleted; null: never.",
