@@ -27,12 +27,14 @@ from bson.timestamp import Timestamp
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.tagged import TAGS, binary_of, date_ms_of
 from raftdoc.errors import InvalidDocument, InvalidName, escaped, shown
-from raftdoc.limits import DOCUMENT_DEPTH_MAX
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.values.regex import PATTERN
 
 NUL: Final = b"\\u0000"
 """In JSON."""
+
+DEPTH_MAX: Final = 200
+"""The levels of a value in a command, as in MongoDB. What comes after this module may go through them by recursion."""
 
 _ALIKE: Final = frozenset({str, int, bool, type(None)})
 """Types of values that are the same in both."""
@@ -58,26 +60,26 @@ def json_of(value: Any) -> Any:
         InvalidDocument: a type that cannot be kept, or too many levels; with the pointer to its place.
         InvalidName: a member has the name of a tag, and would become another type.
     """
-    try:
-        return _json_of(value)
-    except RecursionError:
-        raise InvalidDocument(f"more than {DOCUMENT_DEPTH_MAX} levels") from None
+    return _json_of(value, DEPTH_MAX)
 
 
-def _json_of(value: Any) -> Any:
+def _json_of(value: Any, levels_left: int) -> Any:
     kind = type(value)
     if kind in _ALIKE:
         return value
+    if not levels_left and (kind is dict or kind is list):
+        raise InvalidDocument(f"more than {DEPTH_MAX} levels", pointer="")
     if kind is dict:
         made = {}
         for name, member in value.items():
             if name in TAGS:
                 raise InvalidName(f"the field name {name!r} is reserved", pointer=f"/{escaped(name)}")
-            made[name] = member if type(member) in _ALIKE else _member_of(name, member)
+            made[name] = member if type(member) in _ALIKE else _member_of(name, member, levels_left)
         return made
     if kind is list:
         return [
-            element if type(element) in _ALIKE else _member_of(place, element) for place, element in enumerate(value)
+            element if type(element) in _ALIKE else _member_of(place, element, levels_left)
+            for place, element in enumerate(value)
         ]
     write = _WRITERS.get(kind)
     if write is None:
@@ -85,10 +87,10 @@ def _json_of(value: Any) -> Any:
     return write(value)
 
 
-def _member_of(step: str | int, member: Any) -> Any:
+def _member_of(step: str | int, member: Any, levels_left: int) -> Any:
     """Return a member as JSON; pointers in errors begin at the value that holds it."""
     try:
-        return _json_of(member)
+        return _json_of(member, levels_left - 1)
     except (InvalidDocument, InvalidName) as error:
         error.pointer = f"/{escaped(str(step))}{error.pointer or ''}"
         raise

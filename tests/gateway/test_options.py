@@ -200,3 +200,12 @@ async def test_no_index_is_dropped_unless_the_command_says_which(
 async def test_a_text_is_no_truth_value_of_an_index(client: Any, option: str) -> None:
     index = {"key": {"n": 1}, "name": "n", option: "false"}
     assert await refusal(client.shop, {"createIndexes": "orders", "indexes": [index]}) == 14
+
+
+def _nested(levels: int) -> Any:
+    return {"a": _nested(levels - 1)} if levels else 1
+
+
+async def test_a_value_that_is_too_deep_for_json_is_refused(client: Any) -> None:
+    update = {"update": "orders", "updates": [{"q": {}, "u": {"$set": _nested(260)}}]}
+    assert await refusal(client.shop, update) == 2
