@@ -42,7 +42,7 @@ character outside ASCII."""
 DOCUMENT_DEPTH_MAX: Final = 100
 BODY_DEPTH_MAX: Final = DOCUMENT_DEPTH_MAX + 10
 """Of a body or a line that is about documents: a transaction has five levels around the members of a `$set`.
-Also of a filter or an update in the log: apply takes up to seven of Python's 1000 frames for a level."""
+Also of a filter or an update in the log: apply takes up to seven frames of the stack for a level."""
 DOCUMENT_ID_BYTES_MAX: Final = 512
 NAME_LENGTH_MAX: Final = 120
 INTEGER_MIN: Final = -(1 << 63)

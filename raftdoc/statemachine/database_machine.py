@@ -33,6 +33,7 @@ from raftdoc.statemachine.database_slice import (
     DatabaseSlice,
     load_dropped,
 )
+from raftdoc.statemachine.depth import reserve_stack
 from raftdoc.statemachine.digest import CHANGES, changes_digest, index_digest_name, machine_digest
 from raftdoc.statemachine.dispatch import apply_commands, holds_commands
 from raftdoc.statemachine.draft import Draft, DraftSlice
@@ -105,6 +106,7 @@ class DatabaseMachine:
             StateCorrupt: a record cannot be read.
             FormatTooNew: a newer version has written here.
         """
+        reserve_stack()
         self._engine = engine
         self._keys = keys
         self._changes_max = changes_max

@@ -1,18 +1,31 @@
 """The levels of the filters and updates in a command.
 
 Apply parses and compiles them by recursion. If it ran out of stack, every replica would stop at the same entry, and
-again after each start. So the proposer refuses what is too deep, whichever protocol has brought it.
+again after each start. So the proposer refuses what is too deep, whichever protocol has brought it. And every
+replica makes sure that it has the stack for the rest.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+from typing import Final
 
 from raftdoc.document import JsonValue
 from raftdoc.document.strict_json import is_too_deep
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import BODY_DEPTH_MAX
+
+FRAMES: Final = 2000
+"""The recursion limit of a process that applies entries. Python begins with 1000. Apply takes some 1100 for the deepest
+condition at the end of the longest path, and some 900 for the deepest value within the longest chain of schemas."""
+
+
+def reserve_stack() -> None:
+    """Raise the recursion limit of this process to what apply needs."""
+    if sys.getrecursionlimit() < FRAMES:
+        sys.setrecursionlimit(FRAMES)
 
 
 def encode_for_apply(value: JsonValue, encode: Callable[[JsonValue], bytes]) -> bytes:

@@ -8,11 +8,14 @@ from typing import Any
 import orjson
 import pytest
 
+from raftdoc.document import id_key
 from raftdoc.errors import InvalidQuery
 from raftdoc.limits import BODY_DEPTH_MAX, DOCUMENT_BYTES_MAX, FILTER_DEPTH_MAX
-from raftdoc.statemachine import checks
+from raftdoc.statemachine import checks, commands
 from raftdoc.statemachine.update_changes import Change
-from raftdoc.statemachine.update_steps import ChangeKind, change
+from raftdoc.statemachine.update_steps import ChangeKind, EncodedChange, change, update
+
+from .histories import Runner
 
 INCREMENT: Any = {"$inc": {"n": 1}}
 
@@ -44,3 +47,31 @@ def test_the_deepest_filter_that_enters_the_log_can_be_applied() -> None:
     encoded = change(ChangeKind.UPDATE, INCREMENT, guard={"a": _condition(BODY_DEPTH_MAX - 1)})
     document = {"_id": 1, "a": orjson.loads("[" * 99 + "]" * 99)}
     assert not Change(encoded, bytes_max=DOCUMENT_BYTES_MAX, now_ms=0).matches(document)
+
+
+def _nested(levels: int, value: Any) -> Any:
+    return [_nested(levels - 1, value)] if levels else value
+
+
+def _reaching(levels: int) -> Any:
+    """Return a condition that holds for 1 within this number of arrays."""
+    return {"$elemMatch": _reaching(levels - 1), "$ne": 5} if levels else {"$eq": 1}
+
+
+LONGEST_PATH = "a" + ".$[]" * 98
+DEEPEST = _condition(BODY_DEPTH_MAX - 2)
+
+
+@pytest.mark.parametrize(
+    "encoded",
+    [
+        change(ChangeKind.UPDATE, {"$pull": {LONGEST_PATH: DEEPEST}}),
+        change(ChangeKind.UPDATE, {"$set": {f"{LONGEST_PATH}.$[x]": 2}}, array_filters=[{"x": DEEPEST}]),
+        change(ChangeKind.UPDATE, {"$set": {f"{LONGEST_PATH}.$": 2}}, guard={"a": _reaching(99)}),
+    ],
+    ids=["$pull", "array filter", "positional"],
+)
+def test_the_deepest_condition_can_be_applied_at_the_end_of_the_longest_path(encoded: EncodedChange) -> None:
+    runner = Runner()
+    runner.one(commands.put("c", 1, orjson.dumps({"_id": 1, "a": _nested(99, 1)})))
+    assert runner.one(commands.modify("c", update(id_key(1)), [encoded])).is_ok
