@@ -38,13 +38,11 @@ import msgpack
 
 from raftdoc.limits import (
     ENTRY_COMMANDS_MAX,
-    IDEMPOTENCY_ANSWER_BYTES_MAX,
     IDEMPOTENCY_ANSWERS_BYTES_MAX,
     IDEMPOTENCY_KEPT_BYTES_MAX,
     IDEMPOTENCY_KEY_AHEAD_MS_MAX,
     IDEMPOTENCY_RECENT_BYTES_MAX,
     IDEMPOTENCY_RECORDS_MAX,
-    TRANSACTION_ANSWER_BYTES_MAX,
 )
 from raftdoc.statemachine.outcome import Outcome, RequestRecord, Whole
 from raftdoc.statemachine.refusal import Refused
@@ -60,8 +58,6 @@ ANSWERS_PER_ENTRY_MAX: Final = 4
 """The number of large answers that one entry forgets. Each one is read for the digest. No entry adds as many."""
 INLINE_BYTES_MAX: Final = 60 * 1024
 """The size of a document in a record. Larger documents are stored apart."""
-RECORD_BYTES_MAX: Final = IDEMPOTENCY_ANSWER_BYTES_MAX + TRANSACTION_ANSWER_BYTES_MAX
-"""What apply answers, and what a client keeps with the key of a transaction."""
 KEEPING_LEVEL: Final = 2
 """The level from which on callers' own keys stay until they expire, and large answers are remembered."""
 PART_MARK: Final = "\x1f"
@@ -370,6 +366,7 @@ def _is_chunk(outcome: Outcome) -> bool:
 
 
 def _encode(record: RequestRecord) -> bytes:
+    """Return a record as it is stored. It may quote an id or a key as the user wrote it, as long as a document."""
     outcome = record.outcome
     data = compact_data(outcome.data)
     if record.whole is not None or record.answer_ticket:
@@ -385,7 +382,6 @@ def _encode(record: RequestRecord) -> bytes:
             *data,
         )
     )
-    assert len(value) <= RECORD_BYTES_MAX, (record.key, len(value))
     return value
 
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from raftdoc.document import id_key
+from raftdoc.document import JsonValue, check_id, encode_json, id_key
 from raftdoc.ids import Index
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import IDEMPOTENCY_ANSWER_BYTES_MAX, IDEMPOTENCY_KEY_AHEAD_MS_MAX, IDEMPOTENCY_RETENTION_MS
@@ -180,6 +180,29 @@ def test_stored_answer_of_the_largest_command_fits() -> None:
     stored = runner.engine.get(KEYS.dedup("k"))
     assert stored is not None
     assert len(stored) <= IDEMPOTENCY_ANSWER_BYTES_MAX
+    assert runner.one(encoded) == first._replace(replayed=True)
+
+
+PADDED: JsonValue = {"$binary": {"base64": "AAAA" + "=" * 3 * IDEMPOTENCY_ANSWER_BYTES_MAX, "subType": "00"}}
+"""Its key is short, and its text is long."""
+
+
+def test_a_refusal_that_names_a_long_key_is_remembered() -> None:
+    runner = _runner()
+    runner.one(commands.create_index("c", parse_index_definition({"fields": {"a": 1}, "unique": True})))
+    runner.one(commands.put("c", 1, encode_json({"_id": 1, "a": PADDED})))
+    encoded = commands.put("c", 2, encode_json({"_id": 2, "a": PADDED}), idempotency=Idempotency("k", b"f" * 16))
+    first = runner.one(encoded)
+    assert first.code == "duplicate_key"
+    assert runner.one(encoded) == first._replace(replayed=True)
+
+
+def test_an_upsert_that_tells_a_long_id_is_remembered() -> None:
+    runner = _runner()
+    step = update_steps.replace(id_key(check_id(PADDED)), encode_json({"_id": PADDED}), upsert=True)
+    encoded = commands.modify("c", step, idempotency=Idempotency("k", b"f" * 16))
+    first = runner.one(encoded)
+    assert first.created
     assert runner.one(encoded) == first._replace(replayed=True)
 
 
