@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 from pymongo.errors import OperationFailure
 
+from raftdoc.limits import OPTIONS_BYTES_MAX
+
 DOCUMENTS = [{"_id": number, "n": number % 2} for number in range(4)]
 PLACES = [{"ns": "shop.orders"}]
 
@@ -209,3 +211,17 @@ def _nested(levels: int) -> Any:
 async def test_a_value_that_is_too_deep_for_json_is_refused(client: Any) -> None:
     update = {"update": "orders", "updates": [{"q": {}, "u": {"$set": _nested(260)}}]}
     assert await refusal(client.shop, update) == 2
+
+
+@pytest.mark.parametrize("name", ["create", "collMod"])
+@pytest.mark.parametrize("value", ["x" * OPTIONS_BYTES_MAX, _nested(99)], ids=["long", "deep"])
+async def test_a_validator_that_a_restore_could_not_send_is_refused(client: Any, name: str, value: Any) -> None:
+    await client.shop.create_collection("collMod")
+    with pytest.raises(OperationFailure, match="the schema is over the limit"):
+        await client.shop.command(name, name, validator={"$jsonSchema": {"const": value}})
+
+
+async def test_a_partial_filter_that_a_restore_could_not_send_is_refused(orders: Any) -> None:
+    await orders.create_index("x", partialFilterExpression=_nested(99))
+    with pytest.raises(OperationFailure, match="at most 99 levels"):
+        await orders.create_index("y", partialFilterExpression=_nested(100))

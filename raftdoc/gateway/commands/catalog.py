@@ -15,6 +15,7 @@ from raftdoc.database.indexes.indexes import IndexStatus
 from raftdoc.database.requests import Consistency
 from raftdoc.database.together import together
 from raftdoc.document import JsonValue, encode_json
+from raftdoc.document.strict_json import is_too_deep
 from raftdoc.errors import NOT_NOW, Conflict, DuplicateKey, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.collations import Collation
@@ -31,7 +32,7 @@ from raftdoc.gateway.framing import Body
 from raftdoc.gateway.sizes import collection_stats
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of, json_of
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.rules.rules import REFUSE, WARN
@@ -445,6 +446,10 @@ def _specification(given: Any) -> dict[str, Any] | None:
     specification["fields"] = fields
     if "partial" in specification:
         specification["partial"] = _with_small_longs(specification["partial"])
+        # A restore or a copy sends the definition as a body of HTTP.
+        if is_too_deep(specification, encode_json(specification)):
+            detail = f"a partial filter can have at most {DOCUMENT_DEPTH_MAX - 1} levels of objects and arrays"
+            raise CommandRefused(detail, CANNOT_CREATE_INDEX)
     for name in ("unique", "sparse"):
         if name in specification:
             specification[name] = flag_of(given, name)

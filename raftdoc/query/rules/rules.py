@@ -11,9 +11,11 @@ from typing import Any, Final
 
 import orjson
 
+from raftdoc.document.json_writer import encode_json
+from raftdoc.document.strict_json import is_too_deep
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidRequest, unknown_member
-from raftdoc.limits import RULE_STEPS_MAX, RULE_STEPS_PER_BYTE_MAX
+from raftdoc.errors import InvalidRequest, TooLarge, unknown_member
+from raftdoc.limits import DOCUMENT_DEPTH_MAX, OPTIONS_BYTES_MAX, RULE_STEPS_MAX, RULE_STEPS_PER_BYTE_MAX
 from raftdoc.query.rules.fault import Fault, Meter, Overworked, as_text
 from raftdoc.query.rules.schema import Schema, compile_schema
 
@@ -22,6 +24,9 @@ WARN: Final = "warn"
 SPREADING: Final = ("near", "whole")
 MEMBERS: Final = ("schema", "on_violation", *SPREADING)
 """The names of the options of a collection."""
+SCHEMA_BYTES_MAX: Final = OPTIONS_BYTES_MAX - 64
+SCHEMA_DEPTH_MAX: Final = DOCUMENT_DEPTH_MAX - 1
+"""A restore or a copy sends a schema with the other options in one body of HTTP, whichever protocol has brought it."""
 
 
 class Rules:
@@ -94,7 +99,7 @@ def check_options(options: Mapping[str, Any]) -> None:
     if on_violation not in (REFUSE, WARN):
         raise InvalidRequest(f"on_violation is refuse or warn, not {as_text(on_violation)}", pointer="/on_violation")
     if options.get("schema") is not None:
-        compile_schema(options["schema"], "/schema")
+        _check_schema(options["schema"])
     near = options.get("near")
     if near is not None and (not isinstance(near, str) or len(near) != 1 or near not in punctuation):
         raise InvalidRequest(f'near must be one sign, such as "/", not {as_text(near)}', pointer="/near")
@@ -104,6 +109,15 @@ def check_options(options: Mapping[str, Any]) -> None:
         raise InvalidRequest(
             "near has no meaning in a whole collection: all documents are in one group", pointer="/near"
         )
+
+
+def _check_schema(schema: JsonValue) -> None:
+    text = encode_json(schema)
+    if len(text) > SCHEMA_BYTES_MAX:
+        raise TooLarge("the schema", limit=SCHEMA_BYTES_MAX, came=len(text))
+    if is_too_deep(schema, text, depth_max=SCHEMA_DEPTH_MAX):
+        raise TooLarge("the schema", limit=SCHEMA_DEPTH_MAX, unit="levels")
+    compile_schema(schema, "/schema")
 
 
 def new_options(options: Mapping[str, Any]) -> dict[str, Any]:
