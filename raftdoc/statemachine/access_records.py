@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import cached_property
+from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -53,6 +52,25 @@ class TokenRecord(NamedTuple):
     created_ms: int
 
 
+class _GrantsOfRoles(Mapping[str, tuple[Grant, ...]]):
+    """Reads a role when it is first asked for. To read all of them for each change of access would hold the loop."""
+
+    def __init__(self, roles: Mapping[str, RoleRecord]) -> None:
+        self._roles = roles
+        self._read: dict[str, tuple[Grant, ...]] = {}
+
+    def __getitem__(self, name: str) -> tuple[Grant, ...]:
+        if name not in self._read:
+            self._read[name] = read_grants(self._roles[name].grants_json)
+        return self._read[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._roles)
+
+    def __len__(self) -> int:
+        return len(self._roles)
+
+
 class AccessState:
     """All records of access at one moment. It never changes: each change creates another one."""
 
@@ -68,11 +86,8 @@ class AccessState:
         self.users = users
         self.roles = roles
         self.tokens = tokens
-
-    @cached_property
-    def grants_of_roles(self) -> Mapping[str, tuple[Grant, ...]]:
-        """The names of the cluster's own roles."""
-        return {role.name: read_grants(role.grants_json) for role in self.roles.values()}
+        self.grants_of_roles: Mapping[str, tuple[Grant, ...]] = _GrantsOfRoles(roles)
+        """By the names of the cluster's own roles."""
 
     def grants_of(self, user: UserRecord) -> tuple[Grant, ...]:
         """Return everything that a user is granted, by roles and directly."""
