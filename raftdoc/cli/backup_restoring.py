@@ -16,7 +16,7 @@ from raftdoc.backup.latest import Latest
 from raftdoc.backup.manifest import HOME, ArchiveFault, Manifest, StoredCollection, shown_time
 from raftdoc.backup.records import REMOVING, Record, in_batches
 from raftdoc.cli.commands import complain, counted
-from raftdoc.cli.new_database import CALL_TIMEOUT_S, NDJSON, NewDatabase, bulk_line
+from raftdoc.cli.new_database import CALL_TIMEOUT_S, NDJSON, NewDatabase, bulk_line, naming_too_large
 from raftdoc.cli.progress import Progress
 from raftdoc.client.options import CallOptions
 from raftdoc.document import check_id, id_key
@@ -223,7 +223,8 @@ async def put_back(client: AsyncClient, database: str, record: Record) -> None:
     assert record.document is not None, record
     options = CallOptions(timeout_s=CALL_TIMEOUT_S)
     path = f"/v1/dbs/{database}/collections/{record.collection}/bulk"
-    answer = await client.call("POST", path, options, body=bulk_line(record), media=NDJSON, is_write=True)
+    with naming_too_large(record.collection, [record]):
+        answer = await client.call("POST", path, options, body=bulk_line(record), media=NDJSON, is_write=True)
     line = orjson.loads(answer.body)
     if line["status"] >= HTTPStatus.BAD_REQUEST:
         raise ArchiveFault(f"document {line['_id']} of {record.collection}: {line['error']['detail']}")

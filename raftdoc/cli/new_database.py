@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from itertools import groupby
 from operator import attrgetter
@@ -40,6 +40,7 @@ CREATED_AT_ONCE: Final = 1000
 SUFFIX: Final = ".restoring"
 PAUSE_S: Final = 0.5
 DUPLICATE: Final = "duplicate_key"
+TOO_LARGE: Final = "too_large"
 ONE_PART_ONLY: Final = "one_part_only"
 
 
@@ -202,7 +203,8 @@ class NewDatabase:
 
     async def _create(self, collection: str, records: list[Record]) -> None:
         body = b"".join([record.document + b"\n" for record in records if record.document is not None])
-        answer = await self._send_call("POST", f"/collections/{collection}/docs", body, media=NDJSON)
+        with naming_too_large(collection, records):
+            answer = await self._send_call("POST", f"/collections/{collection}/docs", body, media=NDJSON)
         there = []
         for record, text in zip(records, answer.splitlines(), strict=True):
             if b'"error":' not in text or (error := orjson.loads(text).get("error")) is None:
@@ -269,7 +271,8 @@ class NewDatabase:
         why."""
         body = b"".join([bulk_line(record) for record in records])
         path = f"/collections/{collection}/bulk?ordered=false"
-        answer = await self._send_call("POST", path, body, media=NDJSON)
+        with naming_too_large(collection, records):
+            answer = await self._send_call("POST", path, body, media=NDJSON)
         return [
             (record._replace(collection=collection), line["error"])
             for record, line in zip(records, map(orjson.loads, answer.splitlines()), strict=True)
@@ -448,6 +451,27 @@ def _check(refused: Sequence[tuple[Record, Mapping[str, Any]]]) -> None:
     """Raise Refused if there is anything."""
     if refused:
         raise Refused([record for record, _ in refused], refused[0][1])
+
+
+@contextmanager
+def naming_too_large(collection: str, records: Sequence[Record]) -> Iterator[None]:
+    """Name the document and the setting, if a node refuses a line as too large. The request has a line for each record.
+
+    Raises:
+        ArchiveFault: the document was stored under a higher `document_bytes_max`.
+    """
+    from raftdoc.client.errors import InvalidRequest
+
+    try:
+        yield
+    except InvalidRequest as error:
+        place = ((error.problem or {}).get("errors") or [{}])[0]
+        if error.code != TOO_LARGE or "line" not in place:
+            raise
+        raise ArchiveFault(
+            f"document {records[place['line'] - 1].id!r} of {collection}: {place['detail']}. "
+            "Raise document_bytes_max on every node, then run the command again"
+        ) from None
 
 
 def bulk_line(record: Record) -> bytes:

@@ -14,9 +14,10 @@ from typing import Any
 import pytest
 
 from raftdoc.backup.archive import Archive
-from raftdoc.backup.manifest import StoredCollection, shown_time
+from raftdoc.backup.manifest import ArchiveFault, StoredCollection, shown_time
 from raftdoc.backup.records import Record
 from raftdoc.backup.target import Folder
+from raftdoc.cli.backup_restoring import put_back
 from raftdoc.cli.backup_taking import definition_of
 from raftdoc.cli.copy_database import fill
 from raftdoc.cli.main import main
@@ -26,7 +27,7 @@ from raftdoc.client.blocking import Client, Database
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import NotFound
 from raftdoc.client.operations import ReplaceOne
-from raftdoc.limits import NAME_LENGTH_MAX
+from raftdoc.limits import DOCUMENT_BYTES_MAX, NAME_LENGTH_MAX
 from raftdoc.testing.cluster import LocalCluster
 from tests.cli.dev_process import wait_until
 
@@ -291,6 +292,29 @@ def test_large_documents_are_copied_a_few_at_a_time(
     asyncio.run(copy())
     assert max(sizes) < 6_000_000
     assert contents(copies[f"{shop.name}-copy"]) == contents(shop)
+
+
+def test_a_document_that_is_too_large_for_this_cluster_is_named_with_the_setting(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database
+) -> None:
+    """The cluster that it comes from had a higher limit. The command only named a line of its own request."""
+    small = Record("insert", "pictures", 1, 0, "0", 1, 1, b'{"_id":1}', b"")
+    large = small._replace(id="big", document=b'{"_id":"big","pixels":"%b"}' % (b"x" * DOCUMENT_BYTES_MAX))
+    told = r"document 'big' of pictures: .* limit of 1048576 bytes.* Raise document_bytes_max"
+
+    async def write() -> None:
+        async with AsyncClient(raftdoc_cluster.urls) as client, NewDatabase(client, raftdoc_database.name) as new:
+            await new.create(0, {}, [], 1)
+            await new.add([small, large])
+            with pytest.raises(ArchiveFault, match=told):
+                await new.settle()
+            with pytest.raises(ArchiveFault, match=told):
+                await new.send([large])
+            await new.give_up()
+            with pytest.raises(ArchiveFault, match=told):
+                await put_back(client, raftdoc_database.name, large)
+
+    asyncio.run(write())
 
 
 def test_a_copy_that_is_to_follow_gets_its_name_with_what_changed_while_it_was_made(
