@@ -458,7 +458,7 @@ SETTINGS: tuple[Setting, ...] = (
         values.milliseconds(1000, 365 * 24 * 3600 * 1000),
         limits.IDEMPOTENCY_RETENTION_MS,
         MS,
-        "how long the outcome of a write is kept under its idempotency key",
+        "how long the outcome of a write is kept under its idempotency key. The same on every node",
     ),
     Setting(
         "http_connections_max",
