@@ -212,7 +212,7 @@ def check_size(byte_count: int, pointer: str) -> None:
     """
     if byte_count > LIST_BYTES_MAX:
         is_pipeline = pointer == "/pipeline"
-        help = "end with $limit or $project, or write it with $out" if is_pipeline else "ask for fewer documents"
+        help = "end with $limit or $project, or do it in pieces by $match" if is_pipeline else "ask for fewer documents"
         raise QueryOverBudget(
             f"the answer is more than {LIST_BYTES_MAX} bytes: {help}", pointer=pointer, mongo_code=NO_DISK_USE_ALLOWED
         )
