@@ -30,6 +30,7 @@ from raftdoc.errors import (
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
 from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX
 
 ADD = [{"$set": {"n": {"$add": ["$n", "$$new.n"]}}}]
 MADE = [{"_id": "a", "n": 1}, {"_id": "b", "n": 5}, {"_id": "a", "n": 10}, {"_id": "a", "n": 100}]
@@ -367,3 +368,23 @@ async def test_a_key_whose_time_is_over_writes_again_although_its_idle_group_sti
     await write(world, stage, [{"_id": "a", "n": 1}], request=request)
     assert not (await write(world, stage, [{"_id": "a", "n": 10}], key="nightly")).replayed
     assert await report(world) == [{"_id": "a", "n": 11, "note": "kept"}]
+
+
+async def test_the_answer_to_an_out_in_several_steps_tells_their_state_and_their_violations(world: World) -> None:
+    """With an older state, a stale read that waits for it finds the documents from before."""
+    database = world.database("n1")
+    rules: dict[str, object] = {"schema": {"properties": {"_id": {"minimum": 2}}}, "on_violation": "warn"}
+    await database.create_collection(world.request(), "shop", "large", rules)
+    before, request = world.request(), world.request(timeout_ms=60_000)
+    await find(database, before, "shop", "large", {})
+    await write(world, {"$out": "large"}, [{"_id": n} for n in range(ATOMIC_STEPS_MAX + 1)], request=request)
+    assert before.indexes
+    assert all(dict(request.indexes).get(group, 0) > index for group, index in before.indexes)
+    assert request.violations is not None
+    assert request.violations[0] == 2
+
+
+async def test_the_answer_to_an_out_of_nothing_tells_the_state_that_has_its_collection(world: World) -> None:
+    request = world.request()
+    await write(world, {"$out": "empty"}, [], request=request)
+    assert request.indexes

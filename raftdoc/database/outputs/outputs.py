@@ -149,7 +149,8 @@ class Outputs:
                 (again if key in kept else gone).append(BulkItem(id, update_steps.delete(key), None, 0))
             if not put and not gone:
                 if old is None:
-                    await self._store.create_collection(progress.step(), output.database, output.collection, {})
+                    with progress.writing() as asked:
+                        await self._store.create_collection(asked, output.database, output.collection, {})
                 return
             steps = [*gone, *(again if clears else ()), *put]
             if len(steps) > ATOMIC_STEPS_MAX or byte_count > ATOMIC_BATCH_BYTES_MAX:
@@ -203,9 +204,10 @@ class Outputs:
         left = []
         for start in range(0, len(items), BULK_COUNT):
             some = items[start : start + BULK_COUNT]
-            bulk = await self._store.write_bulk(
-                progress.step(), output.database, output.collection, some, mode=Mode.UNORDERED, bytes_max=bytes_max
-            )
+            with progress.writing() as asked:
+                bulk = await self._store.write_bulk(
+                    asked, output.database, output.collection, some, mode=Mode.UNORDERED, bytes_max=bytes_max
+                )
             progress.written += sum(result.code == "ok" for result in bulk.results)
             for item, result in zip(some, bulk.results, strict=True):
                 if result.code == passed:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -52,6 +53,13 @@ class Progress:
         """Return the request of one step."""
         request = self._request
         return Request(request.deadline_ns, caller=request.caller, cancellation=request.cancellation)
+
+    @contextmanager
+    def writing(self) -> Iterator[Request]:
+        """Yield the request of a step that writes without a key. The answer tells the state after it."""
+        asked = self.step()
+        yield asked
+        self._request.take_in(asked)
 
     async def earlier(self) -> Written | None:
         """Return what an earlier request with the same key has done; None: not all of it.
