@@ -282,6 +282,8 @@ def fate_of_parts(claim: Fate, fates: Sequence[Fate]) -> Fate:
         outcome = outcome._replace(code=UNFINISHED)
     elif done:
         outcome = outcome._replace(code=OK)
+        # If all documents of a part have refused an update, that part tells it as one refusal of the whole.
+        refused += sum(fate.total or 0 for fate in fates if not fate.outcome.is_ok and not fate.refused)
     return Fate(first.key, outcome, min(fate.expires_ms for fate in fates), refused, done, total)
 
 

@@ -253,3 +253,11 @@ async def test_the_answer_has_the_revision_of_the_changed_document(world: World,
     assert taken.revision == stored.revision
     deleted = await change(world, "n1", key and "other", filter=FREE, is_delete=True, answer=Answer.BEFORE)
     assert (deleted.modified, deleted.revision) == (1, 0)
+
+
+async def test_the_outcome_counts_the_refusals_of_a_part_that_has_changed_nothing(world: World) -> None:
+    await change(world, "n1", filter={"_id": JOBS[0]}, update={"$set": {"state": 0}})
+    changed = await change(world, "n1", "k", filter={}, update={"$inc": {"state": 1}}, multi=True)
+    told = await world.database("n2").request_outcome(world.request(), "work", "k")
+    assert (told.outcome.code, told.done, told.refused) == ("ok", 1, len(JOBS) - 1)
+    assert (changed.modified, changed.refused) == (told.done, told.refused)
