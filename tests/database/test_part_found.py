@@ -261,3 +261,16 @@ async def test_the_outcome_counts_the_refusals_of_a_part_that_has_changed_nothin
     told = await world.database("n2").request_outcome(world.request(), "work", "k")
     assert (told.outcome.code, told.done, told.refused) == ("ok", 1, len(JOBS) - 1)
     assert (changed.modified, changed.refused) == (told.done, told.refused)
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_the_answer_that_finds_no_document_tells_a_state_with_the_earlier_change(
+    world: World, key: str | None
+) -> None:
+    """Under a key it is the answer to a retry, with which the client reads its own write."""
+    wanted = Wanted(filter={"n": 0, **FREE}, update=TAKE)
+    first, again = world.request(key=key), world.request(key=key)
+    for request in (first, again):
+        await world.database("n1").change_documents(request, "work", "jobs", wanted)
+    assert first.indexes
+    assert all(dict(again.indexes).get(group, 0) >= index for group, index in first.indexes)

@@ -175,6 +175,8 @@ class FoundChanges:
         try:
             while True:
                 answer = await self._road.do(calls.QUERY, reading, database, collection, asked, None)
+                # An earlier attempt may have changed a document in any of these parts.
+                request.take_in(reading)
                 if not answer.documents:
                     return None
                 id = check_id(orjson.loads(answer.documents[0])["_id"])
