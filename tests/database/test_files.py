@@ -554,3 +554,11 @@ async def test_a_list_has_the_version_that_is_read_if_several_have_one_time(worl
     files = world.database("n1").files
     listed = await files.list(world.request(), "shop", prefix="logo", limit=9)
     assert listed.files == [await files.get(world.request(), "shop", "logo")]
+
+
+async def test_the_answer_to_a_retry_tells_a_state_that_has_the_change(world: World) -> None:
+    await put(world, "film", SMALL)
+    first, again = world.request(), world.request()
+    for request in (first, again):
+        await world.database("n1").files.delete(request, "shop", "film", key=Idempotency("k1", bytes(16)))
+    assert again.indexes >= first.indexes > ()

@@ -154,6 +154,7 @@ class Turns:
         # A transaction that does nothing: it is answered as the one that had the key, or refused.
         asked = replace(self.step(request), idempotency=keyed)
         told = await self._store.commit_transaction(asked, database, [], [], bytes_max=DOCUMENT_BYTES_MAX, answer=None)
+        request.take_in(asked)
         answer = orjson.loads(fate.outcome.data["answer"])
         file = None if answer["file"] is None else file_of(answer["file"])
         return None, Written(file, answer["is_new"], True, told.time_ms)
