@@ -315,3 +315,15 @@ async def test_large_answer_that_is_forgotten_says_that_the_write_was_done(world
     with pytest.raises(RaftdocError) as forgotten:
         await change(world, key="k", **wanted)
     assert (forgotten.value.code, forgotten.value.outcome) == ("answer_forgotten", "applied")
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_retry_of_an_update_that_every_document_refused_is_told_as_a_replay(options: dict[str, object]) -> None:
+    """Else a client that has lost the first answer cannot tell that nothing was done."""
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), "shop", options)
+        await fill(world, 4, text="x")
+        for key, is_replayed in ((None, False), ("k", False), ("k", True)):
+            with pytest.raises(RaftdocError) as refusal:
+                await change(world, key=key, filter={}, update=[{"$set": {"n": {"$abs": "$text"}}}], multi=True)
+            assert refusal.value.replayed is is_replayed

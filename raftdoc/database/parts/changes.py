@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftdoc.database.updates.task import ERRORS_SHOWN_MAX, Changed, tell_changed
+from raftdoc.database.updates.task import ERRORS_SHOWN_MAX, Changed, refusal_of_all, tell_changed
 from raftdoc.database.writes.bulk import error_of_all
 from raftdoc.document import id_key
 from raftdoc.errors import RaftdocError
@@ -35,9 +35,7 @@ def together_changed(answers: Sequence[Changed | BaseException], key: Idempotenc
         raise error
     # The first of each part are the first of all, in the order in which one part would meet them.
     refused = sorted([each for changed in done for each in changed.errors], key=lambda each: id_key(each.id))
-    if refused and not modified:
-        raise refused[0].error
-    return Changed(
+    whole = Changed(
         matched=sum(changed.matched for changed in done),
         modified=modified,
         revision=max(changed.revision for changed in done),
@@ -46,3 +44,6 @@ def together_changed(answers: Sequence[Changed | BaseException], key: Idempotenc
         replayed=all(changed.replayed for changed in done),
         time_ms=max(changed.time_ms for changed in done),
     )
+    if refused and not modified:
+        raise refusal_of_all(whole, key)
+    return whole

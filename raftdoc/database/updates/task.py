@@ -241,7 +241,7 @@ class UpdateTask:
         if self._plan.wanted.is_share:
             return changed
         if changed.refused and not changed.modified:
-            raise changed.errors[0].error
+            raise refusal_of_all(changed, self._request.idempotency)
         if self._request.idempotency is not None and self._request.group is not None:
             changed.operation = operation_id(self._request.group, self._request.idempotency.key)
         return changed
@@ -544,6 +544,13 @@ def change_of_one(outcome: Outcome, plan: Plan) -> Changed:
         with applied():
             changed.document = plan.shown(data["document"])
     return changed
+
+
+def refusal_of_all(changed: Changed, key: Idempotency | None) -> RaftdocError:
+    """Return the error of an update that has changed no document: that of the first one that refused it."""
+    error = changed.errors[0].error
+    error.replayed = changed.replayed and key is not None
+    return error
 
 
 def tell_changed(error: RaftdocError, key: Idempotency | None) -> None:
