@@ -39,6 +39,9 @@ from raftdoc.statemachine.update_steps import MISSING, decode_results
 UNFINISHED: Final = "outcome_unknown"
 """The request was done in part. Sent again with its key, it continues."""
 _OPERATION: Final = re.compile(r"update-(\d{1,10})-([\x20-\x7e]{1,160})")
+OWN_ANSWER: Final = b" "
+"""Begins the answer of a transaction by which raftdoc does another kind of request. That of a client is stored without
+white space."""
 RECORDS_AT_ONCE: Final = 32
 """Number of records that are read before the loop gets its turn."""
 

@@ -256,3 +256,11 @@ async def test_an_answer_ends_early_rather_than_with_other_bytes(
 async def test_below_level_2_there_are_no_files(shop: Api, backend: FakeBackend) -> None:
     backend.level = 1
     assert (await shop("PUT", f"{PATH}/a", b"x")).code == "upgrade_unfinished"
+
+
+async def test_the_outcome_of_a_change_has_its_status_and_its_entity_tag(shop: Api) -> None:
+    for key, (method, body) in enumerate([("PUT", b"1"), ("PUT", b"2"), ("DELETE", None)]):
+        answer = await shop(method, f"{PATH}/a", body, Idempotency_Key=f"k{key}")
+        told = (await shop("GET", f"/v1/dbs/shop/requests/k{key}")).json()
+        assert (told["status"], told["etag"]) == (answer.status, body and answer["ETag"])
+        assert (told["done"], told["total"], told["answer"]) == (None, None, None)

@@ -19,7 +19,8 @@ from raftdoc.api.resources.cluster import members_of, shown_load
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.settings import HttpSettings
 from raftdoc.database.access.permits import reads_all, require_whole
-from raftdoc.database.request_fates import Fate
+from raftdoc.database.files.layout import file_of
+from raftdoc.database.request_fates import OWN_ANSWER, Fate
 from raftdoc.database.requests import DatabaseInfo
 from raftdoc.errors import InvalidRequest, shown
 from raftdoc.ids import Index
@@ -189,7 +190,7 @@ def _told(fate: Fate) -> dict[str, Any]:
     outcome = fate.outcome
     is_ok = outcome.is_ok
     answer = outcome.data.get("answer") if isinstance(outcome.data, dict) else None
-    return {
+    told: dict[str, Any] = {
         "key": fate.key,
         "outcome": "applied" if is_ok else "not_applied" if fate.is_finished else "unknown",
         "code": outcome.code,
@@ -203,6 +204,16 @@ def _told(fate: Fate) -> dict[str, Any]:
         "total": fate.total,
         "answer": None if answer is None else orjson.loads(answer),
     }
+    if answer is None or not answer.startswith(OWN_ANSWER):
+        return told
+    return told | {"done": None, "total": None, "answer": None} | _of_file(told["answer"])
+
+
+def _of_file(kept: dict[str, Any]) -> dict[str, Any]:
+    """Return how the change of a file was answered, by what its transaction has kept."""
+    if kept["file"] is None:
+        return {"status": 204, "etag": None, "entry": None}
+    return {"status": 201 if kept["is_new"] else 200, "etag": f'"{file_of(kept["file"]).tag}"'}
 
 
 def _status(fate: Fate) -> int:

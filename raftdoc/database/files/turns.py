@@ -17,7 +17,7 @@ import orjson
 from xxhash import xxh3_64_intdigest
 
 from raftdoc.database.files.layout import CHUNKS, FILES, OWN_INDEXES, UPKEEP, StoredFile, file_of
-from raftdoc.database.request_fates import attempt_key
+from raftdoc.database.request_fates import OWN_ANSWER, attempt_key
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, fate_of, find, get
 from raftdoc.database.transactions.asked import TransactionWrite
@@ -182,7 +182,7 @@ class Turns:
             raise LimitReached(f"a driver has written more than {VERSIONS_MAX} versions of {name}: delete some by it")
         ended = [(old.id, await self._revision_of(request, database, old)) for old in present]
         writes = [self._take_turn(number, turn), *(await own() if own else ()), *self._replace(ended, file)]
-        answer = b'{"is_new":%b,"file":%b}' % (
+        answer = OWN_ANSWER + b'{"is_new":%b,"file":%b}' % (
             b"false" if present else b"true",
             b"null" if file is None else file.document(),
         )
