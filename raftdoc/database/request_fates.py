@@ -139,7 +139,7 @@ class RequestFates:
         else:
             fate = fate_of_one(_last_attempt(machine, record))
         revision = fate.outcome.revision
-        return fate._replace(entry=machine.entry_of(revision)) if revision else fate
+        return fate._replace(entry=machine.entry_of(revision)) if revision else _with_found_revision(fate)
 
     async def operation(self, request: Request, id: str) -> OperationInfo:
         """Return the progress of a change by filter.
@@ -165,6 +165,14 @@ def _told(request: Request, database: str | None, record: RequestRecord | None) 
         return record
     knows_all = caller.rights.may(Verb.MONITOR) if database is None else reads_all(request, database, "")
     return record if knows_all else None
+
+
+def _with_found_revision(fate: Fate) -> Fate:
+    """Return the outcome of a change that home has decided for a part with the revision of its document."""
+    data = fate.outcome.data
+    if not isinstance(data, dict) or not data.get("answer", b"").startswith(OWN_ANSWER):
+        return fate
+    return fate._replace(outcome=fate.outcome._replace(revision=decode_results(data["results"])[-1].revision))
 
 
 def attempt_key(key: str, number: int) -> str:

@@ -274,3 +274,9 @@ async def test_the_answer_that_finds_no_document_tells_a_state_with_the_earlier_
         await world.database("n1").change_documents(request, "work", "jobs", wanted)
     assert first.indexes
     assert all(dict(again.indexes).get(group, 0) >= index for group, index in first.indexes)
+
+
+async def test_the_outcome_has_the_revision_of_the_changed_document(world: World) -> None:
+    taken = await change(world, "n1", "k", filter=FREE, update=TAKE, answer=Answer.AFTER)
+    told = await world.database("n2").request_outcome(world.request(), "work", "k")
+    assert (told.outcome.revision, told.entry) == (taken.revision, None)

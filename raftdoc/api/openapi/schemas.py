@@ -253,7 +253,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "etag": {"type": ["string", "null"]},
             "entry": {
                 "type": ["integer", "null"],
-                "description": "The index of the write in the log of its group, if it has an `etag`.",
+                "description": "The index of a write that has an `etag` in the log of its group, if it is known.",
             },
             "time_ms": TIME_MS,
             "expires_ms": TIME_MS | {"description": "The time from which the key may be forgotten."},

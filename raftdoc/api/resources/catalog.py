@@ -206,7 +206,8 @@ def _told(fate: Fate) -> dict[str, Any]:
     }
     if answer is None or not answer.startswith(OWN_ANSWER):
         return told
-    return told | {"done": None, "total": None, "answer": None} | _of_file(told["answer"])
+    kept = told["answer"]
+    return told | {"done": None, "total": None, "answer": None} | (_of_file(kept) if "file" in kept else {})
 
 
 def _of_file(kept: dict[str, Any]) -> dict[str, Any]:

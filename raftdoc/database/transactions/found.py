@@ -21,6 +21,7 @@ from raftdoc.database.outcomes import error_of
 from raftdoc.database.places import Places
 from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
+from raftdoc.database.request_fates import OWN_ANSWER
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.router import Router
@@ -156,10 +157,10 @@ class FoundChanges:
         if wanted.answer is not Answer.NONE:
             before = NOTHING if found is None else encode_json(found.document)
             kept["document"] = orjson.loads(plan.shown(before if wanted.answer is Answer.BEFORE else after))
-        answer = remembered = encode_json(kept)
+        answer = remembered = OWN_ANSWER + encode_json(kept)
         if len(answer) > TRANSACTION_ANSWER_BYTES_MAX:
             del kept["document"]
-            remembered = encode_json({**kept, FORGOTTEN: True})
+            remembered = OWN_ANSWER + encode_json({**kept, FORGOTTEN: True})
         write = TransactionWrite(collection, BulkItem(id, step, None, len(after)))
         outcome = await commit([write], bytes_max=wanted.bytes_max, answer=remembered, undecided=MISSED)
         if not outcome.is_ok or outcome.replayed:
