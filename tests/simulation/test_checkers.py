@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdoc.simulation.checkers.linearizability import check_linearizability
+from raftdoc.simulation.checkers.linearizability import Limits, check_linearizability
 from raftdoc.simulation.checkers.models import REGISTER
 from raftdoc.simulation.checkers.resolution import resolve, settled
 from raftdoc.simulation.checkers.sanity import check_sanity
@@ -100,6 +100,17 @@ def test_unknown_write_was_done_before_an_answer_from_behind_its_place_in_the_lo
     found = settled(history, resolve(history, {"a": [position(5)], "c": [position(9)]}))
     assert [(one.id, one.type, one.stop) for one in found if one.f == "put"] == [("a", "ok", 6), ("c", "info", None)]
     assert check_linearizability(found, REGISTER).verdict is Verdict.OK
+
+
+def test_unknown_writes_that_end_with_the_same_answer_are_not_tried_in_every_order() -> None:
+    """Only a read after that answer shows which of them was the last."""
+    count = 40
+    history = [operation("put", number, number, None, type="info", id=str(number)) for number in range(count)]
+    history.append(operation("create", -1, count, count + 1, type="fail", error="duplicate_key", at=count + 1))
+    history.append(operation("get", None, count + 2, count + 3, result=count - 1, at=count + 1))
+    effects = {str(number): [position(number + 1)] for number in range(count)}
+    found = settled(history, resolve(history, effects))
+    assert check_linearizability(found, REGISTER, Limits(configurations_max=1000)).verdict is Verdict.OK
 
 
 def test_unknown_write_that_took_effect_has_to_be_seen_from_then_on() -> None:

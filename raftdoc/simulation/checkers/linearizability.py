@@ -72,6 +72,16 @@ def check_keys(operations: Sequence[Operation], model: Model, limits: Limits) ->
     return [_Search(key, by_key[key], model, limits).run() for key in by_key]
 
 
+def _rank(operation: Operation, *, is_pure: bool) -> tuple[bool, int | None, int, int]:
+    """Return when an operation is tried among those that may be next. This decides only how long the search takes.
+
+    Observations first, then the order of the answers: this is usually the right order. After an outage, dozens of
+    writes whose outcome the log has settled end with the same answer. They are tried in the order of the log.
+    """
+    place = operation.raft
+    return not is_pure, operation.stop, *((0, 0) if place is None else (place.index, place.ordinal or 0))
+
+
 class _Frame:
     """A configuration on the path, and the operations that have not been tried in it."""
 
@@ -111,6 +121,7 @@ class _Search:
         self._count = len(required)
         self._operations = [operation for operation, _ in (*required, *maybe)]
         self._calls: list[Call] = [call for _, call in (*required, *maybe)]
+        self._ranks = [_rank(operation, is_pure=model.is_pure(call)) for operation, call in required]
         self._link()
         self._frames = [self._frame(_Frame(model.initial, 0, 0, 0))]
         self._seen: dict[tuple[int, int, State], list[int]] = {}
@@ -167,9 +178,7 @@ class _Search:
         while node != end and not node & 1:
             candidates.append(node >> 1)
             node = following[node]
-        # Observations first, then the order of the answers: this is usually the right order.
-        stops, is_pure, calls = self._time, self._is_pure, self._calls
-        candidates.sort(key=lambda number: (not is_pure(calls[number]), stops[2 * number + 1]), reverse=True)
+        candidates.sort(key=self._ranks.__getitem__, reverse=True)
         frame.candidates = candidates
         frame.until = self._time[node] if node != end else 0
         return frame

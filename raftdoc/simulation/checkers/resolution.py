@@ -61,7 +61,7 @@ def settled(operations: Sequence[Operation], resolution: Resolution) -> list[Ope
             later = bisect_right(indexes, place.index)
             # If the answer came before the question, the witness checker finds that.
             known = later < len(stops) and stops[later] > operation.start
-            found.append(operation._replace(type="ok", stop=stops[later]) if known else operation)
+            found.append(operation._replace(type="ok", stop=stops[later], raft=place) if known else operation)
     return found
 
 
