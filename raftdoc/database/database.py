@@ -123,7 +123,7 @@ class Database:
         self._reads = Reads(node, directory, router, places, keeper.see_committed)
         self._writes = Writes(directory, router, places, home)
         self._indexes = Indexes(directory, self._reads, self._writes)
-        self._fates = RequestFates(directory, self._reads, router, node.time_ms)
+        self._fates = RequestFates(directory, self._reads, router, node.passed_time_ms)
         own = DatabaseOperations(directory, road, {"index": self._indexes.operation, "update": self._fates.operation})
         finders = dict.fromkeys(KINDS, membership.operation)
         finders |= {"index": own.get, "update": own.get, KIND: rebalancing.operation}

@@ -375,6 +375,12 @@ class Node:
         """
         return min(self.time_ms(), self.clock.wall_ms())
 
+    def passed_time_ms(self) -> int:
+        """Return a time that has passed, also if only one other clock is known and one of the two is wrong."""
+        wall_ms = self.clock.wall_ms()
+        majority_ms = self.staleness.majority_wall_ms(self._now_ns(), wall_ms)
+        return majority_ms if abs(wall_ms - majority_ms) > WALL_CLOCK_SKEW_MS_MAX else wall_ms
+
     def wall_skew_ms(self) -> int:
         """Return how far the wall clock is ahead of the median of all nodes."""
         return self.staleness.wall_skew_ms(self._now_ns(), self.clock.wall_ms())

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from statistics import median
+from statistics import median, median_low
 
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_MS
@@ -99,6 +99,11 @@ class Staleness:
         ahead_ms = wall_ms - now_ns // NS_PER_MS
         middle_ms = int(median([ahead_ms, *self._wall_ahead_ms.values()]))
         return (ahead_ms if peer is None else self._wall_ahead_ms.get(peer, middle_ms)) - middle_ms
+
+    def majority_wall_ms(self, now_ns: int, wall_ms: int) -> int:
+        """Return the latest time that most of the known wall clocks have reached: of two clocks, the earlier one."""
+        now_ms = now_ns // NS_PER_MS
+        return median_low([wall_ms, *(now_ms + ahead_ms for ahead_ms in self._wall_ahead_ms.values())])
 
     def _settle(self, replica: Replica) -> None:
         pending = self._pending.get(replica.group)

@@ -636,6 +636,20 @@ async def test_no_key_is_forgotten_because_the_leaders_clock_was_set_wrong_for_a
     assert (await documents(world))["0000"]["n"] == 1
 
 
+async def test_a_follower_whose_clock_is_ahead_tells_a_key_although_it_knows_only_one_other_clock() -> None:
+    """So it is while one of three nodes is down, and then clients ask what became of their commits."""
+    async with World(2) as world:
+        await world.create("shop")
+        await fill(world, 1)
+        await change(world, key="k", filter={}, update={"$inc": {"n": 1}}, multi=False)
+        leader = await world.leader()
+        follower = next(id for id in world.ids if id != leader)
+        await world.until("it knows the other clock", lambda: world.node(follower).staleness._wall_ahead_ms)
+        world.node(follower).clock = clock = SetClock()
+        clock.days = 2
+        assert (await world.database(follower).request_outcome(world.request(), "shop", "k")).outcome.is_ok
+
+
 async def test_no_entry_has_a_later_time_than_the_wall_clock_because_another_clock_jumps(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
