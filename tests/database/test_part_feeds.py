@@ -311,3 +311,22 @@ async def test_a_feed_can_end_with_a_moment_that_all_parts_have_in_common(world:
     feed._subject = Subject(until=request.indexes[1:])
     with pytest.raises(InvalidRequest, match="snapshot"):
         await feed.next("n1")
+
+
+@pytest.mark.parametrize("subject", [ORDERS, Subject("carts", {"n": -1})])
+async def test_a_feed_that_has_nothing_to_tell_goes_on_behind_all_that_it_has_looked_at(
+    subject: Subject, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else a reader who polls falls behind a busy part with each poll, until its token is too old."""
+    monkeypatch.setattr("raftdoc.database.feeds.batches.LOOKED_AT_MAX", 1)
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
+        for collection in ("orders", "carts"):
+            await put(world, "n1", "first", 1, collection)
+        feed = Feed(world, subject)
+        await feed.next("n1", 0)
+        for id in IDS:
+            await put(world, "n1", id, 1, "carts")
+        assert await feed.next("n1", 300) == []
+        await put(world, "n1", "last", -1, subject.collection or "")
+        assert shown(await feed.next("n1", 0)) == [("insert", "last")]

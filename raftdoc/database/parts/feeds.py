@@ -7,9 +7,9 @@ wherever the groups are by then.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from raftdoc.database.calls import values as calls
 from raftdoc.database.calls.route import ELSEWHERE
@@ -87,12 +87,12 @@ class PartFeeds:
             if joined.batch.events or left_ns <= 0:
                 return Told(life, joined.batch, missing=missing)
             reached, first = joined.reached, None
-            if missing:
-                await asyncio.sleep(min(MISSING_PAUSE_S, left_ns / NS_PER_S))
-            elif joined.is_waiting or not await self._wait(
-                request, database, of_part, groups, reached, left_ns // NS_PER_MS
-            ):
-                await asyncio.sleep(min(PAUSE_S, left_ns / NS_PER_S))
+            heard: dict[int, Told] = {}
+            if not missing and not joined.is_waiting:
+                heard = await self._wait(request, database, of_part, groups, reached, left_ns // NS_PER_MS)
+                reached = _passed_over(reached, heard, life)
+            if not any(each.batch.events for each in heard.values()):
+                await asyncio.sleep(min(MISSING_PAUSE_S if missing else PAUSE_S, left_ns / NS_PER_S))
 
     # Where it begins --------------------------------------------------------------------------------
 
@@ -178,23 +178,29 @@ class PartFeeds:
         groups: Sequence[GroupId],
         reached: Sequence[Reached],
         wait_ms: int,
-    ) -> bool:
-        """Wait until some group has something to tell; return False if none has in time, or if one has no leader."""
+    ) -> dict[int, Told]:
+        """Wait until some group has something to tell, or has no leader, or until the time is over.
+
+        Return the answers that have come by then, by the number of the group.
+        """
         left_out = put_off(reached)
-        waiting = [
-            asyncio.ensure_future(self._road.do_in(group, calls.FOLLOW, request, database, scope, each, wait_ms))
+        follow = self._road.do_in
+        waiting: dict[asyncio.Future[Told], int] = {
+            asyncio.ensure_future(follow(group, calls.FOLLOW, request, database, scope, each, wait_ms)): number
             for number, (group, each) in enumerate(zip(groups, reached, strict=True))
             if number not in left_out
-        ]
+        }
+        heard: dict[int, Told] = {}
         try:
-            left = set[asyncio.Future[Any]](waiting)
+            left = set(waiting)
             while left:
                 done, left = await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
                 if request.asks_once and any(isinstance(told.exception(), ELSEWHERE) for told in done):
-                    return False
+                    break
+                heard |= {waiting[told]: told.result() for told in done}
                 if any(told.result().batch.events for told in done):
-                    return True
-            return False
+                    break
+            return heard
         finally:
             for told in waiting:
                 told.cancel()
@@ -216,6 +222,20 @@ def _check_end(scope: Scope, groups: Sequence[GroupId]) -> None:
 def _has_ended(scope: Scope, groups: Sequence[GroupId], reached: Sequence[Reached]) -> bool:
     ends = [scope.end(group) for group in groups]
     return all(end is not None and has_ended(each, end) for end, each in zip(ends, reached, strict=True))
+
+
+def _passed_over(reached: Sequence[Reached], heard: Mapping[int, Told], life: bytes) -> tuple[Reached, ...]:
+    """Return how far a feed is behind what the groups have looked at during a wait, and have nothing to tell of."""
+    further = list(reached)
+    for number, told in heard.items():
+        if not is_in_life(life, number, told.life):
+            continue
+        if not told.batch.events:
+            assert isinstance(told.batch.reached, Reached)
+            further[number] = told.batch.reached
+        elif reached[number].watermark is None:
+            further[number] = _start_of(told)
+    return tuple(further)
 
 
 def _start_of(told: Told) -> Reached:
