@@ -162,8 +162,9 @@ class DatabaseMachine:
 
     def has_to_forget(self, time_ms: int) -> bool:
         """Return whether there is something to remove at this time even if nobody writes. `sweep` does it."""
-        log = self._log
-        return bool(self._dropped) or (log is not None and is_overdue(log, self._progress, time_ms))
+        if self._dropped or self._requests.is_overdue(self._progress, time_ms):
+            return True
+        return self._log is not None and is_overdue(self._log, self._progress, time_ms)
 
     def apply(self, entries: Sequence[Entry]) -> list[list[Outcome]]:
         """Apply the entries that follow applied_index, in one engine batch. Return the outcomes per applied entry.

@@ -68,6 +68,16 @@ class Queue:
             self._read_ahead()
         return oldest[taken] if taken < len(oldest) else slice_.added[taken - len(oldest)]
 
+    def expires_ms(self) -> int:
+        """Return when the oldest place expires. There must be one.
+
+        Safety: this does not read ahead, because another thread may do that for an entry that takes long.
+        """
+        if self._oldest:
+            return self._oldest[0].expires_ms
+        _, value = next(iter(self._engine.scan(self._read_start, self._read_stop)))
+        return int(_EXPIRES.unpack_from(value)[0])
+
     def commit(self, slice_: QueueSlice) -> None:
         """Apply the changes of a slice, after the engine has taken it."""
         for _ in range(min(slice_.taken, len(self._oldest))):

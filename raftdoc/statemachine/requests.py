@@ -5,7 +5,8 @@ log time, or one more than the last ticket if that is higher, so the order is th
 first forgets records that have expired by its log time or exceed the bounds, the oldest first and at most
 FORGET_PER_ENTRY_MAX. So every replica forgets the same ones, and does little work even if many have expired at once.
 
-A record that should be forgotten, but still exists, still answers.
+A record that should be forgotten, but still exists, still answers. So an idle group needs entries if it has more such
+records than its next entry forgets (`Requests.is_overdue`).
 
 There are two kinds of key. A key that is a UUIDv7 contains its time. All forgotten keys of this kind are at or below
 the horizon. So an unknown key at or below the horizon may have been used, and is refused. An unknown key above it was
@@ -48,7 +49,7 @@ from raftdoc.statemachine.outcome import Outcome, RequestRecord, Whole
 from raftdoc.statemachine.refusal import Refused
 from raftdoc.statemachine.request_queues import Place, Queue, QueueSlice
 from raftdoc.statemachine.results import compact_data, expand_data
-from raftdoc.statemachine.staging import DIGEST_MASK, Staged, digest_of
+from raftdoc.statemachine.staging import DIGEST_MASK, Progress, Staged, digest_of
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys, KeyKind, ticketed_parts
 
@@ -154,6 +155,13 @@ class Requests:
             self._forget_kept(staged)
         if progress.answer_count:
             self._forget_answers(staged)
+
+    def is_overdue(self, progress: Progress, time_ms: int) -> bool:
+        """Return whether records have expired, and one entry at this time may not forget all of them."""
+        # By then, the time in a UUIDv7 does not keep its record either.
+        expired_ms = time_ms - IDEMPOTENCY_KEY_AHEAD_MS_MAX
+        counts = (self._recent, progress.request_count - progress.kept_count), (self._kept, progress.kept_count)
+        return any(count > FORGET_PER_ENTRY_MAX and queue.expires_ms() <= expired_ms for queue, count in counts)
 
     def commit(self, staged: Staged) -> None:
         """Apply the changes of a slice, after the engine has taken it."""

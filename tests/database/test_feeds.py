@@ -8,7 +8,7 @@ from typing import Any
 
 import orjson
 import pytest
-from world import World
+from world import LateClock, World
 
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
@@ -22,7 +22,6 @@ from raftdoc.database.feeds.tail import Tail
 from raftdoc.database.feeds.token import Reached, encode_token
 from raftdoc.errors import Compacted, DatabaseReplaced, DeadlineExceeded, InvalidRequest, NotFound, UpgradeUnfinished
 from raftdoc.ids import NodeId
-from raftdoc.node.clock import SystemClock
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.change_log import end_of
 from raftdoc.statemachine.commands import ChangesAction, set_changes
@@ -262,15 +261,6 @@ async def test_who_comes_as_the_last_reader_goes_waits_as_long_as_he_asked(monke
             # The tail sees that nobody waits any more, and ends in this turn of the loop.
             await asyncio.sleep(0)
         await writing
-
-
-class LateClock(SystemClock):
-    """Its days go by when a test says so."""
-
-    days = 0
-
-    def wall_ms(self) -> int:
-        return super().wall_ms() + self.days * 24 * 3600 * 1000
 
 
 async def test_who_follows_a_database_that_nobody_writes_to_keeps_its_change_log_on() -> None:

@@ -10,10 +10,11 @@ from typing import Any
 import orjson
 import pytest
 import pytest_asyncio
-from world import World
+from world import LateClock, World
 
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.request_fates import Fate
+from raftdoc.database.store import get
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk import CHUNK_DOCUMENTS, CHUNKS_IN_FLIGHT
 from raftdoc.database.writes.bulk_writes import BulkItem
@@ -24,7 +25,7 @@ from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import MIB
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.requests import RequestBounds
+from raftdoc.statemachine.requests import FORGET_PER_ENTRY_MAX, RequestBounds
 from raftdoc.statemachine.update_steps import STEPS_MAX, Answer, ChangeKind, Mode
 
 COUNT = (2 * CHUNKS_IN_FLIGHT + 3) * CHUNK_DOCUMENTS + 5
@@ -327,3 +328,33 @@ async def test_retry_of_an_update_that_every_document_refused_is_told_as_a_repla
             with pytest.raises(RaftdocError) as refusal:
                 await change(world, key=key, filter={}, update=[{"$set": {"n": {"$abs": "$text"}}}], multi=True)
             assert refusal.value.replayed is is_replayed
+
+
+async def test_idle_parts_forget_more_keys_than_one_entry_does_so_a_bulk_under_an_old_key_is_done_in_all() -> None:
+    """Else one part does its share, and another one answers with the success of the earlier request."""
+    clock = LateClock()
+    async with World(1, clock=clock) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 2})
+        await fill(world, 8)
+        add = update_steps.change(ChangeKind.UPDATE, {"$inc": {"n": 1}})
+        items = [BulkItem(number, update_steps.update(id_key(number)), add, 0) for number in range(8)]
+
+        async def put(key: str) -> None:
+            request = world.request(timeout_ms=TIMEOUT_MS, key=key)
+            await database.put_document(request, "shop", "c", "a", b'{"_id":"a"}', if_match=None, if_none_match=False)
+
+        async def nightly() -> None:
+            request = world.request(timeout_ms=TIMEOUT_MS, key="nightly")
+            done = await database.write_bulk(request, "shop", "c", items, mode=Mode.UNORDERED, bytes_max=MIB)
+            assert not done.replayed
+
+        await asyncio.gather(*[put(f"k{number}") for number in range(FORGET_PER_ENTRY_MAX + 10)])
+        await nightly()
+        clock.days = 30
+        machines = [replica.machine for replica in world.node("n1").replicas.values()]
+        idle = [each for each in machines if isinstance(each, DatabaseMachine)]
+        await world.until("they are swept", lambda: not any(each.has_to_forget(clock.wall_ms()) for each in idle))
+        await nightly()
+        stored = [await get(database, world.request(), "shop", "c", number) for number in range(8)]
+        assert [each and orjson.loads(each.body)["n"] for each in stored] == [2] * 8

@@ -70,6 +70,15 @@ class SteadyClock:
         return (self._wall_ns + self._ns) // NS_PER_MS
 
 
+class LateClock(SystemClock):
+    """Its days go by when a test says so."""
+
+    days = 0
+
+    def wall_ms(self) -> int:
+        return super().wall_ms() + self.days * 24 * 3600 * 1000
+
+
 class NextTurnPersister:
     """Writes at once and tells the node in a later turn of the loop, as the writer's thread does."""
 

@@ -467,6 +467,20 @@ def test_forgetting_is_bounded_per_entry_and_a_record_still_there_still_answers(
     assert _record_count(runner) == (1, 1)
 
 
+@pytest.mark.parametrize("requests_max", [1, 10_000])
+def test_an_idle_group_asks_for_entries_until_its_next_one_forgets_all_that_has_expired(requests_max: int) -> None:
+    runner, total = _runner(requests_max), 2 * FORGET_PER_ENTRY_MAX + 10
+    runner.run(*(_put(f"k{number}") for number in range(total)))
+    for _ in range(3):
+        runner.one(commands.sweep(1))
+    assert not runner.machine.has_to_forget(HOUR_MS)
+    for _ in range(2):
+        assert runner.machine.has_to_forget(2 * HOUR_MS)
+        runner.one(commands.sweep(1), time_ms=2 * HOUR_MS)
+    assert not runner.machine.has_to_forget(2 * HOUR_MS)
+    assert not runner.one(_put(f"k{total - 1}"), time_ms=2 * HOUR_MS).replayed
+
+
 def test_forgetting_by_the_cap_within_one_slice_is_the_same_as_over_many() -> None:
     entries = [entry(index, [_put(f"k{index}-{n}", id_=f"{n}") for n in range(3)], 1_000) for index in range(1, 20)]
     engines = [MemoryEngine(), MemoryEngine()]
