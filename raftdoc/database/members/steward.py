@@ -202,7 +202,7 @@ class Steward:
         """Remove through the log what was dropped or is to be forgotten, a slice at a time, for some rounds."""
         command = commands.sweep(SWEEP_DOCUMENTS)
         for _ in range(SWEEPS_PER_ROUND):
-            if not machine.has_to_forget(self._node.clock.wall_ms()) or not replica.is_leader:
+            if not machine.has_to_forget(self._node.entry_time_ms()) or not replica.is_leader:
                 return
             await self._router.write(replica.group, command, self._deadline_ns(), has_key=True)
 
