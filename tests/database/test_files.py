@@ -19,6 +19,7 @@ from world import World
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.access.accounts import UserChange
+from raftdoc.database.files.keeper import NOTES_AT_ONCE
 from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, FILES, UPKEEP, StoredFile, file_of
 from raftdoc.database.files.turns import Turns, Written
 from raftdoc.database.files.upload import SENT_MAX
@@ -229,6 +230,33 @@ async def test_chunks_of_deleted_and_replaced_files_go_after_a_while(world: Worl
     await make_due(world)
     assert len(await documents(world, CHUNKS)) == 5
     assert await content_of(world, "kept") == LARGE
+
+
+async def put_due(world: World, number: int, **members: Any) -> None:
+    """Store a document in the keeper's collection, as everybody can who may write there."""
+    id: Any = {"$oid": f"{number:024x}"}
+    document = encode_json({"_id": id, **members, "delete_after": {"$date": "2020-01-01T00:00:00Z"}})
+    await world.database("n1").put_document(
+        world.request(), "shop", UPKEEP, id, document, if_match=None, if_none_match=False
+    )
+
+
+@pytest.mark.parametrize("members", [{}, {"files_id": [1] * 9000}], ids=["no file", "too long for a filter"])
+async def test_a_document_that_is_no_note_does_not_stop_the_keeper(world: World, members: dict[str, Any]) -> None:
+    await put(world, "film", LARGE)
+    await world.database("n1").files.delete(world.request(), "shop", "film")
+    (note,) = await notes(world)
+    await put_due(world, 1, **members)
+    await put_due(world, 2, files_id=note["files_id"])
+    await world.processes[world.ids[0]].file_keeper.tidy("shop")
+    assert not await documents(world, CHUNKS)
+
+
+async def test_a_round_of_the_keeper_ends_if_rules_refuse_its_notes(world: World) -> None:
+    await asyncio.gather(*[put_due(world, number, files_id=number) for number in range(NOTES_AT_ONCE)])
+    await world.database("n1").set_collection(world.request(), "shop", UPKEEP, {"schema": {"required": ["owner"]}})
+    await world.processes[world.ids[0]].file_keeper.tidy("shop")
+    assert len(await notes(world)) == NOTES_AT_ONCE
 
 
 async def test_an_upload_whose_chunks_may_be_gone_is_refused(world: World) -> None:

@@ -20,7 +20,7 @@ from raftdoc.database.files.turns import delete, note_of
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, find, get
 from raftdoc.database.updates.plan import Wanted
-from raftdoc.errors import NOT_NOW, NotFound, PreconditionFailed
+from raftdoc.errors import NOT_NOW, Conflict, InvalidRequest, NotFound, PreconditionFailed
 from raftdoc.limits import DOCUMENT_BYTES_MAX, NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.query.expressions.calendar import tagged_date
@@ -67,19 +67,29 @@ class FileKeeper:
 
         The notes of a database that is being restored are old. Until it is complete, it has to hold what its
         backup does.
+
+        Users can write to the same collections, and give them rules and indexes. A note that is refused because of
+        that waits for a later round.
         """
         while database not in self._directory.unfinished:
             now: Any = tagged_date(self._store.wall_ms(), "")
             # Turns have numbers: they come before.
-            due = {"_id": {"$gte": FIRST_OBJECT_ID}, "delete_after": {"$lte": now}}
+            due = {"_id": {"$gte": FIRST_OBJECT_ID}, "files_id": {"$exists": True}, "delete_after": {"$lte": now}}
             notes, _ = await find(
                 self._store, self._request(), database, UPKEEP, {"filter": due, "limit": NOTES_AT_ONCE}
             )
+            refusal = None
             for note in notes:
-                with suppress(PreconditionFailed):
-                    # Else it has just been renewed, by an upload or by another node.
+                try:
                     await self._delete(database, note)
-            if len(notes) < NOTES_AT_ONCE:
+                except PreconditionFailed:
+                    # It has just been renewed, by an upload or by another node.
+                    continue
+                except (InvalidRequest, Conflict) as error:
+                    refusal = error.detail
+            if refusal is not None:
+                log.warning("chunks of a file cannot be deleted database=%s reason=%s", database, refusal)
+            if refusal is not None or len(notes) < NOTES_AT_ONCE:
                 return
 
     async def _delete(self, database: str, note: dict[str, Any]) -> None:
