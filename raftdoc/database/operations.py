@@ -58,7 +58,7 @@ class DatabaseOperations:
             NotFound: there is no such operation.
         """
         pieces = id.split("-", 2)
-        is_id = len(pieces) == 3 and pieces[1].isascii() and pieces[1].isdigit()
+        is_id = len(pieces) == 3 and pieces[1].isascii() and pieces[1].isdigit() and len(pieces[1]) <= 10
         database = self._directory.database_of(GroupId(int(pieces[1]))) if is_id else None
         if database is None or not sees(request, database):
             raise NotFound("operation", id)

@@ -49,7 +49,7 @@ async def test_what_is_not_there_is_404(api: Api) -> None:
     assert (await api("GET", f"{MEMBERS}/n9")).code == "node_not_found"
     assert (await api("DELETE", f"{MEMBERS}/n9")).code == "node_not_found"
     assert (await api("POST", DRAIN, {"node": "n9"})).code == "node_not_found"
-    for id in ("remove-n9", "build-n1", "n1", "x"):
+    for id in ("remove-n9", "build-n1", "n1", "x", "index-" + "9" * 5000 + "-1"):
         assert (await api("GET", f"/v1/operations/{id}")).code == "operation_not_found"
 
 

@@ -33,7 +33,17 @@ async def test_only_the_restorer_uses_what_is_not_complete(shop: Api, backend: F
     assert (await shop("DELETE", "/v1/dbs/shop")).status == 204
 
 
-@pytest.mark.parametrize("body", [{}, {"note": 1}, {"note": {}, "above": 7}, {"note": {}, "above": "-1"}, {"x": 1}])
+@pytest.mark.parametrize(
+    "body",
+    [
+        {},
+        {"note": 1},
+        {"note": {}, "above": 7},
+        {"note": {}, "above": "-1"},
+        {"note": {}, "above": "9" * 5000},
+        {"x": 1},
+    ],
+)
 async def test_a_note_that_is_not_valid_is_refused(shop: Api, body: dict[str, object]) -> None:
     assert (await shop("PUT", RESTORE, body)).status == 400
 

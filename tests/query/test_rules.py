@@ -92,6 +92,7 @@ def test_a_fault_names_the_place_the_rule_and_the_value(schema: Any, document: A
         ({"$ref": "#/$defs/none"}, "/schema/$ref", "there is nothing at #/$defs/none"),
         # Which other characters are digits depends on the version of Python.
         ({"allOf": [{}], "$ref": "#/allOf/٠"}, "/schema/$ref", "there is nothing at #/allOf/٠"),
+        ({"allOf": [{}], "$ref": "#/allOf/" + "9" * 5000}, "/schema/$ref", "there is nothing at #/allOf/9"),
         ({"$ref": "https://example.org/a"}, "/schema/$ref", "leads into the same schema"),
         ({"$ref": "#"}, "/schema", "leads back to itself"),
         ({"$defs": {"a": {"anyOf": [{"$ref": "#/$defs/a"}]}}}, "/schema/$defs/a", "leads back to itself"),

@@ -70,7 +70,7 @@ class Catalog:
         note, above = body.get("note"), body.get("above", "0")
         if not isinstance(note, dict):
             raise InvalidRequest(f"note must be an object, not {shown(note)}", pointer="/note")
-        if not isinstance(above, str) or not above.isdecimal() or int(above) >= 1 << 43:
+        if not isinstance(above, str) or not above.isdecimal() or len(above) > 20 or int(above) >= 1 << 43:
             raise InvalidRequest(
                 f"above must be a log index as a string of digits, not {shown(above)}", pointer="/above"
             )

@@ -278,7 +278,13 @@ class _Compiler:
         target, target_at = self._spec, self._pointer
         for part in unquote(reference).split("/")[1:]:
             name = part.replace("~1", "/").replace("~0", "~")
-            if isinstance(target, list) and name.isascii() and name.isdecimal() and int(name) < len(target):
+            if (
+                isinstance(target, list)
+                and name.isascii()
+                and name.isdecimal()
+                and len(name) < 10
+                and int(name) < len(target)
+            ):
                 target = target[int(name)]
             elif isinstance(target, dict) and name in target:
                 target = target[name]
