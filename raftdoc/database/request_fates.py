@@ -63,6 +63,8 @@ class Fate(NamedTuple):
     """How many groups do it, of a key that home remembers for them."""
     entry: Index | None = None
     """The log index of the write, if a revision tells it."""
+    fingerprint: bytes = b""
+    """Of the request. Empty if several groups do it, or the catalog."""
 
     @property
     def is_finished(self) -> bool:
@@ -138,7 +140,7 @@ class RequestFates:
             fate = fate_of_bulk(record, others)
         else:
             fate = fate_of_one(_last_attempt(machine, record))
-        revision = fate.outcome.revision
+        fate, revision = fate._replace(fingerprint=record.fingerprint), fate.outcome.revision
         return fate._replace(entry=machine.entry_of(revision)) if revision else _with_found_revision(fate)
 
     async def operation(self, request: Request, id: str) -> OperationInfo:

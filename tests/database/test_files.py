@@ -30,6 +30,7 @@ from raftdoc.database.writes.bulk_writes import BulkResult
 from raftdoc.document import encode_json, parse_document
 from raftdoc.errors import (
     AccessDenied,
+    DuplicateKey,
     KeyReused,
     LimitReached,
     MalformedHttp,
@@ -590,3 +591,16 @@ async def test_the_answer_to_a_retry_tells_a_state_that_has_the_change(world: Wo
     for request in (first, again):
         await world.database("n1").files.delete(request, "shop", "film", key=Idempotency("k1", bytes(16)))
     assert again.indexes >= first.indexes > ()
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_a_file_does_not_take_the_key_of_another_request_that_was_refused(options: dict[str, object]) -> None:
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", options)
+        await database.create_collection(world.request(), "shop", "orders", {})
+        await database.create_document(world.request(), "shop", "orders", 1, b'{"_id":1}')
+        with pytest.raises(DuplicateKey):
+            await database.create_document(world.request(key="k"), "shop", "orders", 1, b'{"_id":1}')
+        with pytest.raises(KeyReused):
+            await put(world, "film", SMALL, identify=lambda digest: Idempotency("k", digest[:16]))

@@ -17,6 +17,7 @@ import orjson
 from xxhash import xxh3_64_intdigest
 
 from raftdoc.database.files.layout import CHUNKS, FILES, OWN_INDEXES, UPKEEP, StoredFile, file_of
+from raftdoc.database.outcomes import error_of
 from raftdoc.database.request_fates import OWN_ANSWER, attempt_key
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, fate_of, find, get
@@ -27,6 +28,7 @@ from raftdoc.errors import (
     Conflict,
     DeadlineExceeded,
     InvalidDocument,
+    KeyReused,
     LimitReached,
     NotFound,
     OutcomeUnknown,
@@ -149,6 +151,8 @@ class Turns:
             return key, None
         keyed = key._replace(key=fate.key)
         if not fate.outcome.is_ok:
+            if fate.fingerprint != key.fingerprint:
+                raise error_of(KeyReused.code, {})
             number = int(fate.key.removeprefix(key.key).removeprefix(PART_MARK) or 0)
             return key._replace(key=attempt_key(key.key, number + 1)), None
         # A transaction that does nothing: it is answered as the one that had the key, or refused.
