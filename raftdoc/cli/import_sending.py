@@ -19,6 +19,7 @@ from raftdoc.cli.files.reading import Reading
 from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
 from raftdoc.cli.progress import Progress
 from raftdoc.document import id_key, with_id
+from raftdoc.errors import TooLarge
 
 if TYPE_CHECKING:
     from raftdoc.client.call import Answer
@@ -34,7 +35,6 @@ UNDECIDED_S_MAX: Final = 120.0
 """How long a batch is sent again because parts of it were not decided."""
 KEY_REUSED: Final = "key_reused"
 DUPLICATE_KEY: Final = "duplicate_key"
-TOO_LARGE: Final = "too_large"
 ID_NAME: Final = re.compile(r"(?:^|[\W_])(?:id|nr|no|number|key|sku|uuid)\W*$|nr$|(?-i:[a-z]I[dD])$", re.IGNORECASE)
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 5.0
@@ -284,7 +284,7 @@ class Import:
             place = ((error.problem or {}).get("errors") or [{}])[0]
             # Of the batch; the caller knows lines of the file.
             number, detail = place.get("line"), place.get("detail", error.detail)
-            if error.code == TOO_LARGE and (number is not None or len(batch) == 1):
+            if error.code == TooLarge.code and (number is not None or len(batch) == 1):
                 raise _DocumentTooLarge(detail, (number or 1) - 1) from error
             if number is not None:
                 raise BadFile(f"{batch[number - 1].place}: {detail}") from error

@@ -25,6 +25,7 @@ from raftdoc.cli.commands import complain
 from raftdoc.cli.progress import Progress
 from raftdoc.client.options import CallOptions
 from raftdoc.document import check_id, id_key
+from raftdoc.errors import TooLarge
 from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.query.rules.rules import SPREADING
 from raftdoc.statemachine.checksum import Checksum
@@ -40,7 +41,6 @@ CREATED_AT_ONCE: Final = 1000
 SUFFIX: Final = ".restoring"
 PAUSE_S: Final = 0.5
 DUPLICATE: Final = "duplicate_key"
-TOO_LARGE: Final = "too_large"
 ONE_PART_ONLY: Final = "one_part_only"
 
 
@@ -466,7 +466,7 @@ def naming_too_large(collection: str, records: Sequence[Record]) -> Iterator[Non
         yield
     except InvalidRequest as error:
         place = ((error.problem or {}).get("errors") or [{}])[0]
-        if error.code != TOO_LARGE or "line" not in place:
+        if error.code != TooLarge.code or "line" not in place:
             raise
         raise ArchiveFault(
             f"document {records[place['line'] - 1].id!r} of {collection}: {place['detail']}. "
