@@ -54,7 +54,7 @@ NOTE_S: Final = 5.0
 NEAR_S: Final = 60.0
 """A copy that follows gets its name when it is so near to its database: no note about files is due so soon."""
 LOOK_S: Final = 5.0
-"""How long a copy that follows lacks an index, or other options of a collection, while no document changes."""
+"""How often a copy that follows looks up the indexes and the options of the collections."""
 RENAME: Final = "rename"
 REMAKING: Final = frozenset({"drop", RENAME})
 """Another collection has the name then, in the copy without what it has to have."""
@@ -296,20 +296,22 @@ async def _catch_up(taking: Taking, new: NewDatabase, progress: Progress) -> Non
 async def follow(taking: Taking, new: NewDatabase, progress: Progress) -> None:
     """Do in the copy what changes in the database, for ever.
 
-    The feed tells nothing of indexes and rules. They are looked up, and follow when the feed has come as far.
+    The feed tells nothing of indexes and rules. They are looked up, and follow when the feed has come as far. That must
+    not wait for a pause of the writes: an index that the database has dropped may delete documents in the copy.
     """
-    from raftdoc.backup.manifest import shown_time
+    from raftdoc.backup.manifest import HOME, shown_time
 
     batch = Batch()
     began_s = 0.0
-    is_told = False
+    is_told, is_built = False, True
     known: End | None = None
     """What the copy is like."""
     ahead: End | None = None
     """What it has to be like."""
-    looked_s = 0.0
+    looked_s, is_of_pause = time.monotonic(), False
     async for record in taking.records(patience_s=PATIENCE_S):
-        if record.operation != "token":
+        is_pause = record.operation == "token"
+        if not is_pause:
             began_s = began_s if batch else time.monotonic()
             batch.append(record)
             is_told = False
@@ -318,16 +320,22 @@ async def follow(taking: Taking, new: NewDatabase, progress: Progress) -> None:
         if await _send(taking, new, batch):
             known = ahead = None
         batch = Batch()
-        if record.operation != "token":
-            continue
         if ahead is None:
-            if not is_told or time.monotonic() - looked_s >= LOOK_S:
-                ahead, looked_s = await taking.end(known), time.monotonic()
-        elif record.position >= ahead.position and await taking.has_told(ahead):
-            if known is None or _forms(known) != _forms(ahead):
-                await new.complete(ahead.collections, progress)
-            news = f"up to date as of {shown_time(ahead.time_ms)}"
+            if (is_pause and not is_told) or time.monotonic() - looked_s >= LOOK_S:
+                ahead, looked_s, is_of_pause = await taking.end(known), time.monotonic(), is_pause
+        elif (HOME in ahead.positions or record.position >= ahead.position) and await taking.has_told(ahead):
+            is_other = known is None or _forms(known) != _forms(ahead)
             known, ahead = ahead, None
+            if not (is_pause and is_of_pause):
+                # The changes must not wait for the build of an index, and the user waits for a later moment.
+                if is_other:
+                    await new.align(known.collections)
+                    is_built = False
+                continue
+            if is_other or not is_built:
+                await new.complete(known.collections, progress)
+                is_built = True
+            news = f"up to date as of {shown_time(known.time_ms)}"
             if is_told:
                 progress.say(news)
             else:

@@ -399,15 +399,22 @@ class NewDatabase:
             )
             if ruling != known:
                 await self._send_call("PATCH", path, orjson.dumps({"schema": None} | ruling))
+            indexes = {index["name"]: index for index in await self._indexes(collection.name)}
             left = {
                 # One that could not be built may be possible now.
-                index["name"]: None if index["state"] == "failed" else orjson.dumps(definition_of(index))
-                for index in await self._indexes(collection.name)
+                name: None if index["state"] == "failed" else orjson.dumps(definition_of(index))
+                for name, index in indexes.items()
             }
             # As JSON, because the order of the fields counts.
             missing = [index for index in collection.indexes if left.pop(index["name"], None) != orjson.dumps(index)]
             for name in [*left, *(index["name"] for index in missing)]:
                 await self._delete(f"{path}/indexes/{name}")
+                # Nothing expires in a database before it has its name.
+                if "expire_after_s" in indexes.get(name, ()) and self.stored_name == self.name:
+                    complain(
+                        f"the index {name} of {collection.name} was dropped or changed. Until now it deleted expired "
+                        "documents in the copy, also those that the database keeps: if you need them, copy it again"
+                    )
             try:
                 for index in missing:
                     await self._send_call("POST", f"{path}/indexes", orjson.dumps(index))

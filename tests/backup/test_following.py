@@ -8,9 +8,10 @@ from typing import Any, cast
 import orjson
 import pytest
 
+from raftdoc.backup.manifest import HOME, WHOLE
 from raftdoc.backup.records import Record, parse_record
 from raftdoc.cli import copy_database
-from raftdoc.cli.backup_taking import Taking
+from raftdoc.cli.backup_taking import End, Taking
 from raftdoc.cli.new_database import NewDatabase
 from raftdoc.cli.progress import Progress
 from raftdoc.client.call import Answer
@@ -88,3 +89,29 @@ async def test_a_copy_is_up_to_date_only_when_it_has_what_every_part_had() -> No
     with pytest.raises(NotFound):
         await copy_database.follow(taking, cast("NewDatabase", copy), Progress("records"))
     assert copy.sent_when_complete == [1]
+
+
+@pytest.mark.parametrize("place", [WHOLE, HOME])
+async def test_indexes_follow_though_changes_come_without_a_pause(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], place: str
+) -> None:
+    """One that the database has dropped may delete documents in the copy. Over parts, home may be ahead of a part."""
+
+    class Busy(BusyFeed):
+        async def end(self, _: End | None) -> End:
+            return End("", {place: 2 if place == WHOLE else 100}, 0, ())
+
+        async def has_told(self, _: End) -> bool:
+            return len(copy.sent) >= 3
+
+    class Aligned(OrderedCopy):
+        async def align(self, _: Any) -> None:
+            sent_when_aligned.append(len(self.sent))
+
+    monkeypatch.setattr(copy_database, "HOLD_S", 0)
+    monkeypatch.setattr(copy_database, "LOOK_S", 0)
+    copy, sent_when_aligned = Aligned(), list[int]()
+    await copy_database.follow(cast("Taking", Busy()), cast("NewDatabase", copy), Progress("records"))
+    assert sent_when_aligned == [3]
+    assert not copy.sent_when_complete, "the changes do not wait for a build"
+    assert "up to date" not in "".join(capsys.readouterr())
