@@ -73,13 +73,16 @@ async def restore(
     An attempt that was broken off goes on, with the moment that it had. The new database gets `parts`; None: as many as
     the earlier one had.
 
-    `is_drill`: it is deleted when it was found to be right.
+    `is_drill`: it is deleted when it was found to be right. It goes on only with the newest chain.
 
     Raises:
         ArchiveFault: a file is damaged, or the new database does not hold what the backup does.
         RaftdocError: of the cluster; `conflict`: there is a database of this name.
     """
     goal, moment = _goal_left(archive, at_ms, parts, await new.left())
+    if is_drill and goal is not None and goal.base != archive.moment_at(None).chain.backups[0].name:
+        # That chain may be damaged: each drill would fail at it, until it is too old to be kept.
+        goal = moment = None
     moment = moment or archive.moment_at(at_ms)
     collections = archive.collections_at(moment)
     if goal is None:

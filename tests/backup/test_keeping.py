@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
+import orjson
 import pytest
 
 from raftdoc.backup.chains import Chain
@@ -15,7 +16,9 @@ from raftdoc.backup.target import Folder, Target
 from raftdoc.backup.verify import verify
 from raftdoc.cli import backup_keeping
 from raftdoc.cli.backup_keeping import PROOF, Keeping
+from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import NotFound
 
 from .archives import Failing, SmallArchive
 
@@ -145,3 +148,30 @@ async def test_a_verification_that_could_not_read_a_manifest_is_tried_again(
             await keeping._verify()
         assert keeping._status.verified_ms == verified_ms
         assert "no answer" in (keeping._status.fault or "")
+
+
+async def test_a_drill_that_has_failed_does_not_keep_the_next_ones_from_the_newest_chain(tmp_path: Path) -> None:
+    class Cluster:
+        """Keeps the note of a restore, and is lost when the first document comes."""
+
+        note: dict[str, Any] | None = None
+
+        async def call(self, method: str, path: str, *_: Any, body: bytes = b"", **__: Any) -> Answer:
+            if method == "GET" and (self.note is None or not path.endswith(".restoring")):
+                raise NotFound("there is no such database", code="database_not_found")
+            if path.endswith("/docs"):
+                raise ConnectionError
+            if path.endswith("/restore"):
+                self.note = orjson.loads(body)["note"]
+            return Answer(200, {}, orjson.dumps({"created_ms": 1, "options": {"restoring": self.note}}))
+
+    archive = SmallArchive(Folder(tmp_path))
+    keeping = Keeping(cast(AsyncClient, Cluster()), archive, Schedule())
+    damaged = archive.add(0, 1)
+    (file,) = damaged.files
+    archive.target.write(f"{archive.database}/{damaged.name}/{file.name}", bytes(file.byte_count))
+    with pytest.raises(ArchiveFault, match="is damaged"):
+        await keeping._drill()
+    archive.add(0, 2)
+    with pytest.raises(ConnectionError):
+        await keeping._drill()
