@@ -58,6 +58,7 @@ class Keeping:
         self._tell = tell
         self._access = access
         self._stored_access: dict[str, Any] | None = None
+        """What the place has. None: look there, because a file can get lost while the users stay the same."""
         self._faults: dict[str, str] = {}
         """What failed the last time, by what was tried."""
         self._tried_ms: dict[str, int] = {}
@@ -201,6 +202,7 @@ class Keeping:
     async def _verify(self) -> None:
         """Read and compare the newest chain, then delete what is too old."""
         started_ms = _now_ms()
+        self._stored_access = None
         listing = await asyncio.to_thread(self._archive.listing)
         self._is_in_doubt |= bool(listing.faults)
         # A store may fail for a moment: what it does not hand out counts as lost only in the next attempt.

@@ -9,6 +9,7 @@ from typing import Any, cast
 import orjson
 import pytest
 
+from raftdoc.backup.access import FOLDER, access_at, store_access
 from raftdoc.backup.chains import Chain
 from raftdoc.backup.manifest import MANIFEST, ArchiveFault, Manifest
 from raftdoc.backup.schedule import Schedule
@@ -175,3 +176,23 @@ async def test_a_drill_that_has_failed_does_not_keep_the_next_ones_from_the_newe
     archive.add(0, 2)
     with pytest.raises(ConnectionError):
         await keeping._drill()
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_users_that_the_place_has_lost_are_written_again_after_a_verification(
+    tmp_path: Path, *, is_damaged: bool
+) -> None:
+    """They may not change for years, and a rule of the bucket may delete old files."""
+    archive, access = SmallArchive(Folder(tmp_path)), {"users": [{"name": "ada"}]}
+    archive.add(0, 1)
+    store_access(archive.target, access, 1)
+    keeping = Keeping(cast(AsyncClient, None), archive, Schedule(), access=lambda: access)
+    await keeping._store_access()
+    (name,) = archive.target.files(FOLDER)
+    if is_damaged:
+        archive.target.write(name, b"{}")
+    else:
+        archive.target.delete(name)
+    await keeping._verify()
+    await keeping._store_access()
+    assert access_at(archive.target, None)[0]["users"] == access["users"]
