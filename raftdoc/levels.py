@@ -87,6 +87,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "databases: the command BEGIN_LIFE, behind a log that has lost its end",
                 "backups: the commands SET_BACKUP and NOTE_BACKUP",
                 "access: the commands SET_USER, SET_ROLE, ADD_TOKEN and DROP_ACCESS",
+                "access: if there is no room for a token, it takes the place of the one that has expired first",
                 "updates: the refusal of a failed `test` in a JSON Patch says so",
                 "updates: the refusal of a reserved name in a patch says what it is reserved for",
                 "updates: the text of a refusal is the same in every version of Python",

@@ -1,6 +1,7 @@
 """Secrets that programs send in the place of a password: `Authorization: Bearer ...`.
 
-    rdt_...   a token: random, shown once, kept as a hash in the catalog until it is deleted, also if it has expired
+    rdt_...   a token: random, shown once, kept as a hash in the catalog until it is deleted; one that has expired may
+              also go to make room
     rds_...   a session: signed with a key that every node of the cluster has, and stored nowhere
     rdc_...   proof that somebody has the cluster's secret: how nodes join a locked cluster, and how an operator gets
               in who has lost every password

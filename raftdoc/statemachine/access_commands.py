@@ -6,6 +6,7 @@ These records decide who gets in. The apply of a group never depends on them, so
 from __future__ import annotations
 
 from collections.abc import Mapping
+from heapq import nsmallest
 from typing import Any, Final, TypeVar
 
 from raftdoc.access.roles import grants_of_role
@@ -79,13 +80,18 @@ def add_token(target: CatalogSlice, command: Command) -> Outcome:
     if known is not None:
         # The same command again, after its answer was lost, does not create a second token.
         return Outcome(OK if known.hash == token_hash else "conflict", data=access.number, time_ms=time_ms)
-    if len(access.tokens) >= TOKENS_MAX:
+    is_full = len(access.tokens) >= TOKENS_MAX
+    replaced = _first_expired(access, time_ms) if is_full else []
+    if is_full and not replaced:
         return Outcome("limit_reached", time_ms=time_ms)
     missing = _missing_role(access, roles or ())
     if missing is not None:
         return Outcome("role_not_found", data=missing, time_ms=time_ms)
     record = TokenRecord(name, user, token_hash, roles, expires_ms, time_ms)
-    changed = AccessState(access.number + 1, access.users, access.roles, {**access.tokens, name: record})
+    tokens = {**_without(access.tokens, *replaced), name: record}
+    changed = AccessState(access.number + 1, access.users, access.roles, tokens)
+    for token in replaced:
+        target.set_access(changed, AccessKind.TOKEN, token, None)
     target.set_access(changed, AccessKind.TOKEN, name, record)
     return Outcome(OK, created=True, data=changed.number, time_ms=time_ms)
 
@@ -119,6 +125,12 @@ def drop_access(target: CatalogSlice, command: Command) -> Outcome:
         changed = AccessState(number, access.users, access.roles, _without(access.tokens, name))
     target.set_access(changed, kind, name, None)
     return Outcome(OK, data=number, time_ms=time_ms)
+
+
+def _first_expired(access: AccessState, time_ms: int) -> list[str]:
+    """Return the name of the token that has expired first, if one has. Only one: a clock may be ahead."""
+    ends = [(token.expires_ms, token.name) for token in access.tokens.values() if token.expires_ms is not None]
+    return [name for end_ms, name in nsmallest(1, ends) if end_ms <= time_ms]
 
 
 def _missing_role(access: AccessState, roles: tuple[str, ...]) -> str | None:

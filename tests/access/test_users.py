@@ -68,6 +68,20 @@ async def test_one_token_too_many_is_not_refused_as_one_that_exists(
     assert refused.json()["detail"] == "a cluster can have at most 10000 tokens"
 
 
+async def test_a_new_token_takes_the_room_of_the_one_that_has_expired_first(
+    world: World, locked: Ask, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.statemachine.access_commands.TOKENS_MAX", 3)
+    database = world.database("n1")
+    for name, expires_ms in (("a", 2), ("b", 1), ("c", None)):
+        request = database.own_request(world.request().deadline_ns)
+        await database.accounts.add_token(request, name, "ada", roles=None, expires_ms=expires_ms)
+    for name, status, left in (("d", 201, "acd"), ("e", 201, "cde"), ("f", 409, "cde")):
+        assert (await locked("PUT", f"/v1/tokens/{name}", {}, by="ada")).status == status
+        tokens = (await locked("GET", "/v1/tokens", by="ada")).json()["tokens"]
+        assert [token["name"] for token in tokens] == list(left)
+
+
 @pytest.mark.parametrize(("kind", "name"), [("user", "bob"), ("role", "clerk")])
 async def test_a_put_that_may_only_create_leaves_what_has_the_name(locked: Ask, kind: str, name: str) -> None:
     path = f"/v1/{kind}s/{name}"
