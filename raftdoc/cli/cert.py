@@ -106,7 +106,7 @@ def run_init(arguments: argparse.Namespace) -> int:
 
 
 def run_issue(arguments: argparse.Namespace) -> int:
-    from raftdoc.tls.store import Refused, Store
+    from raftdoc.tls.store import NEW_CA, Refused, Store
 
     if arguments.client and arguments.host:
         arguments.command_parser.error("--host belongs to --node: users have no hosts")
@@ -123,6 +123,8 @@ def run_issue(arguments: argparse.Namespace) -> int:
     hosts = f" as {', '.join(made.hosts)}" if made.hosts else ""
     print(f"{store.certificate(name)}: valid until {_day(made.ends_s)}{hosts}")
     print(f"{store.key(name)}: its secret key")
+    if made.days_left(now_s) < days - 1:
+        complain(f"{store.ca} expires on that day, and no certificate outlives its CA. {NEW_CA}")
     return 0
 
 

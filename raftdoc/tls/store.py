@@ -13,6 +13,7 @@ from raftdoc.tls.contexts import UnusableFile, server_context
 CA: Final = "ca"
 LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 """Every node can also be reached from its own machine."""
+NEW_CA: Final = "Replace the CA: `raftdoc cert init --dir DIR` makes a new one"
 PRIVATE: Final = 0o600
 PUBLIC: Final = 0o644
 
@@ -63,16 +64,16 @@ class Store:
         """Write the certificate and the key of a node. If it replaces one, and no hosts are given, it keeps those.
 
         Raises:
-            Refused: see `make_ca`; or there is no CA to issue it.
+            Refused: see `make_ca`; or there is no CA to issue it, or it has expired.
         """
-        authority = self._authority(node, replaces=replaces)
+        authority = self._authority(node, now_s, replaces=replaces)
         if replaces and not hosts and self.certificate(node).exists():
             hosts = read_certificates(self.certificate(node).read_bytes())[0].hosts
         return self._write(node, authority.issue_for_node(node, (*hosts, *LOOPBACK), now_s=now_s, days=days))
 
     def issue_for_client(self, name: str, *, now_s: float, days: int, replaces: bool = False) -> Certificate:
         """Write the certificate and the key of a user; raises as `issue_for_node`."""
-        authority = self._authority(name, replaces=replaces)
+        authority = self._authority(name, now_s, replaces=replaces)
         try:
             return self._write(name, authority.issue_for_client(name, now_s=now_s, days=days))
         except ValueError as error:
@@ -110,17 +111,21 @@ class Store:
             faults.append(str(error))
         return faults
 
-    def _authority(self, name: str, *, replaces: bool) -> Authority:
+    def _authority(self, name: str, now_s: float, *, replaces: bool) -> Authority:
         if name == CA:
             raise Refused(f"{CA!r} is the name of the CA itself")
         if not replaces:
             self._check_free(name, ": --replace does that")
         try:
-            return Authority(Pair(self.ca.read_bytes(), self.key(CA).read_bytes()))
+            pair = Pair(self.ca.read_bytes(), self.key(CA).read_bytes())
+            authority, own = Authority(pair), read_certificates(pair.certificate)[0]
         except FileNotFoundError as error:
             raise Refused(f"there is no {error.filename}: `raftdoc cert init` makes a CA") from None
         except ValueError as error:
             raise Refused(f"{self.ca} cannot issue certificates: {error}") from None
+        if now_s > own.ends_s:
+            raise Refused(f"{self.ca} cannot issue certificates: {own.fault(now_s)}. {NEW_CA}")
+        return authority
 
     def _check_free(self, name: str, remedy: str = "") -> None:
         for file in (self.certificate(name), self.key(name)):

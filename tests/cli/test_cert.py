@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import stat
+import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from raftdoc.cli.main import main
+from raftdoc.limits import S_PER_DAY
 from raftdoc.tls.certificates import read_certificates
+from raftdoc.tls.store import Store
 
 Cert = Callable[..., tuple[int, str, str]]
 
@@ -97,3 +100,21 @@ def test_show_tells_what_is_wrong(issued: Path, cert: Cert, tmp_path: Path) -> N
         "n2.crt: it was not issued by ca.crt",
     ):
         assert fault in told, told
+
+
+@pytest.mark.parametrize("who", ["--node", "--client"])
+def test_a_ca_that_has_expired_issues_nothing(cert: Cert, tmp_path: Path, who: str) -> None:
+    store = Store(tmp_path / "certs")
+    store.make_ca("old", now_s=time.time() - 13 * S_PER_DAY, days=10)
+    code, _, errors = cert("issue", who, "n1", "--replace")
+    assert code == 1
+    assert "it expired 3 days ago. Replace the CA" in errors
+    assert not store.certificate("n1").exists()
+
+
+def test_a_certificate_that_ends_early_with_its_ca_says_so(cert: Cert) -> None:
+    assert cert("init", "--days", "20")[0] == 0
+    assert cert("issue", "--node", "n1", "--days", "10")[::2] == (0, "")
+    code, _, errors = cert("issue", "--node", "n1", "--replace")
+    assert code == 0
+    assert "no certificate outlives its CA" in errors
