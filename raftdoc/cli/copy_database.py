@@ -39,7 +39,8 @@ with a pause of seconds: stop its writes, wait until the copy is `up to date` as
 start it there.
 
 If the cluster of --to is locked, run `raftdoc login --url URL` for it first: --user and RAFTDOC_TOKEN are only for the
-cluster that the database comes from.
+cluster that the database comes from. A login ends after twelve hours, and a copy that follows cannot go on after that.
+For a longer one, use tokens: `raftdoc login --help` says where that of the other cluster goes.
 
 Exit code 0: it is copied. 1: a cluster refused, or the copy differs.
 """
@@ -130,18 +131,30 @@ async def _copy(arguments: argparse.Namespace, progress: Progress) -> None:
         AsyncClient(urls_of(arguments), options_of(arguments)) as source,
         AsyncClient(urls_of(there), options_of(there)) as target,
     ):
-        try:
-            await target.databases()
-        except LoginRequired as error:
-            raise CannotRun(refusal(there, error)) from None
+        await _check_login(target, there)
         new = NewDatabase(target, arguments.name)
-        taking, count = await fill(
-            source, arguments.database, new, progress, arguments.parts, is_followed=arguments.follow
-        )
-        progress.say("")
-        tell(f"{arguments.name}: {counted(count, 'document')}, as {arguments.database} was a moment ago")
-        if arguments.follow:
-            await follow(taking, new, progress)
+        try:
+            taking, count = await fill(
+                source, arguments.database, new, progress, arguments.parts, is_followed=arguments.follow
+            )
+            progress.say("")
+            tell(f"{arguments.name}: {counted(count, 'document')}, as {arguments.database} was a moment ago")
+            if arguments.follow:
+                await follow(taking, new, progress)
+        except LoginRequired:
+            # The login of either cluster may have ended meanwhile.
+            await _check_login(target, there)
+            raise
+
+
+async def _check_login(client: AsyncClient, arguments: argparse.Namespace) -> None:
+    """Raise CannotRun, with what helps, if a cluster does not let the command in."""
+    from raftdoc.client.errors import LoginRequired
+
+    try:
+        await client.databases()
+    except LoginRequired as error:
+        raise CannotRun(refusal(arguments, error)) from None
 
 
 async def fill(

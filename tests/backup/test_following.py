@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
 from typing import Any, cast
 
 import orjson
@@ -12,11 +13,12 @@ from raftdoc.backup.manifest import HOME, WHOLE
 from raftdoc.backup.records import Record, parse_record
 from raftdoc.cli import copy_database
 from raftdoc.cli.backup_taking import End, Taking
+from raftdoc.cli.main import main
 from raftdoc.cli.new_database import NewDatabase
 from raftdoc.cli.progress import Progress
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import NotFound
+from raftdoc.client.errors import LoginRequired, NotFound
 from raftdoc.ids import Index
 from raftdoc.statemachine.change_log import end_of
 
@@ -115,3 +117,24 @@ async def test_indexes_follow_though_changes_come_without_a_pause(
     assert sent_when_aligned == [3]
     assert not copy.sent_when_complete, "the changes do not wait for a build"
     assert "up to date" not in "".join(capsys.readouterr())
+
+
+def test_a_copy_names_the_cluster_whose_login_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ended = []
+
+    async def databases(_: AsyncClient) -> None:
+        if ended:
+            raise LoginRequired("the session has ended")
+
+    async def fill(*_: Any, **__: Any) -> None:
+        ended.append(True)
+        raise LoginRequired("the session has ended")
+
+    monkeypatch.setattr(AsyncClient, "databases", databases)
+    monkeypatch.setattr(copy_database, "fill", fill)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setenv("RAFTDOC_TOKEN", "rdt_valid")
+    assert main(["copy", "shop", "shop", "--url=http://127.0.0.1:7298", "--to=http://127.0.0.1:7299"]) != 0
+    assert "raftdoc login --url=http://127.0.0.1:7299" in capsys.readouterr().err
