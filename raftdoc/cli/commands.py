@@ -9,9 +9,9 @@ import shlex
 import shutil
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raftdoc.api.protocol.periods import period_of
 from raftdoc.errors import shown
@@ -75,6 +75,12 @@ def complain(*lines: str) -> None:
     """Write lines to standard error, where there are any."""
     if lines:
         print(*(f"raftdoc: {line}" for line in lines), sep="\n", file=sys.stderr, flush=True)
+
+
+def first_fault(problem: Mapping[str, Any] | None) -> Mapping[str, Any]:
+    """Return the first of the `errors` of a problem, such as `{"line": 3, "detail": ...}`; empty if it has none."""
+    faults: Sequence[Mapping[str, Any]] = (problem or {}).get("errors") or [{}]
+    return faults[0]
 
 
 def tell(line: str) -> None:

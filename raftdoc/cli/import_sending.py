@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
+from raftdoc.cli.commands import first_fault
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Hint, Notes
 from raftdoc.cli.files.reading import Reading
@@ -281,7 +282,7 @@ class Import:
         except InvalidRequest as error:
             if error.code == KEY_REUSED:
                 return None
-            place = ((error.problem or {}).get("errors") or [{}])[0]
+            place = first_fault(error.problem)
             # Of the batch; the caller knows lines of the file.
             number, detail = place.get("line"), place.get("detail", error.detail)
             if error.code == TooLarge.code and (number is not None or len(batch) == 1):

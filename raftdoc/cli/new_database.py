@@ -21,7 +21,7 @@ import orjson
 from raftdoc.backup.manifest import ArchiveFault, StoredCollection
 from raftdoc.backup.records import REMOVING, Record
 from raftdoc.cli.backup_taking import RESTORING, definition_of, read_checksums
-from raftdoc.cli.commands import complain
+from raftdoc.cli.commands import complain, first_fault
 from raftdoc.cli.progress import Progress
 from raftdoc.client.options import CallOptions
 from raftdoc.document import check_id, id_key
@@ -472,7 +472,7 @@ def naming_too_large(collection: str, records: Sequence[Record]) -> Iterator[Non
     try:
         yield
     except InvalidRequest as error:
-        place = ((error.problem or {}).get("errors") or [{}])[0]
+        place = first_fault(error.problem)
         if error.code != TooLarge.code or "line" not in place:
             raise
         raise ArchiveFault(
