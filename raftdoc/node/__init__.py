@@ -10,7 +10,7 @@ The duties of the host of a Node:
 4. `on_fatal` must end the process: a replica in an unknown state must not continue.
 
     node = Node(...); node.start(LogWriter(...)); node.add_replica(replica, record)
-    node.propose(replica, Proposal(command, waiter, deadline_ns)); outcome = await waiter
+    outcome = await node.propose_here(replica, command, deadline_ns)   # or `propose`, with a waiter of the caller
     await node.read_barrier(replica, deadline_ns)            # then read replica.machine at once, without awaiting
 
 The node does not route, retry or parse, and does not know what a database is.

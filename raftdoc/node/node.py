@@ -46,6 +46,7 @@ from raftdoc.node.staleness import Staleness
 from raftdoc.raft import LogMark, Ready, RoleChange
 from raftdoc.raft.messages import HardState, Message, ReadIndexRequest, ReadIndexResponse
 from raftdoc.statemachine.commands import refuse_early
+from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
 from raftdoc.transport.transport import Transport
 from raftdoc.wire.messages import (
@@ -245,6 +246,17 @@ class Node:
         else:
             replica.proposals.add(proposal)
             self.touch(replica)
+
+    def propose_here(
+        self, replica: Replica, command: bytes, deadline_ns: int, *, is_patient: bool = False
+    ) -> asyncio.Future[Outcome]:
+        """Propose a command on this node, and return its future outcome: see `propose`.
+
+        The command is never sent to another leader, and never sent again.
+        """
+        waiter: asyncio.Future[Outcome] = self._loop.create_future()
+        self.propose(replica, Proposal(command, waiter, deadline_ns), is_patient=is_patient)
+        return waiter
 
     def forward(self, peer: NodeId, group: GroupId, proposal: Proposal) -> None:
         """Send a command to the leader of its group; same answer as `propose`.

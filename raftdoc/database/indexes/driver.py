@@ -21,7 +21,6 @@ from raftdoc.limits import (
     NS_PER_MS,
 )
 from raftdoc.node.node import Node
-from raftdoc.node.proposals import Proposal
 from raftdoc.node.replica import Replica
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -119,7 +118,5 @@ class IndexDriver:
     def _start(self, replica: Replica, command: bytes, *, is_patient: bool = False) -> asyncio.Future[Outcome]:
         # A step that failed is still to be done according to the state: the next round finds it, on the node that leads
         # then.
-        waiter: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         deadline_ns = self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
-        self._node.propose(replica, Proposal(command, waiter, deadline_ns), is_patient=is_patient)
-        return waiter
+        return self._node.propose_here(replica, command, deadline_ns, is_patient=is_patient)

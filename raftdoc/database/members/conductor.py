@@ -26,7 +26,6 @@ from raftdoc.errors import NOT_NOW, NoLeader
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
-from raftdoc.node.proposals import Proposal
 from raftdoc.raft import MembershipChange
 from raftdoc.sharding import (
     Change,
@@ -45,7 +44,6 @@ from raftdoc.sharding import (
 from raftdoc.sharding.steps import CAUGHT_UP
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import GroupRecord
-from raftdoc.statemachine.outcome import Outcome
 from raftdoc.wire.messages import GroupAnswer
 
 log = logging.getLogger("raftdoc.database")
@@ -191,9 +189,8 @@ class Conductor:
         replica = await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
         if self._directory.catalog.nodes[node].state != before:
             return
-        outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        self._node.propose(replica, Proposal(commands.set_node_state(node, state), outcome, deadline_ns))
-        if (await outcome).is_ok:
+        outcome = await self._node.propose_here(replica, commands.set_node_state(node, state), deadline_ns)
+        if outcome.is_ok:
             log.info("node changed node=%s state=%s", node, state)
 
     # Groups -----------------------------------------------------------------------------------------
