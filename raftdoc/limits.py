@@ -92,7 +92,7 @@ DATABASES_MAX: Final = 256
 PARTS_MAX: Final = 64
 """Of one database."""
 GROUPS_MAX: Final = 1024
-"""Of all databases: a home group for each, and one for each part. A new part that would exceed it is refused."""
+"""Of all databases: a home group for each, and one for each part."""
 NODE_GROUPS_MAX: Final = 500
 """What a new database with parts may bring a node to, if a setting does not say otherwise: idle, 15 % of a core."""
 REPLICAS: Final = 3

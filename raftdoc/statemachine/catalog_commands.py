@@ -56,7 +56,7 @@ def create_database(target: CatalogSlice, command: Command) -> Outcome:
         return Outcome(OK if is_same else "conflict", data=known.group, time_ms=time_ms)
     replica_count = more[0] if more else REPLICAS
     parts = more[1] if len(more) > 1 else ()
-    if len(target.databases) >= DATABASES_MAX or (parts and _group_count(target) + len(parts) >= GROUPS_MAX):
+    if len(target.databases) >= DATABASES_MAX or _group_count(target) + 1 + len(parts) > GROUPS_MAX:
         return Outcome("limit_reached", time_ms=time_ms)
     if parts and (crowd := _crowd(target, [replicas, *(nodes for nodes, _ in parts)], more[2])):
         return Outcome("limit_reached", data={"detail": crowd}, time_ms=time_ms)

@@ -239,6 +239,15 @@ def test_groups_of_parts_are_limited() -> None:
     assert catalog.one(_database("small")).is_ok
 
 
+def test_a_database_without_parts_counts_against_the_limit_of_groups() -> None:
+    catalog = Catalog()
+    count, rest = divmod(GROUPS_MAX - 1, PARTS_MAX + 1)
+    catalog.run(*[_spread(f"d{number}", PARTS_MAX) for number in range(count)], _spread("rest", rest - 1))
+    last, over, again = catalog.run(_database("last"), _database("over"), _database("last"))
+    assert (last.code, over.code, again.code) == ("ok", "limit_reached", "ok")
+    assert len(catalog.machine.groups) == GROUPS_MAX
+
+
 def test_no_database_with_parts_brings_a_node_more_groups_than_it_may_have() -> None:
     catalog = Catalog()
     assert catalog.one(_spread("shop", 2, node_groups_max=3)).is_ok
