@@ -1,6 +1,8 @@
 """The effect of the commands about users, roles and tokens.
 
 These records decide who gets in. The apply of a group never depends on them, so they cannot make replicas differ.
+
+Invariant: a cluster with users has an administrator. So a command searches for one only if it may take one away.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from collections.abc import Mapping
 from heapq import nsmallest
 from typing import Any, Final, TypeVar
 
-from raftdoc.access.roles import grants_of_role
+from raftdoc.access.roles import grants_of_role, may_administrate
 from raftdoc.limits import ROLES_MAX, TOKENS_MAX, USERS_MAX
 from raftdoc.statemachine.access_records import (
     AccessState,
@@ -49,7 +51,8 @@ def set_user(target: CatalogSlice, command: Command) -> Outcome:
         life=record.life if keys is None else number,
     )
     changed = AccessState(number, {**access.users, name: record}, access.roles, access.tokens)
-    if not changed.has_administrator():
+    is_needed = not access.users or (known is not None and access.is_administrator(known))
+    if is_needed and not changed.is_administrator(record) and not changed.has_administrator():
         return Outcome("last_administrator", time_ms=time_ms)
     target.set_access(changed, AccessKind.USER, name, record)
     return Outcome(OK, created=known is None, data=number, time_ms=time_ms)
@@ -65,7 +68,8 @@ def set_role(target: CatalogSlice, command: Command) -> Outcome:
         return Outcome("limit_reached", time_ms=time_ms)
     record = RoleRecord(name, grants, time_ms if known is None else known.created_ms)
     changed = AccessState(access.number + 1, access.users, {**access.roles, name: record}, access.tokens)
-    if access.users and not changed.has_administrator():
+    is_needed = known is not None and may_administrate(access.grants_of_roles[name])
+    if is_needed and access.users and not changed.has_administrator():
         return Outcome("last_administrator", time_ms=time_ms)
     target.set_access(changed, AccessKind.ROLE, name, record)
     return Outcome(OK, created=known is None, data=changed.number, time_ms=time_ms)
@@ -111,7 +115,7 @@ def drop_access(target: CatalogSlice, command: Command) -> Outcome:
         users = _without(access.users, name)
         orphans = [token.name for token in access.tokens.values() if token.user == name]
         changed = AccessState(number, users, access.roles, _without(access.tokens, *orphans))
-        if not changed.has_administrator():
+        if access.is_administrator(access.users[name]) and not changed.has_administrator():
             return Outcome("last_administrator", time_ms=time_ms)
         for token in orphans:
             target.set_access(changed, AccessKind.TOKEN, token, None)

@@ -93,9 +93,13 @@ class AccessState:
         """Return everything that a user is granted, by roles and directly."""
         return grants_of(user.roles, read_grants(user.grants_json), self.grants_of_roles)
 
+    def is_administrator(self, user: UserRecord) -> bool:
+        """Return whether a user can log in with a password and administrate the cluster."""
+        return user.keys is not None and may_administrate(self.grants_of(user))
+
     def has_administrator(self) -> bool:
-        """Return whether anybody can log in with a password and administrate the cluster."""
-        return any(user.keys is not None and may_administrate(self.grants_of(user)) for user in self.users.values())
+        """Return whether any user is an administrator. This may read the grants of all users, which takes long."""
+        return any(map(self.is_administrator, self.users.values()))
 
 
 def read_grants(grants_json: bytes) -> tuple[Grant, ...]:

@@ -2,7 +2,30 @@
 
 from __future__ import annotations
 
+import pytest
+
+from raftdoc.access.passwords import PasswordKeys
+from raftdoc.statemachine import commands
 from raftdoc.statemachine.access_records import AccessState, RoleRecord, UserRecord
+from raftdoc.statemachine.commands import AccessKind
+
+from .test_catalog_machine import Catalog
+
+READS = b'[{"database":"shop","verbs":["read"]}]'
+
+
+def _set_user(name: str, *roles: str, grants: bytes | None = None) -> bytes:
+    keys = PasswordKeys(b"salt", 1, b"stored", b"server")
+    return commands.set_user(name, keys=keys, roles=roles, grants=grants, must_exist=False)
+
+
+def _apply(command: bytes, *, others_grants: bytes) -> str:
+    """Return the code of a command after a restart: then the administrator `root` is the last of the users."""
+    catalog = Catalog()
+    roles = commands.set_role("chief", b'[{"verbs":["admin"]}]'), commands.set_role("clerk", READS)
+    users = _set_user("root", "chief"), _set_user("ada", grants=others_grants), _set_user("bob", "clerk")
+    assert all(outcome.is_ok for outcome in catalog.run(*roles, *users))
+    return Catalog(catalog.engine).one(command).code
 
 
 def test_only_the_roles_that_are_asked_for_are_read() -> None:
@@ -14,3 +37,29 @@ def test_only_the_roles_that_are_asked_for_are_read() -> None:
     access = AccessState(1, {"ada": UserRecord("ada", (), ("chief",), b"[]", 0, 1)}, roles)
     assert access.has_administrator()
     assert access.grants_of_roles.get("missing") is None
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        _set_user("new", "read"),
+        _set_user("bob", "write"),
+        _set_user("root", "chief", "read"),
+        commands.set_role("new", READS),
+        commands.set_role("clerk", b"[]"),
+        commands.drop_access(AccessKind.USER, "bob"),
+    ],
+    ids=["new user", "other user", "administrator", "new role", "other role", "dropped user"],
+)
+def test_a_change_that_leaves_the_administrators_reads_no_other_user(command: bytes) -> None:
+    """To read ten thousand users for each change held the loop of every node for up to a second."""
+    assert _apply(command, others_grants=b"to read this fails") == "ok"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [_set_user("root", "read"), commands.set_role("chief", READS), commands.drop_access(AccessKind.USER, "root")],
+    ids=["user", "role", "dropped user"],
+)
+def test_the_last_administrator_stays_among_other_users(command: bytes) -> None:
+    assert _apply(command, others_grants=READS) == "last_administrator"
