@@ -13,7 +13,7 @@ from raftdoc.cli.commands import complain
 from raftdoc.cli.connection import options_of, urls_of
 from raftdoc.client.call import path_of
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import Conflict, NotFound
+from raftdoc.client.errors import Conflict, InvalidRequest, NotFound, Refused
 from raftdoc.client.options import CallOptions
 from raftdoc.client.values import encode
 
@@ -25,20 +25,19 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
 
     Raises:
         ArchiveFault: there is nothing, or nobody who could go on: the cluster is open.
+        Refused: the first refusal of a role, a user or a token, after all others were set.
     """
     state, before = access_at(target, arguments.at)
+    refusals: list[Refused] = []
     async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
         me = (await client.whoami())["user"]
         if me is None:
             raise ArchiveFault("create an administrator first, with `raftdoc user add NAME --role root`, and log in")
-        for role in state["roles"]:
-            await _put(client, ("roles", role.pop("name")), role)
-        users = [user for user in state["users"] if user["name"] != me]
-        for user in users:
-            await _put(client, ("users", user.pop("name")), user)
-        tokens = [token for token in state["tokens"] if await _has_token(client, token)]
+        roles = [role for role in state["roles"] if await _put(client, "role", role, refusals)]
+        users = [user for user in state["users"] if user["name"] != me and await _put(client, "user", user, refusals)]
+        tokens = [token for token in state["tokens"] if await _has_token(client, token, refusals)]
         schedules = [each for each in state["schedules"] if await _has_schedule(client, each)]
-    counts = f"{len(state['roles'])} roles, {len(users)} users, {len(tokens)} tokens, {len(schedules)} schedules"
+    counts = f"{len(roles)} roles, {len(users)} users, {len(tokens)} tokens, {len(schedules)} schedules"
     print(f"{counts}, as they were at {shown_time(state['time_ms'])}")
     if before and arguments.at is None:
         # A new cluster may have written its own there already.
@@ -46,22 +45,19 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
     without = [user for user in users if "keys" not in user]
     if without:
         complain(f"{len(without)} users have no password, because these backups are not encrypted: set new ones")
+    if refusals:
+        # The schedules run again, so the newest copy will soon be one without what was refused.
+        complain(f"not all was restored: to try again, use --at {shown_time(state['time_ms'])}")
+        raise refusals[0]
 
 
-async def _has_token(client: AsyncClient, token: dict[str, Any]) -> bool:
+async def _has_token(client: AsyncClient, token: dict[str, Any], refusals: list[Refused]) -> bool:
     """Make a token valid again, unless it has expired or there is another one of its name; return whether it is."""
-    name, expires_ms = token.pop("name"), token.pop("expires_ms")
+    expires_ms = token.pop("expires_ms")
     ttl_ms = None if expires_ms is None else expires_ms - time.time_ns() // 1_000_000
     if ttl_ms is not None and ttl_ms < TTL_MS_MIN:
         return False
-    try:
-        await _put(client, ("tokens", name), token | {"ttl_ms": ttl_ms})
-    except Conflict as error:
-        if error.code != "conflict":
-            raise
-        complain(f"there is another token {name}: it stays")
-        return False
-    return True
+    return await _put(client, "token", token | {"ttl_ms": ttl_ms}, refusals)
 
 
 async def _has_schedule(client: AsyncClient, schedule: dict[str, Any]) -> bool:
@@ -78,7 +74,20 @@ async def _has_schedule(client: AsyncClient, schedule: dict[str, Any]) -> bool:
     return True
 
 
-async def _put(client: AsyncClient, path: tuple[str, str], settings: dict[str, Any]) -> None:
-    """Say what is to be there afterwards: to do it twice changes nothing."""
+async def _put(client: AsyncClient, kind: str, record: dict[str, Any], refusals: list[Refused]) -> bool:
+    """Set a role, a user or a token, and return whether the cluster took it. To do it twice changes nothing.
+
+    A refusal is told and added to `refusals`: one record must not keep all later ones from coming back.
+    """
+    name = record.pop("name")
     terms: dict[str, Any] = {"is_write": True, "key": None, "is_repeatable": True}
-    await client.call("PUT", path_of(*path), CallOptions(), body=encode(settings), **terms)
+    try:
+        await client.call("PUT", path_of(f"{kind}s", name), CallOptions(), body=encode(record), **terms)
+    except (Conflict, InvalidRequest, NotFound) as error:
+        if kind == "token" and error.code == "conflict":
+            complain(f"there is another token {name}: it stays")
+        else:
+            complain(f"the {kind} {name} is not restored: {error.detail}")
+            refusals.append(error)
+        return False
+    return True

@@ -1,0 +1,53 @@
+"""`raftdoc backup restore-users` brings back all that the cluster takes, and names the rest."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+from raftdoc.api.server import HttpServer
+from raftdoc.backup.access import store_access
+from raftdoc.backup.target import Folder
+from raftdoc.cli.backup_users import restore_users
+from raftdoc.cli.connection import add_connection
+from raftdoc.client.errors import Refused
+from raftdoc.limits import OPTIONS_BYTES_MAX
+
+from .conftest import PASSWORD, Ask
+
+
+async def test_a_user_who_is_refused_is_named_and_keeps_no_other_from_coming_back(
+    ask: Ask,
+    serve: Callable[[str], Awaitable[HttpServer]],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """The administrator of a new cluster takes a place. Grants that filled a request have no room beside the keys."""
+    monkeypatch.setattr("raftdoc.statemachine.access_commands.USERS_MAX", 2)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    await ask("PUT", "/v1/users/ada", {"password": PASSWORD, "roles": ["root"]})
+    monkeypatch.setenv("RAFTDOC_TOKEN", (await ask("POST", "/v1/login", by="ada")).json()["session"])
+    long = [{"database": "shop", "verbs": {"read": {"filter": {"a": "x" * OPTIONS_BYTES_MAX}}}}]
+    users = [{"name": "long", "grants": long}, {"name": "bob"}, {"name": "late"}]
+    tokens = [
+        {"name": f"of-{user}", "user": user, "hash": digit * 64, "expires_ms": None}
+        for user, digit in (("late", "1"), ("bob", "2"))
+    ]
+    target = Folder(tmp_path)
+    store_access(target, {"roles": [], "users": users, "tokens": tokens, "schedules": []}, 5)
+    parser = argparse.ArgumentParser()
+    add_connection(parser)
+    arguments = parser.parse_args(["--url", f"http://127.0.0.1:{(await serve('n1')).port}"])
+    arguments.at = None
+    with pytest.raises(Refused):
+        await restore_users(arguments, target)
+    assert [token["name"] for token in (await ask("GET", "/v1/tokens", by="ada")).json()["tokens"]] == ["of-bob"]
+    out, err = capsys.readouterr()
+    assert out.startswith("0 roles, 1 users, 1 tokens, 0 schedules")
+    for what in ("user long", "user late", "token of-late"):
+        assert f"the {what} is not restored" in err
+    assert "to try again, use --at 1970-01-01T00:00:00.005Z" in err
