@@ -1,6 +1,6 @@
 """Every bound of the system, in one table, with its unit in its name.
 
-A bound that an operator may change is a setting of `server/config`, whose default stands here.
+A bound that an operator may change is a setting of `server/settings.py`, whose default stands here.
 """
 
 from __future__ import annotations
