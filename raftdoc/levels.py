@@ -59,6 +59,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "peers: calls, so that a node without a replica of a database reaches one that has it",
                 "idempotency: callers' own keys stay their time, and are refused when there is no room for more",
                 "idempotency: a caller's own key that is free again meets nothing that is left of its earlier request",
+                "idempotency: a caller's own key is free when it has expired, even if its record is not forgotten yet",
                 "idempotency: the commands of bulks and updates record what the whole is and how far it came",
                 "idempotency: ids made for the lines of a bulk with a key rise in their order",
                 "updates: a bulk that reads or writes much is done with several commands, instead of in part",

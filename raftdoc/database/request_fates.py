@@ -32,7 +32,7 @@ from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.statemachine.catalog_machine import CatalogMachine
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome, RequestRecord, Whole
-from raftdoc.statemachine.requests import PART_MARK, uuid7_time_ms
+from raftdoc.statemachine.requests import PART_MARK, has_expired, uuid7_time_ms
 from raftdoc.statemachine.service import is_claim
 from raftdoc.statemachine.update_steps import MISSING, decode_results
 
@@ -123,7 +123,7 @@ class RequestFates:
             if (uuid7_time_ms(key) or machine.request_horizon_ms + 1) <= machine.request_horizon_ms:
                 raise error_of("key_expired", {})
             raise NotFound("request", key)
-        if record.expires_ms <= self._time_ms() and uuid7_time_ms(key) is None:
+        if has_expired(record, self._time_ms()):
             # An idle group forgets it only with its next entry, and that may be of another request with this key.
             raise NotFound("request", key)
         if is_claim(record.outcome.data):

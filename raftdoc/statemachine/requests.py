@@ -5,8 +5,8 @@ log time, or one more than the last ticket if that is higher, so the order is th
 first forgets records that have expired by its log time or exceed the bounds, the oldest first and at most
 FORGET_PER_ENTRY_MAX. So every replica forgets the same ones, and does little work even if many have expired at once.
 
-A record that should be forgotten, but still exists, still answers. So an idle group needs entries if it has more such
-records than its next entry forgets (`Requests.is_overdue`).
+A record that should be forgotten, but still exists, still answers, unless it is of a caller's own key and has expired.
+An idle group needs entries if it has more such records than its next entry forgets (`Requests.is_overdue`).
 
 There are two kinds of key. A key that is a UUIDv7 contains its time. All forgotten keys of this kind are at or below
 the horizon. So an unknown key at or below the horizon may have been used, and is refused. An unknown key above it was
@@ -19,14 +19,15 @@ All other keys are callers' own. If such a record were forgotten early, the writ
 needed, the record moves to an order of its own (DEDUP_KEPT), and stays until it expires. When that order is full, new
 keys of this kind are refused, except those derived from a known key: requests that have begun can continue.
 
-A caller may use its own key for another request after it was forgotten. If a request has several commands, the first
-one is forgotten first. The remaining records then do not answer the new request, which replaces them with its own.
+A caller may use its own key for another request after it has expired. If a request has several commands, the first
+one expires first. The remaining records then do not answer the new request, which replaces them with its own.
 
 If a command answers with a large document, the document is stored apart from its record (ANSWER), with an order of
 forgetting of its own (ANSWER_EXPIRY). If the document was forgotten before its record, a retry learns that the write
 was done and that the document is gone.
 
-At level 1 these two orders do not exist: keys of both kinds are forgotten early, and large answers are refused.
+At level 1 these two orders do not exist: keys of both kinds are forgotten early, and large answers are refused. Every
+record answers there until it is forgotten.
 """
 
 from __future__ import annotations
@@ -96,6 +97,11 @@ def uuid7_time_ms(key: str) -> int | None:
     return None if match is None else int(match[1] + match[2], 16)
 
 
+def has_expired(record: RequestRecord, time_ms: int) -> bool:
+    """Return whether a record is of a caller's own key, and its time is over. The group may still have it."""
+    return record.expires_ms <= time_ms and uuid7_time_ms(record.key) is None
+
+
 class Requests:
     """The records of one machine. Memory has only the oldest few places, read ahead. The rest is in the engine."""
 
@@ -127,7 +133,7 @@ class Requests:
         stored = staged.get(record_key)
         if stored is not None:
             known = _decode(key, stored)
-            if staged.progress.feature_level < KEEPING_LEVEL or not self._is_left_over(known, staged.get):
+            if staged.progress.feature_level < KEEPING_LEVEL or not self._is_free(known, staged):
                 return self._replay(known, fingerprint, staged)
         refusal = self._refuse_new(key, staged)
         if refusal is not None:
@@ -138,12 +144,7 @@ class Requests:
             outcome = refused.outcome
         expires_ms = staged.time_ms + retention_ms
         record = RequestRecord(key, fingerprint, outcome, expires_ms, Whole(*whole[0]) if whole else None)
-        if stored is None:
-            self._remember(staged, record, record_key)
-        else:
-            # It also takes over the place in the order of forgetting: see `_forget_record`.
-            _remove(staged, record_key)
-            _put(staged, record_key, _encode(record))
+        self._remember(staged, record, record_key, replaces=stored is not None)
         return outcome
 
     def forget(self, staged: Staged) -> None:
@@ -169,15 +170,29 @@ class Requests:
         self._kept.commit(staged.kept)
         self._answers.commit(staged.answers)
 
+    def _is_free(self, record: RequestRecord, staged: Staged) -> bool:
+        """Return whether a key can be used again, although its record is not forgotten yet."""
+        if self._is_left_over(record, staged.get):
+            return True
+        if not has_expired(record, staged.time_ms):
+            return False
+        # Safety: a retry with a shorter retention may have done a later command. That counts as long as the first one.
+        first = self._first(record, staged.get)
+        return first is None or has_expired(first, staged.time_ms) or record.outcome.time_ms < first.outcome.time_ms
+
+    def _first(self, record: RequestRecord, get: Callable[[bytes], bytes | None]) -> RequestRecord | None:
+        """Return the record of the key from which that of a record was derived."""
+        first_key, mark, _ = record.key.partition(PART_MARK)
+        stored = get(self._keys.dedup(first_key)) if mark else None
+        return None if stored is None else _decode(first_key, stored)
+
     def _is_left_over(self, record: RequestRecord, get: Callable[[bytes], bytes | None]) -> bool:
         """Return whether a record belongs to an earlier request than the one that now has the caller's key."""
-        first_key, mark, part = record.key.partition(PART_MARK)
-        stored = get(self._keys.dedup(first_key)) if mark else None
-        if stored is None:
+        first = self._first(record, get)
+        if first is None:
             return False
-        first = _decode(first_key, stored)
         # At level 1, the commands of a bulk have no order.
-        has_order = first.whole is not None or PART_MARK in part or _is_chunk(first.outcome)
+        has_order = first.whole is not None or record.key.count(PART_MARK) > 1 or _is_chunk(first.outcome)
         return has_order and record.outcome.time_ms < first.outcome.time_ms
 
     def _forget_recent(self, staged: Staged) -> None:
@@ -271,7 +286,7 @@ class Requests:
         document = staged.get(self._keys.ticketed(KeyKind.ANSWER, record.answer_ticket, record.key))
         return outcome._replace(data={**outcome.data, "document": document, "is_forgotten": document is None})
 
-    def _remember(self, staged: Staged, record: RequestRecord, record_key: bytes) -> None:
+    def _remember(self, staged: Staged, record: RequestRecord, record_key: bytes, *, replaces: bool) -> None:
         progress, ticket = staged.progress, _next_ticket(staged)
         is_counted = progress.feature_level >= KEEPING_LEVEL
         document = _large_document(record.outcome) if is_counted else None
@@ -280,6 +295,11 @@ class Requests:
             data = {**record.outcome.data, "document": None}
             record = record._replace(outcome=record.outcome._replace(data=data), answer_ticket=ticket)
         value = _encode(record)
+        if replaces:
+            # It also takes over the place in the order of forgetting: see `_forget_record`.
+            _remove(staged, record_key)
+            _put(staged, record_key, value)
+            return
         _put(staged, record_key, value)
         byte_count = len(record_key) + len(value) if is_counted else None
         self._line_up(staged, ticket, record.key, record.expires_ms, byte_count)
@@ -309,7 +329,7 @@ class Requests:
         """Forget the record of an expired place. If a later request has replaced the record, give that a place."""
         _, key = ticketed_parts(place.key)
         record_key = self._keys.dedup(key)
-        if PART_MARK in key:
+        if PART_MARK in key or uuid7_time_ms(key) is None:
             value = _stored(staged, record_key)
             expires_ms = _decode(key, value).expires_ms
             if expires_ms > place.expires_ms:

@@ -388,3 +388,19 @@ async def test_the_answer_to_an_out_of_nothing_tells_the_state_that_has_its_coll
     request = world.request()
     await write(world, {"$out": "empty"}, [], request=request)
     assert request.indexes
+
+
+async def test_an_out_under_an_expired_key_exchanges_unique_values_although_older_keys_stay_longer(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The retention was lowered, and a group forgets its keys in the order of their writes."""
+    database = world.database("n1")
+    await database.create_collection(world.request(key="older"), "shop", "ranks", {"whole": True})
+    await database.create_index(world.request(), "shop", "ranks", {"fields": {"sku": 1}, "unique": True})
+    monkeypatch.setattr("raftdoc.database.outputs.outputs.ATOMIC_STEPS_MAX", 4)
+    for skus in ("xyz12", "yxz12", "xyz12"):
+        request, documents = world.request(), [{"_id": id, "sku": sku} for id, sku in enumerate(skus)]
+        request.idempotency = Idempotency("nightly", bytes(16), retention_ms=0)
+        written = await write(world, {"$out": "ranks"}, documents, request=request)
+        found, _ = await find(database, world.request(), "shop", "ranks", {})
+        assert (found, written.replayed) == (documents, False)

@@ -456,8 +456,8 @@ def test_records_of_one_millisecond_are_forgotten_in_the_order_of_the_log() -> N
     assert kept == ["m", "b"]
 
 
-def test_forgetting_is_bounded_per_entry_and_a_record_still_there_still_answers() -> None:
-    runner = _runner(requests_max=10_000)
+def test_forgetting_is_bounded_per_entry_and_a_record_still_there_still_answers_at_level_1() -> None:
+    runner = _runner(requests_max=10_000, level=1)
     total = FORGET_PER_ENTRY_MAX + 10
     runner.run(*(_put(f"k{number}", retention_ms=1) for number in range(total)))
     last = f"k{total - 1}"
@@ -465,6 +465,37 @@ def test_forgetting_is_bounded_per_entry_and_a_record_still_there_still_answers(
     assert _record_count(runner) == (10, 10)
     assert not runner.one(_put(last), time_ms=HOUR_MS).replayed
     assert _record_count(runner) == (1, 1)
+
+
+@pytest.mark.parametrize("is_uuid", [False, True])
+def test_forgetting_is_bounded_per_entry_and_of_expired_keys_only_a_uuid7_still_answers(is_uuid: bool) -> None:
+    runner, last = _runner(requests_max=10_000), uuid7(500) if is_uuid else "last"
+    runner.run(*(_put(key, retention_ms=1) for key in [*map(str, range(FORGET_PER_ENTRY_MAX + 9)), last]))
+    assert runner.one(_put(last), time_ms=HOUR_MS).replayed is is_uuid
+    assert _record_count(runner) == (10, 10)
+
+
+@pytest.mark.parametrize("requests_max", [0, 1000])
+def test_own_key_that_expires_behind_an_older_one_is_free_and_then_stays_its_new_time(requests_max: int) -> None:
+    runner = _runner(requests_max)
+    runner.one(commands.put("c", "a", b'{"_id":"a","t":"%b"}' % (b"x" * INLINE_BYTES_MAX)))
+    runner.run(_put("older", id_="b"), _put("k", id_="b", retention_ms=1))
+    again = commands.modify("c", STEP, [CHANGE], answer=Answer.AFTER, idempotency=Idempotency("k", bytes(16), HOUR_MS))
+    first = runner.one(again, time_ms=9_000)
+    assert (first.code, first.replayed) == ("ok", False)
+    assert len(list(runner.engine.scan(*KEYS.kind_range(KeyKind.ANSWER)))) == 1
+    replay = runner.one(again, time_ms=HOUR_MS + 8_999)
+    assert (replay.replayed, replay.data["document"]) == (True, first.data["document"])
+    assert _record_count(runner) == (1, 1)
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+    runner.run(time_ms=HOUR_MS + 9_000)
+    assert _record_count(runner) == (0, 0)
+
+
+def test_later_command_with_a_shorter_retention_answers_as_long_as_the_first_of_its_request() -> None:
+    runner, later = _runner(), _put(f"k{PART_MARK}1", retention_ms=1)
+    runner.run(_put("k"), later)
+    assert runner.one(later, time_ms=HOUR_MS).replayed
 
 
 @pytest.mark.parametrize("requests_max", [1, 10_000])

@@ -194,7 +194,9 @@ class Outputs:
         byte_count = sum(item.byte_count for item in taken)
         if len(steps) > ATOMIC_STEPS_MAX or byte_count > ATOMIC_BATCH_BYTES_MAX:
             await self._bulk(progress, output, taken, "", bytes_max)
-        else:
+            return
+        # The key of the step may be answered as that of an earlier step, which has not written these.
+        while progress.place != ALL:
             await progress.commit([TransactionWrite(output.collection, item) for item in steps], ALL)
 
     async def _bulk(
