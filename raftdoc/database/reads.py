@@ -21,6 +21,7 @@ from raftdoc.node.replica import READ_US, Replica
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.open_transactions import OpenTransactions
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
+from raftdoc.statemachine.requests import has_expired
 
 SeeCommitted: TypeAlias = Callable[[Request, Replica, Sequence[bytes]], Awaitable[bool]]
 GetLater: TypeAlias = Callable[[Request, str, str, DocumentId], Awaitable[StoredDocument | None]]
@@ -126,7 +127,10 @@ class Reads:
     def has_outcome_here(self, request: Request, database: str, key: str) -> bool | None:
         """Return whether this node knows an outcome under an idempotency key; None if it has no replica."""
         replica = self._replica_here(request, database)
-        return None if replica is None else database_machine(replica).request_outcome(key) is not None
+        if replica is None:
+            return None
+        record = database_machine(replica).request_outcome(key)
+        return record is not None and not has_expired(record, self._node.passed_time_ms())
 
     def _replica_here(self, request: Request, database: str) -> Replica | None:
         """Return this node's replica of a database with one part, or of the part that the request is for."""

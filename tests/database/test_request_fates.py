@@ -358,3 +358,18 @@ async def test_idle_parts_forget_more_keys_than_one_entry_does_so_a_bulk_under_a
         await nightly()
         stored = [await get(database, world.request(), "shop", "c", number) for number in range(8)]
         assert [each and orjson.loads(each.body)["n"] for each in stored] == [2] * 8
+
+
+@pytest.mark.parametrize("multi", [False, True])
+async def test_update_under_an_expired_key_tells_its_refusal_although_its_idle_group_still_has_the_key(
+    multi: bool,
+) -> None:
+    clock = LateClock()
+    async with World(1, clock=clock) as world:
+        await world.create("shop")
+        await fill(world, 1, n=1)
+        wanted = {"filter": {"$expr": {"$abs": "$n"}}, "update": {"$set": {"n": "text"}}, "multi": multi}
+        await change(world, key="nightly", **wanted)
+        clock.days = 2
+        with pytest.raises(RaftdocError, match="needs a number"):
+            await change(world, key="nightly", **wanted)
