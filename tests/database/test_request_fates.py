@@ -373,3 +373,18 @@ async def test_update_under_an_expired_key_tells_its_refusal_although_its_idle_g
         clock.days = 2
         with pytest.raises(RaftdocError, match="needs a number"):
             await change(world, key="nightly", **wanted)
+
+
+async def test_upsert_of_many_that_a_taken_id_refuses_is_finished() -> None:
+    async with World(1) as world:
+        await world.create("shop")
+        await fill(world, 1)
+        wanted = {"filter": {"n": 7}, "update": {"$set": {"m": 1}}, "upsert": True, "multi": True, "new_id": 0}
+        refusals = []
+        for _ in range(2):
+            with pytest.raises(DuplicateKey) as refused:
+                await change(world, key="k", **wanted)
+            refusals.append((refused.value.detail, refused.value.key, refused.value.outcome))
+            told = await fate(world, "n1")
+            assert (told.is_finished, told.outcome.code) == (True, "duplicate_key")
+        assert refusals[0] == refusals[1]

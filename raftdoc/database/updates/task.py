@@ -376,8 +376,7 @@ class UpdateTask:
         return error_of(code, {"collection": self._collection}, told)
 
     async def _upsert(self) -> tuple[Resume, list[bytes]]:
-        """Insert the upserted document. If a document with this id was created in the meantime, raise DuplicateKey,
-        unless the filter matches it."""
+        """Insert the upserted document. If a document has its id, that is a refusal, unless the filter matches it."""
         step, id_ = self._plan.upsert_step()
         resume = self._resume(None, [id_key(id_)], (), is_last=True)
         resume = resume._replace(upserted=encode_json(id_), upserts=False)
@@ -386,7 +385,15 @@ class UpdateTask:
             try:
                 outcome = await self._write(self._chunk_command([step], resume, key, Mode.ATOMIC))
             except (PreconditionFailed, DuplicateKey) as error:
-                if await self._is_in_the_way(error, id_):
+                try:
+                    is_in_the_way = await self._is_in_the_way(error, id_)
+                except DuplicateKey as taken:
+                    if key is None:
+                        raise
+                    # The chunk before has recorded that a document is still to be made.
+                    refused = [RefusedUpdate(id_, taken)]
+                    return await self._send_chunk([], self._resume(None, [], refused, is_last=True), key, refused)
+                if is_in_the_way:
                     # Nothing was decided under the key: what is found now is recorded in its place.
                     self._number = number
                     self._search.restart()
