@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
+import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.outputs.outputs import Outputs
+
 from .conftest import Api
-from .wire import Answer
+from .wire import Answer, Wire
 
 SALES, REPORT = "/v1/dbs/shop/collections/sales", "/v1/dbs/shop/collections/report"
 TOTALS = [{"$group": {"_id": "$sku", "qty": {"$sum": "$qty"}}}]
@@ -100,3 +104,23 @@ async def test_explain_writes_nothing(sales: Api) -> None:
 
 async def test_a_pipeline_that_only_reads_takes_no_key(sales: Api) -> None:
     assert (await run(sales, *TOTALS, Idempotency_Key="k")).status == 400
+
+
+async def test_retry_of_an_out_in_several_steps_doubles_no_document_while_the_first_attempt_goes_on(
+    sales: Api, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both attempts have seen the old documents before one of them writes, and the new ones have no ids."""
+    replace_slowly, both = Outputs._replace_slowly, asyncio.Barrier(2)
+
+    async def together(*arguments: Any) -> None:
+        await both.wait()
+        await replace_slowly(*arguments)
+
+    monkeypatch.setattr("raftdoc.database.outputs.outputs.ATOMIC_STEPS_MAX", 1)
+    monkeypatch.setattr(Outputs, "_replace_slowly", together)
+    stages = {"$sort": {"qty": 1}}, {"$project": {"_id": 0}}, {"$out": "report"}
+    body, headers = orjson.dumps({"pipeline": stages}), {"Idempotency_Key": "k", "Content_Type": "application/json"}
+    attempts = [call("POST", f"{SALES}/aggregate", body, **headers) for call in (sales, wire.call)]
+    answers = await asyncio.gather(*attempts)
+    assert [answer.status for answer in answers] == [200, 200]
+    assert [document["qty"] for document in await report(sales)] == list(range(6))

@@ -21,7 +21,7 @@ from raftdoc.api.protocol.exchange import JSON, NDJSON, Call, Handler, Reply, Re
 from raftdoc.api.protocol.parsing import Parser
 from raftdoc.api.protocol.request_fields import accepted_media
 from raftdoc.api.resources.documents import checked_name
-from raftdoc.api.resources.generated_ids import IdSource
+from raftdoc.api.resources.generated_ids import IdSource, derived_line_id
 from raftdoc.api.resources.query_parameters import find_body
 from raftdoc.api.resources.transactions import read_pending
 from raftdoc.api.settings import HttpSettings
@@ -29,7 +29,7 @@ from raftdoc.database.access.audit import Audit
 from raftdoc.database.access.permits import reads_all
 from raftdoc.database.cancellation import Cancellation, told_if_cancelled
 from raftdoc.database.outputs.asked import Output, split_output
-from raftdoc.document import encode_json
+from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import AccessDenied, Fatal, InvalidRequest, RaftdocError
 from raftdoc.limits import BODY_DEPTH_MAX, NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.query.plans.position_token import decode_position
@@ -134,12 +134,19 @@ class Queries:
             stats = answer.stats
             # It goes on if its client goes.
             call.channel.watch(None)
-            written = await outputs.write(
-                call.request, output, answer.documents, new_id=lambda _: self._ids.next_id(), bytes_max=bytes_max
-            )
+            new_id = partial(self._new_id, call, output)
+            written = await outputs.write(call.request, output, answer.documents, new_id=new_id, bytes_max=bytes_max)
         reply = self._whole(call, FindAnswer([], None, stats))
         outcome = Outcome("ok", replayed=written.replayed, time_ms=written.time_ms)
         return reply._replace(fields=reply.fields + replay_fields(call, outcome, self._retention_ms))
+
+    def _new_id(self, call: Call, output: Output, position: int) -> DocumentId:
+        """Return the id of a document that a pipeline has returned without one."""
+        key = call.request.idempotency
+        if key is None or output.name != "$out":
+            return self._ids.next_id()
+        # Safety: each attempt writes all of a large result, and a retry may come while the first one still writes.
+        return derived_line_id(key.key, call.path, position, b"")
 
     async def get_many(self, call: Call) -> Reply:
         request = await self._request(call, requests.parse_get_many)
