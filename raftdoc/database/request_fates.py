@@ -172,7 +172,7 @@ def _told(request: Request, database: str | None, record: RequestRecord | None) 
 def _with_found_revision(fate: Fate) -> Fate:
     """Return the outcome of a change that home has decided for a part with the revision of its document."""
     data = fate.outcome.data
-    if not isinstance(data, dict) or not data.get("answer", b"").startswith(OWN_ANSWER):
+    if not isinstance(data, dict) or not data.get("answer", b"").startswith(OWN_ANSWER) or not data["results"]:
         return fate
     return fate._replace(outcome=fate.outcome._replace(revision=decode_results(data["results"])[-1].revision))
 

@@ -424,7 +424,8 @@ class FakeBackend:
         if (database, key) not in self.records:
             raise NotFound("request", key)
         record = self.records[database, key][0]
-        return fate_of_one(record) if record.whole is None else fate_of_bulk(record, [])
+        fate = fate_of_one(record) if record.whole is None else fate_of_bulk(record, [])
+        return fate._replace(fingerprint=record.fingerprint)
 
     # The cluster ----------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from typing import Any
 import orjson
 import pytest
 import pytest_asyncio
-from world import World
+from world import LateClock, World
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.access.accounts import UserChange
@@ -604,3 +604,27 @@ async def test_a_file_does_not_take_the_key_of_another_request_that_was_refused(
             await database.create_document(world.request(key="k"), "shop", "orders", 1, b'{"_id":1}')
         with pytest.raises(KeyReused):
             await put(world, "film", SMALL, identify=lambda digest: Idempotency("k", digest[:16]))
+
+
+async def test_a_key_that_expires_while_it_is_looked_up_does_not_answer_for_another_file(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = LateClock()
+    async with World(1, clock=clock) as world:
+        await world.create("shop")
+        database = world.database("n1")
+        commit = database.commit_transaction
+
+        async def commit_later(*arguments: Any, **options: Any) -> BulkResult:
+            clock.days = 2
+            return await commit(*arguments, **options)
+
+        def identify(digest: bytes) -> Idempotency:
+            return Idempotency("k", digest[:16])
+
+        first = await put(world, "film", SMALL, identify=identify)
+        monkeypatch.setattr(database, "commit_transaction", commit_later)
+        with pytest.raises(KeyReused):
+            await put(world, "film", b"other", identify=identify)
+        for _ in range(2):
+            assert (await put(world, "film", SMALL, identify=identify)).file == first.file

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import nullcontext
 from itertools import count
 from typing import Any
 
 import orjson
 import pytest
 import pytest_asyncio
-from world import World
+from world import LateClock, World
 
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.outputs.asked import split_output
@@ -23,6 +24,7 @@ from raftdoc.errors import (
     DeadlineExceeded,
     DuplicateKey,
     InvalidQuery,
+    KeyReused,
     OutcomeUnknown,
     RaftdocError,
     UpdateRefused,
@@ -404,3 +406,18 @@ async def test_an_out_under_an_expired_key_exchanges_unique_values_although_olde
         written = await write(world, {"$out": "ranks"}, documents, request=request)
         found, _ = await find(database, world.request(), "shop", "ranks", {})
         assert (found, written.replayed) == (documents, False)
+
+
+@pytest.mark.parametrize("print_of", [b"", b"another"], ids=["retry", "another request"])
+async def test_a_key_that_expires_while_it_is_looked_up_is_not_answered_as_a_new_write(print_of: bytes) -> None:
+    clock, stage = LateClock(), {"$out": "report"}
+
+    async def expire() -> None:
+        clock.days = 2
+
+    async with World(1, clock=clock) as world:
+        await world.create("shop")
+        await write(world, stage, [{"_id": "a"}], key="k")
+        request, store = world.request(key="k", print_of=print_of), Shaky(world.database("n1"), 0, expire)
+        with pytest.raises(KeyReused) if print_of else nullcontext():
+            assert (await write(world, stage, [{"_id": "b"}], request=request, store=store)).replayed

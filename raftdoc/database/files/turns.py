@@ -149,17 +149,17 @@ class Turns:
         fate = await fate_of(self._store, self.step(request), database, key.key)
         if fate is None:
             return key, None
-        keyed = key._replace(key=fate.key)
+        if fate.fingerprint != key.fingerprint:
+            raise error_of(KeyReused.code, {})
         if not fate.outcome.is_ok:
-            if fate.fingerprint != key.fingerprint:
-                raise error_of(KeyReused.code, {})
             number = int(fate.key.removeprefix(key.key).removeprefix(PART_MARK) or 0)
             return key._replace(key=attempt_key(key.key, number + 1)), None
-        # A transaction that does nothing: it is answered as the one that had the key, or refused.
-        asked = replace(self.step(request), idempotency=keyed)
-        told = await self._store.commit_transaction(asked, database, [], [], bytes_max=DOCUMENT_BYTES_MAX, answer=None)
+        # A transaction that does nothing: it is answered as the one that had the key, or refused. If the key has just
+        # expired, it takes the place of that one.
+        asked, kept = replace(self.step(request), idempotency=key._replace(key=fate.key)), fate.outcome.data["answer"]
+        told = await self._store.commit_transaction(asked, database, [], [], bytes_max=DOCUMENT_BYTES_MAX, answer=kept)
         request.take_in(asked)
-        answer = orjson.loads(fate.outcome.data["answer"])
+        answer = orjson.loads(kept)
         file = None if answer["file"] is None else file_of(answer["file"])
         return None, Written(file, answer["is_new"], True, told.time_ms)
 

@@ -9,13 +9,14 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from raftdoc.database.outcomes import applied
+from raftdoc.database.outcomes import applied, error_of
 from raftdoc.database.outputs.asked import Output
+from raftdoc.database.request_fates import Fate
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, fate_of
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.document import encode_json
-from raftdoc.errors import OutcomeUnknown
+from raftdoc.errors import KeyReused, OutcomeUnknown
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.requests import PART_MARK
 
@@ -71,11 +72,12 @@ class Progress:
         key = self._request.idempotency
         if key is None:
             return None
-        if await fate_of(self._store, self.step(), self._output.database, key.key) is None:
+        if await self._fate(key) is None:
             if self._output.is_fed_back:
                 await self.find()
             return None
-        return await self._commit_nothing(key)
+        # If the key has expired since it was looked up, this is still an answer to a retry.
+        return (await self._commit_nothing(key))._replace(replayed=True)
 
     async def find(self) -> None:
         """Learn which steps are done.
@@ -83,19 +85,19 @@ class Progress:
         Raises:
             OutcomeUnknown: another attempt has done some, and the pipeline returns something else for the others now.
         """
-        is_ours, attempt = False, self._attempt
+        is_first, attempt = True, self._attempt
         while (key := self._key(self._number + 1)) is not None:
-            fate = await fate_of(self._store, self.step(), self._output.database, key.key)
+            fate = await self._fate(key)
             if fate is None:
                 break
             self._number += 1
             if not fate.outcome.is_ok:
                 # It was refused as a whole.
                 continue
-            if not is_ours:
-                # Nothing tells whose step it was but the use of its key.
-                await self._commit_nothing(key)
-                is_ours = True
+            if is_first:
+                # The answer then tells a state that has the steps.
+                await self._commit_nothing(key, fate.outcome.data["answer"])
+                is_first = False
             answer = orjson.loads(fate.outcome.data["answer"])
             self.place, self.written, attempt = bytes.fromhex(answer["place"]), answer["written"], answer["attempt"]
         if self._output.is_fed_back and attempt != self._attempt and self.place != ALL:
@@ -143,11 +145,22 @@ class Progress:
         with applied():
             return await self._commit_nothing(key)
 
-    async def _commit_nothing(self, key: Idempotency) -> Written:
+    async def _fate(self, key: Idempotency) -> Fate | None:
+        """Return what was decided under a key.
+
+        Raises:
+            KeyReused: it belongs to another request. Its use would not tell that if it expires meanwhile.
+        """
+        fate = await fate_of(self._store, self.step(), self._output.database, key.key)
+        if fate is not None and fate.fingerprint != key.fingerprint:
+            raise error_of(KeyReused.code, {})
+        return fate
+
+    async def _commit_nothing(self, key: Idempotency, answer: bytes | None = None) -> Written:
         """Use a key for a transaction without writes: it is answered as the one that had the key, or refused."""
         asked = replace(self.step(), idempotency=key)
         done = await self._store.commit_transaction(
-            asked, self._output.database, [], [], bytes_max=self._bytes_max, answer=None
+            asked, self._output.database, [], [], bytes_max=self._bytes_max, answer=answer
         )
         self._request.take_in(asked)
         return Written(done.replayed, done.time_ms)
