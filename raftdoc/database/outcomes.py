@@ -106,6 +106,11 @@ def applied() -> Iterator[None]:
         raise
 
 
+def earlier_ms(one_ms: int, other_ms: int) -> int:
+    """Return the earlier of the times of two commands; 0 stands for none. A key expires by the first of its request."""
+    return min(one_ms or other_ms, other_ms or one_ms)
+
+
 def error_of(code: str, names: dict[str, str], data: Any = None) -> RaftdocError:
     """Return the error for a code that apply decided; `data` is the data of the outcome."""
     if isinstance(data, dict) and "index" in data:

@@ -10,7 +10,7 @@ from typing import Any
 import orjson
 import pytest
 import pytest_asyncio
-from world import LateClock, World
+from world import LateClock, SteadyClock, World
 
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.request_fates import Fate
@@ -22,7 +22,7 @@ from raftdoc.document import id_key
 from raftdoc.errors import DuplicateKey, KeyExpired, NotFound, RaftdocError, UpdateRefused
 from raftdoc.ids import NodeId
 from raftdoc.levels import LEVEL_MAX
-from raftdoc.limits import MIB
+from raftdoc.limits import IDEMPOTENCY_RETENTION_MS, MIB
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.requests import FORGET_PER_ENTRY_MAX, RequestBounds
@@ -388,3 +388,32 @@ async def test_upsert_of_many_that_a_taken_id_refuses_is_finished() -> None:
             told = await fate(world, "n1")
             assert (told.is_finished, told.outcome.code) == (True, "duplicate_key")
         assert refusals[0] == refusals[1]
+
+
+class HastyClock(SteadyClock):
+    """It never tells the same time of day twice."""
+
+    _ahead_ms = 0
+
+    def wall_ms(self) -> int:
+        self._ahead_ms += 1
+        return super().wall_ms() + self._ahead_ms
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+@pytest.mark.parametrize("mode", [Mode.ORDERED, Mode.UNORDERED, None], ids=["ordered", "unordered", "update"])
+async def test_answer_has_the_time_of_its_first_command_from_which_the_key_expires(
+    options: dict[str, object], mode: Mode | None
+) -> None:
+    """Else `Idempotency-Expires` names a time at which a retry is done again."""
+    async with World(1, clock=HastyClock()) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", options)
+        await fill(world, STEPS_MAX + 1)
+        add = update_steps.change(ChangeKind.UPDATE, {"$inc": {"n": 1}})
+        items = [BulkItem(number, update_steps.update(id_key(number)), add, 0) for number in range(STEPS_MAX + 1)]
+        if mode is None:
+            done = await update(world, "n1")
+        else:
+            done = await database.write_bulk(world.request(key="k"), "shop", "c", items, mode=mode, bytes_max=MIB)
+        assert done.time_ms + IDEMPOTENCY_RETENTION_MS == (await fate(world, "n1")).expires_ms

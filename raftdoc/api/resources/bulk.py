@@ -31,6 +31,7 @@ from raftdoc.api.resources.documents import checked_name, created
 from raftdoc.api.resources.generated_ids import IdSource, derived_id, derived_line_id
 from raftdoc.api.settings import HttpSettings
 from raftdoc.database.cancellation import Cancellation
+from raftdoc.database.outcomes import earlier_ms
 from raftdoc.document import DocumentId, parse_document, with_id
 from raftdoc.document.document import ParsedDocument, check_text_length, text_room
 from raftdoc.errors import CATALOGUE, InvalidLine, InvalidRequest, RaftdocError, TooLarge
@@ -362,14 +363,14 @@ async def receive_lines(
 
 
 async def _sum_up(outcomes: Sequence[Outcome]) -> Outcome:
-    """Return one outcome for all: ok and replayed where every one is, at the latest of their times."""
+    """Return one outcome for all: ok and replayed where every one is, at the earliest of their times."""
     slices = Slices()
     code, replayed, time_ms = OK, True, 0
     for outcome in outcomes:
         if outcome.code != OK:
             code = outcome.code
         replayed = replayed and outcome.replayed
-        time_ms = max(time_ms, outcome.time_ms)
+        time_ms = earlier_ms(time_ms, outcome.time_ms)
         if slices.is_over():
             await slices.begin()
     return Outcome(code, replayed=replayed, time_ms=time_ms)

@@ -123,7 +123,7 @@ class PartBulks:
             results.update(zip(positions, pieces, strict=True))
         is_replayed = len(done) == len(answers) and all(answer.replayed for answer in done)
         in_order = [results[position] for position in range(len(items))]
-        return BulkResult(in_order, is_replayed, max(answer.time_ms for answer in done))
+        return BulkResult(in_order, is_replayed, min(answer.time_ms for answer in done))
 
     async def _do(
         self,

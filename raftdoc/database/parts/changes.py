@@ -42,7 +42,7 @@ def together_changed(answers: Sequence[Changed | BaseException], key: Idempotenc
         refused=sum(changed.refused for changed in done),
         errors=refused[:ERRORS_SHOWN_MAX],
         replayed=all(changed.replayed for changed in done),
-        time_ms=max(changed.time_ms for changed in done),
+        time_ms=min(changed.time_ms for changed in done),
     )
     if refused and not modified:
         raise refusal_of_all(whole, key)

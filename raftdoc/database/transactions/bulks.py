@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftdoc.database.access.permits import as_told
-from raftdoc.database.outcomes import NO_COLLECTION, result_of, result_of_items
+from raftdoc.database.outcomes import NO_COLLECTION, earlier_ms, result_of, result_of_items
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.database.transactions.asked import TransactionWrite
@@ -72,7 +72,7 @@ class JoinedBulks:
                 told = decode_results(outcome.data["results"])
                 done = done_count(told)
                 results += told[:done]
-                is_replayed, time_ms = is_replayed and outcome.replayed, max(time_ms, outcome.time_ms)
+                is_replayed, time_ms = is_replayed and outcome.replayed, earlier_ms(time_ms, outcome.time_ms)
                 if not mode.goes_on(results[-1].code):
                     return BulkResult(results, is_replayed, time_ms)
                 number += 1

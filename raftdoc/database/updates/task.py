@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.database.access.permits import reason_told
-from raftdoc.database.outcomes import applied, error_of
+from raftdoc.database.outcomes import applied, earlier_ms, error_of
 from raftdoc.database.requests import Request
 from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Found, Plan
@@ -94,7 +94,7 @@ class Changed:
     def note(self, outcome: Outcome) -> None:
         """Take in what is the same for all of one outcome: one that is no replay makes the whole none."""
         self.replayed = self.replayed and outcome.replayed
-        self.time_ms = max(self.time_ms, outcome.time_ms)
+        self.time_ms = earlier_ms(self.time_ms, outcome.time_ms)
         self.revision = max(self.revision, outcome.revision)
 
 

@@ -243,5 +243,5 @@ def _joined(sent: list[_Sent]) -> BulkResult:
     return BulkResult(
         [result for chunk in sent for result in chunk.results],
         all(chunk.error is None and chunk.outcome is not None and chunk.outcome.replayed for chunk in sent),
-        max(outcome.time_ms for outcome in outcomes),
+        min(outcome.time_ms for outcome in outcomes),
     )
