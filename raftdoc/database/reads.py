@@ -207,6 +207,8 @@ class Reads:
             other = self._node.replicas.get(group)
             # Other parts and databases are nothing to this read, and may have lost their leaders.
             if other is not None and group in (CATALOG_GROUP, replica.group):
+                if error := other.refusal_to_wait(index):
+                    raise error
                 await self._node.wait_applied(other, index, request.deadline_ns)
         if request.consistency == "stale":
             self.check_here(replica)

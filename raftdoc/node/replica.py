@@ -151,7 +151,7 @@ class Replica:
         if ready.entries:
             self.to_apply.extend(ready.entries)
         for context, index in ready.reads:
-            self.reads.confirmed(context, index)
+            self._confirm(context, index)
         if ready.failed_reads:
             error = NoLeader(f"group {self.group} has no leader that a quorum confirms", retry_after_ms=100)
             for context in ready.failed_reads:
@@ -183,9 +183,22 @@ class Replica:
 
     def confirm_reads(self, context: int, index: Index) -> bool:
         """Take that reads may be answered when index is applied; return whether nobody waits for that any more."""
-        self.reads.confirmed(context, index)
+        self._confirm(context, index)
         self.reads.applied(self.machine.applied_index)
         return not self.reads.applying
+
+    def _confirm(self, context: int, index: Index) -> None:
+        if error := self.refusal_to_wait(index):
+            self.reads.failed(context, error)
+        else:
+            self.reads.confirmed(context, index)
+
+    def refusal_to_wait(self, index: Index) -> Unavailable | None:
+        """Return why a read would wait for index until its deadline, and leave its client no time for another node."""
+        if not self.core.has_no_room_for(index):
+            return None
+        detail = "the disk of this node is full, so it lacks the newest writes: ask another node"
+        return Unavailable(detail, retry_after_ms=100)
 
     def tick(self, verdict: Verdict, now_ns: int, *, may_campaign: bool = True) -> None:
         """Let time pass for the core; answer whose deadline has passed."""

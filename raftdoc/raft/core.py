@@ -345,6 +345,10 @@ class Raft:
     def last_index(self) -> Index:
         return self._state.log.last_index
 
+    def has_no_room_for(self, index: Index) -> bool:
+        """Return whether the log ends before index, and a full disk keeps it from growing."""
+        return self._state.is_disk_full and index > self._state.log.last_index
+
     @property
     def log(self) -> LogView:
         return self._state.log

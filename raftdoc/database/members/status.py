@@ -123,7 +123,7 @@ class Status:
             missing.append("this node is not registered in the catalog yet")
         missing += [lack for replica in self._node.replicas.values() if (lack := self._lack_of(replica))]
         if missing and self._node.health.is_disk_full:
-            # Alone that is no reason: such a node goes on to answer reads.
+            # Alone that is no reason: such a node answers reads as long as it lacks no write.
             missing.insert(0, "the disk of this node is full")
         return missing
 
@@ -139,7 +139,8 @@ class Status:
         if told is None or core.commit_index == 0:
             return f"group {group} has not learned from its leader how far it is"
         lag = max(told, core.commit_index) - replica.machine.applied_index
-        return f"group {group} has {lag} entries to apply" if lag > READY_LAG_ENTRIES_MAX else ""
+        is_behind = lag > READY_LAG_ENTRIES_MAX or core.has_no_room_for(told)
+        return f"group {group} has {lag} entries to apply" if is_behind else ""
 
     def urls_of(self, record: DatabaseRecord | None) -> tuple[str, ...]:
         """Return the URLs of the nodes that have a database: its leader first, then who is connected.

@@ -1,0 +1,44 @@
+"""A node whose disk is full keeps nobody from using the others."""
+
+from __future__ import annotations
+
+import pytest
+from world import World
+
+from raftdoc.errors import Unavailable
+from raftdoc.ids import CATALOG_GROUP, NodeId
+
+
+@pytest.fixture(autouse=True)
+def _disks_are_looked_at_in_every_tick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.node.health.DISK_CHECK_INTERVAL_NS", 0)
+
+
+async def fill(world: World, id: NodeId) -> None:
+    world.members[id].files.capacity_bytes = 0
+    await world.until("it is known to be full", lambda: world.node(id).health.is_disk_full)
+
+
+async def test_a_full_node_that_lacks_writes_refuses_reads_at_once_and_is_not_ready() -> None:
+    async with World() as world:
+        await world.create()
+        leader = await world.leader()
+        leads_catalog = world.node(leader).replicas[CATALOG_GROUP].core.leader
+        full = next(id for id in world.ids if id not in (leader, leads_catalog))
+        database, had = world.database(full), world.members[full].files.capacity_bytes
+        assert await database.collections(world.request(), "shop") == []
+        await fill(world, full)
+        assert await database.collections(world.request(), "shop") == []
+
+        write, session = world.request(), world.request()
+        await database.put_document(write, "shop", "orders", "a", b"{}", if_match=None, if_none_match=False)
+        session.consistency, session.min_index = "stale", write.indexes
+        with pytest.raises(Unavailable, match="the disk of this node is full"):
+            await database.collections(session, "shop")
+        with pytest.raises(Unavailable, match="the disk of this node is full"):
+            await database.collections(world.request(), "shop")
+        await world.until("it is not ready", lambda: "the disk of this node is full" in database.readiness())
+
+        world.members[full].files.capacity_bytes = had
+        await world.until("it is ready", lambda: not database.readiness())
+        assert len(await database.collections(world.request(), "shop")) == 1
