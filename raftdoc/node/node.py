@@ -498,6 +498,7 @@ class Node:
                 self.staleness.heard(peer, message, now_ns)
             elif kind is ReplicaLoads:
                 self.loads.heard(peer, message)
+                self._hand_over_if_full(peer, now_ns)
             elif kind is Heartbeats:
                 self._take_beats(peer, message, now_ns)
             elif kind is HeartbeatResponses:
@@ -506,6 +507,18 @@ class Node:
                 self._services[kind](peer, group, message)
             else:
                 self._step(peer, group, message, now_ns)
+
+    def _hand_over_if_full(self, peer: NodeId, now_ns: int) -> None:
+        """Hand the groups that this node leads with a full disk to a peer that has room, and has caught up.
+
+        A core hands over only once, because it does not know who has room. It may have been elected again since then.
+        """
+        if not self.health.is_disk_full or not self.can_lead(peer):
+            return
+        for group, replica in self.replicas.items():
+            if replica.is_leader and (self.staleness.applied_index(peer, group) or 0) >= replica.core.commit_index:
+                replica.core.transfer(peer, now_ns)
+                self._touched[group] = replica
 
     def _take_beats(self, peer: NodeId, message: Heartbeats, now_ns: int) -> None:
         """Answer the heartbeats that say nothing new; step the others."""

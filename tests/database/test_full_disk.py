@@ -42,3 +42,23 @@ async def test_a_full_node_that_lacks_writes_refuses_reads_at_once_and_is_not_re
         world.members[full].files.capacity_bytes = had
         await world.until("it is ready", lambda: not database.readiness())
         assert len(await database.collections(world.request(), "shop")) == 1
+
+
+async def test_a_full_node_that_was_elected_again_hands_over_to_a_node_with_room() -> None:
+    async with World(count=2) as world:
+        cores = {id: world.node(id).replicas[CATALOG_GROUP].core for id in world.ids}
+        full, other = sorted(world.ids, key=lambda id: cores[id].leader != id)
+        had, term = world.members[other].files.capacity_bytes, cores[full].term
+        await fill(world, other)
+        # So it refuses to take over, and does not campaign: the leader steps down, and is elected again.
+        world.node(other).is_draining = True
+        await fill(world, full)
+        await world.until("it leads again", lambda: cores[full].leader == full and cores[full].term > term)
+        world.node(other).is_draining = False
+        world.members[other].files.capacity_bytes = had
+
+        def has_handed_over() -> bool:
+            world.node(other).tell_loads([full])
+            return cores[other].leader == other
+
+        await world.until("the node with room leads", has_handed_over, timeout_s=5)
