@@ -23,6 +23,7 @@ from raftdoc.database.files.keeper import NOTES_AT_ONCE
 from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, FILES, UPKEEP, StoredFile, file_of
 from raftdoc.database.files.turns import Turns, Written
 from raftdoc.database.files.upload import SENT_MAX
+from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.updates.plan import Wanted
@@ -30,6 +31,7 @@ from raftdoc.database.writes.bulk_writes import BulkResult
 from raftdoc.document import encode_json, parse_document
 from raftdoc.errors import (
     AccessDenied,
+    DeadlineExceeded,
     DuplicateKey,
     KeyReused,
     LimitReached,
@@ -628,3 +630,18 @@ async def test_a_key_that_expires_while_it_is_looked_up_does_not_answer_for_anot
             await put(world, "film", b"other", identify=identify)
         for _ in range(2):
             assert (await put(world, "film", SMALL, identify=identify)).file == first.file
+
+
+@pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
+async def test_an_upload_that_has_only_made_its_collections_is_not_applied(
+    content: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def too_late(*_: object) -> None:
+        raise DeadlineExceeded("the collection was made, but cannot be read in time")
+
+    async with World(1) as world:
+        await world.create("shop")
+        monkeypatch.setattr(Reads, "collection", too_late)
+        with pytest.raises(DeadlineExceeded) as failed:
+            await put(world, "a.png", content)
+        assert failed.value.outcome == "not_applied"

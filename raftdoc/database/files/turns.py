@@ -257,8 +257,14 @@ class Turns:
                 raise
             has_parts = bool((await self._store.database_info(self.step(request), database)).parts)
             # The one that is asked for comes last: so none is forgotten if this breaks off.
-            for collection in (CHUNKS, FILES, UPKEEP):
-                await self._make(request, database, collection, has_parts=has_parts)
+            try:
+                for collection in (CHUNKS, FILES, UPKEEP):
+                    await self._make(request, database, collection, has_parts=has_parts)
+            except RaftdocError as failure:
+                if failure.outcome == "applied":
+                    # That is true of a collection, but the client asks about its file.
+                    failure.outcome = "not_applied"
+                raise
 
     async def _make(self, request: Request, database: str, collection: str, *, has_parts: bool) -> None:
         options: dict[str, object] = {"whole": True} if has_parts and collection != CHUNKS else {}
