@@ -108,7 +108,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     except Unreachable as error:
         return unavailable(error)
     except RaftdocError as error:
-        complain(refusal(arguments, error))
+        made = "the cluster has made the change: only what came after it has failed"
+        complain(refusal(arguments, error), *([made] if error.outcome == "applied" else []))
         return os.EX_NOPERM if isinstance(error, LoginRequired | AccessDenied) else EXIT_BAD_NEWS
     except BrokenPipeError:
         # The reader of the output (a pager, head) has closed it. What the command found out is so all the same.

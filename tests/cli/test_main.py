@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.cli.main import COMMANDS, build_parser, main
+from raftdoc.client.errors import DeadlineExceeded
 from raftdoc.server.settings import SETTINGS
 from raftdoc.testing.cluster import hold_port
 
@@ -158,3 +159,15 @@ def test_dev_stdout_is_the_standard_output_and_not_the_file_that_it_leads_to() -
     assert parser.parse_args(["export", "shop", "orders", "/dev/stdout"]).file == "-"
     assert parser.parse_args(["files", "get", "shop", "a.txt", "/dev/stdout"]).target == "-"
     assert parser.parse_args(["files", "get", "shop", "a.txt"]).target is None
+
+
+@pytest.mark.parametrize("outcome", ["applied", "not_applied"])
+def test_an_error_behind_a_change_says_that_the_change_was_made(
+    outcome: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def too_late(*_: object) -> int:
+        raise DeadlineExceeded("too late", outcome=outcome)
+
+    monkeypatch.setattr("raftdoc.cli.main._run", too_late)
+    assert main(["token", "drop", "web"]) == 1
+    assert ("the cluster has made the change" in capsys.readouterr().err) == (outcome == "applied")
