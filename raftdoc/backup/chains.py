@@ -56,8 +56,10 @@ class _Way(NamedTuple):
     length: int
 
     @property
-    def rank(self) -> tuple[int, int]:
-        return self.last.until_ms, -self.length
+    def rank(self) -> tuple[int, int, int]:
+        # Safety: the time alone does not tell which is further. Backups can end in one second, and the time of a
+        # database stands still after its clocks were ahead.
+        return sum(self.last.positions.values()), self.last.until_ms, -self.length
 
     def chain(self) -> Chain:
         backups = []

@@ -68,6 +68,18 @@ def test_an_earlier_moment_does_not_come_back_in_the_place_of_the_last_one(archi
     assert archive.restored() == list(range(1, 9)), "it has what the damaged one had"
 
 
+def test_the_last_backup_comes_back_also_if_it_ends_at_the_time_of_the_one_before(tmp_path: Path) -> None:
+    """The end is known to the second, and the time of a database stands still after its clocks were ahead."""
+    archive = SmallArchive(Folder(tmp_path), step_ms=0)
+    base = archive.add(0, 2)
+    archive.add(2, 3, base=base)
+    archive.add(3, 3, base=base)
+    last = archive.add(3, 4, base=base)
+    assert archive.restored() == [1, 2, 3, 4]
+    prune(archive, archive.listing(), 2 * SPARE_MS, keep_ms=HOUR_MS)
+    assert archive.moment_at(None).chain.backups[-1] == last
+
+
 def test_what_was_deleted_just_before_all_documents_were_written_again_comes_back(tmp_path: Path) -> None:
     """The end of a backup is only known to the second. In that one, the backups before it are exact."""
     archive = SmallArchive(Folder(tmp_path), step_ms=100)
