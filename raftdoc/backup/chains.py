@@ -33,6 +33,16 @@ class Chain(NamedTuple):
         return self.backups[-1].until_ms
 
     @property
+    def rank_ms(self) -> int:
+        """The time by which it is compared with other chains."""
+        return max(self.until_ms, self.backups[0].rank_ms)
+
+    @property
+    def progress(self) -> int:
+        """Grows with every change of one database."""
+        return sum(self.backups[-1].positions.values())
+
+    @property
     def cluster(self) -> str:
         return self.backups[0].cluster
 
@@ -177,4 +187,16 @@ def moment_in(chain: Chain, time_ms: int | None) -> Moment:
 
 def newest(chains: Sequence[Chain]) -> Chain:
     """Return the chain that goes on the longest; of equal ones the one that begins last."""
-    return max(chains, key=lambda chain: (chain.until_ms, chain.from_ms))
+    return max(chains, key=lambda chain: (chain.rank_ms, chain.progress, chain.from_ms, chain.backups[0].name))
+
+
+def rank_behind(chains: Sequence[Chain], positions: Mapping[str, int]) -> int:
+    """Return the `rank_ms` that makes a new base, which ends at `positions`, newer than the chains before it.
+
+    Its own time may not do that: an earlier chain may end in the same second, or by clocks that were ahead.
+    """
+    if not chains:
+        return 0
+    last = newest(chains)
+    # If the positions have gone back, it is another database. Else the earlier chain may still go on, and overtake it.
+    return last.rank_ms + int(sum(positions.values()) < last.progress)

@@ -93,6 +93,8 @@ class Manifest(NamedTuple):
     """Of collections, in their order. `collections` has the names at the end."""
     changes: dict[str, Any] | None = None
     """The settings of a change log that stays on: `{"keep": "7d", "old": true}`. None: it follows its readers."""
+    rank_ms: int = 0
+    """Of a backup of all documents: among the chains, its own counts as ending no earlier. See `chains.rank_behind`."""
 
     @property
     def positions(self) -> dict[str, int]:

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import orjson
 
 import raftdoc
+from raftdoc.backup.archive import Archive
+from raftdoc.backup.chains import Chain, rank_behind
 from raftdoc.backup.manifest import HOME, WHOLE, Cut, Manifest, StoredCollection
 from raftdoc.backup.records import Record, parse_record, without_token
 from raftdoc.backup.renames import Rename
@@ -154,8 +156,10 @@ class Taking:
         """`is_lazy`: nothing is written if no document has changed."""
         base = None if follows is None else follows.base_name
         writer = BackupWriter(target, self._database, time.time_ns() // 1_000_000, base=base)
+        # Before the documents are read: what others write meanwhile may be newer.
+        earlier = (await asyncio.to_thread(Archive(target, self._database).listing)).chains if follows is None else []
         with writer.or_nothing():
-            terms = await self._read(writer, follows, end)
+            terms = await self._read(writer, follows, end, earlier)
         settings = terms["collections"], terms["changes"]
         is_news = writer.record_count > 0 or follows is None or settings != (follows.collections, follows.changes)
         if is_lazy and not is_news:
@@ -163,8 +167,13 @@ class Taking:
         # Who is cancelled here gives nothing up: the thread goes on, and its manifest needs all files.
         return await asyncio.to_thread(writer.finish, **terms)
 
-    async def _read(self, writer: BackupWriter, follows: Manifest | None, end: End | None) -> dict[str, Any]:
-        """Add the records up to an end, or all documents; return what the manifest says of them."""
+    async def _read(
+        self, writer: BackupWriter, follows: Manifest | None, end: End | None, earlier: list[Chain]
+    ) -> dict[str, Any]:
+        """Add the records up to an end, or all documents; return what the manifest says of them.
+
+        `earlier`: the chains that a backup of all documents is newer than.
+        """
         self.token = "" if follows is None else follows.token
         last_ms = 0 if follows is None else follows.until_ms
         # The end of the one before is by the clock of the node that was asked. The leader's may have been behind that.
@@ -201,6 +210,7 @@ class Taking:
             "behind": follows.positions if follows is not None and cuts else None,
             "renames": tuple(renames),
             "changes": end.changes,
+            "rank_ms": rank_behind(earlier, end.positions),
         }
 
     async def records_until(

@@ -198,3 +198,38 @@ async def test_a_reader_that_is_cancelled_while_a_piece_arrives_ends() -> None:
     cluster.reading = asyncio.create_task(read())
     with pytest.raises(asyncio.CancelledError):
         await cluster.reading
+
+
+class _Behind:
+    """A database without documents, whose time is behind the end of the backups that are there."""
+
+    def __init__(self, index: int) -> None:
+        self._index = index
+
+    async def call(self, method: str, path: str, *_: Any) -> Answer:
+        fields = {"Raftdoc-Index": f"7:{self._index}", "Date": formatdate(1, usegmt=True)}
+        info = {"group": 7, "created_ms": 0, "collections": [], "groups": [], "cluster_id": "x"}
+        return Answer(200, fields, orjson.dumps(info))
+
+    async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+        yield b'{"op":"ready","at":"0:0","token":"1"}\n{"op":"end","at":"0:0","token":"2"}\n'
+
+
+async def test_all_documents_that_were_written_last_come_back_whatever_the_time_of_earlier_backups(
+    tmp_path: Path,
+) -> None:
+    """The clocks were ahead for the first one. Where the index goes back, the database was created again."""
+    archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000)
+    archive.add(0, 2)
+    for index in (5, 6, 3, 2):
+        last = await Taking(cast(AsyncClient, _Behind(index)), "shop").take(archive.target, None)
+        assert archive.moment_at(None).chain.backups == (last,)
+
+
+async def test_an_earlier_chain_that_goes_on_comes_back_also_while_the_time_stands_still(tmp_path: Path) -> None:
+    """A schedule goes on with its own chain, after somebody has written all documents by hand."""
+    archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000)
+    base = archive.add(0, 2)
+    await Taking(cast(AsyncClient, _Behind(5)), "shop").take(archive.target, None)
+    last = await Taking(cast(AsyncClient, _Behind(6)), "shop").take(archive.target, base)
+    assert archive.moment_at(None).chain.backups == (base, last)
