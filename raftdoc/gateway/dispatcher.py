@@ -28,6 +28,7 @@ from raftdoc.gateway.cursors import Cursors
 from raftdoc.gateway.failures import (
     COMMAND_NOT_FOUND,
     NOT_IN_TRANSACTIONS,
+    UNAUTHORIZED,
     UNSATISFIABLE,
     CommandRefused,
     is_transient,
@@ -195,7 +196,7 @@ class Dispatcher:
         """None: nobody knows what became of it, because the node stops or has met a bug."""
         try:
             answer = await settled(self._do(command, row))
-            status = 0
+            status = UNAUTHORIZED if _has_denied_write(answer) else 0
             return answer
         except RaftdocError as error:
             status = number_of(error)
@@ -237,6 +238,12 @@ def _verbs(row: Row, body: Body) -> tuple[Verb, ...]:
     """Return what a command does: an aggregation may write as well."""
     done = (*row.needs, *row.does)
     return (*done, Verb.WRITE) if is_writing(body.get("pipeline")) else done
+
+
+def _has_denied_write(answer: Body) -> bool:
+    """Return whether a grant has refused one of the writes of a command."""
+    errors = answer["cursor"]["firstBatch"] if answer.get("nErrors") else answer.get("writeErrors", ())
+    return any(error.get("code") == UNAUTHORIZED for error in errors)
 
 
 def _noted_places(command: Command) -> list[tuple[str, str | None]]:

@@ -206,8 +206,11 @@ def describe_write(error: RaftdocError, position: int) -> Body:
 
 
 def is_for_all(error: RaftdocError) -> bool:
-    """Return whether an error says something about the node or the caller, and nothing about a document."""
-    return is_transient(error) or isinstance(error, LoginRequired | AccessDenied) or error.outcome == "unknown"
+    """Return whether an error says something about the node or the caller, and nothing about a document.
+
+    `AccessDenied` is not among them: a grant with a filter refuses single documents, while other writes are done.
+    """
+    return is_transient(error) or isinstance(error, LoginRequired) or error.outcome == "unknown"
 
 
 def is_transient(error: RaftdocError) -> bool:

@@ -256,7 +256,7 @@ def told_of_each(command: Command, error: RaftdocError, count: int, *, has_other
     Raises:
         RaftdocError: `error`: there are no others, or the driver sends all of it again and they are not done twice.
     """
-    if not has_others or key_of(command) is not None:
+    if not has_others or (key_of(command) is not None and is_for_all(error)):
         raise error
     return [error] * count
 

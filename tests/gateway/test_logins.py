@@ -12,8 +12,8 @@ from typing import Any
 import bson
 import pytest
 import pytest_asyncio
-from pymongo import AsyncMongoClient, InsertOne
-from pymongo.errors import OperationFailure
+from pymongo import AsyncMongoClient, InsertOne, UpdateOne
+from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFailure
 from world import World
 
 from raftdoc.access.grants import Grant, Verb
@@ -217,6 +217,33 @@ async def test_documents_come_and_go_for_who_may_read_only_some(world: World, co
     assert "fullDocument" not in gone
 
 
+async def test_a_write_that_a_grant_refuses_does_not_hide_the_others_that_were_done(
+    world: World, connect: Connect
+) -> None:
+    """A program takes a refused command for one that has done nothing, and may send it again."""
+    await add_user(world, "ada", "root")
+    await (await connect("ada")).shop.create_collection("orders")
+    own = Grant("shop", "orders", {Verb.READ: None, Verb.WRITE: {"owner": "bob"}})
+    await add_user(world, "bob", "write@new", grants=(own,))
+    bob = await connect("bob")
+    owners = list(enumerate(["bob", "eve", "bob"]))
+    for count, writes in (
+        ("nInserted", [InsertOne({"_id": id, "owner": owner}) for id, owner in owners]),
+        ("nModified", [UpdateOne({"_id": 0}, {"$inc": {"n": 1}, "$set": {"owner": owner}}) for _, owner in owners]),
+        ("nModified", [UpdateOne({}, {"$inc": {"n": 1}, "$set": {"owner": owner}}) for _, owner in owners]),
+    ):
+        with pytest.raises(BulkWriteError) as refused:
+            await bob.shop.orders.bulk_write(writes, ordered=False)
+        told = refused.value.details
+        assert (told[count], [(each["index"], each["code"]) for each in told["writeErrors"]]) == (2, [(1, 13)])
+    # He may not create the second database.
+    with pytest.raises(ClientBulkWriteException) as ended:
+        await bob.bulk_write([InsertOne({"owner": "bob"}, namespace=name) for name in ("shop.orders", "new.orders")])
+    assert ended.value.partial_result is not None
+    assert ended.value.partial_result.inserted_count == 1
+    assert [(each["idx"], each["code"]) for each in ended.value.write_errors or ()] == [(1, 13)]
+
+
 async def test_nobody_ends_the_transaction_of_another_database(world: World, gateway: GatewayServer) -> None:
     await add_user(world, "ada", "root")
     await add_user(world, "bob", "write@bank")
@@ -285,6 +312,25 @@ async def test_a_certificate_is_a_login_over_tls(world: World, certificates: Cer
     assert [line["tried"] for line in lines[1:]] == [None, "ada", "ada"]
     assert "ink" not in text
     assert "guess" not in text
+
+
+async def test_the_audit_says_that_a_grant_has_refused_a_write(world: World, tmp_path: Path) -> None:
+    await add_user(world, "ada", "root")
+    await world.database("n1").create_database(by_ada(world), "shop", {})
+    await add_user(world, "bob", grants=(Grant("shop", "orders", {Verb.WRITE: {"owner": "bob"}}),))
+    audit = Audit(tmp_path / "audit", frozenset({"write"}))
+    server = GatewayServer(world.database("n1"), GatewaySettings(), Registry(), Random(1), [].append, audit=audit)
+    await server.start("127.0.0.1", 0)
+    async with AsyncMongoClient("127.0.0.1", server.port, username="bob", password=PASSWORD) as bob:
+        await bob.shop.orders.insert_one({"owner": "bob"})
+        with pytest.raises(OperationFailure):
+            await bob.shop.orders.insert_one({})
+        with pytest.raises(OperationFailure):
+            await bob.bulk_write([InsertOne({}, namespace="shop.orders")])
+    await server.close(drain_s=5)
+    await audit.close()
+    lines = [json.loads(line) for line in (tmp_path / "audit").read_text().splitlines()]
+    assert [line["status"] for line in lines if line.get("collection")] == [0, 13, 13]
 
 
 async def test_the_audit_says_where_a_bulk_writes_and_who_ends_a_request(world: World, tmp_path: Path) -> None:
