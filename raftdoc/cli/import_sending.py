@@ -135,7 +135,7 @@ class Import:
             if first is None:
                 self._take_nothing(skip)
                 return
-            await self._client.create_database(self._database)
+            await self._create_database()
             if self._is_drop:
                 await self._client.database(self._database).drop_collection(self._collection)
             known_by = source_of(self._collection, place or new_key(), [record.text for record in first])
@@ -157,6 +157,16 @@ class Import:
             await self._finish(run)
             if self._tally.notes.hints:
                 self._tally.is_alone = await self._runs.document_count() <= self._tally.done
+
+    async def _create_database(self) -> None:
+        """Create the database, unless it exists with any options, such as parts."""
+        from raftdoc.client.errors import Conflict
+
+        try:
+            await self._client.create_database(self._database)
+        except Conflict as error:
+            if error.code != "conflict":
+                raise
 
     def _take_nothing(self, skip: int) -> None:
         """Note that there is nothing to create. A file that was to be dumped, and was not, is no reason to delete."""

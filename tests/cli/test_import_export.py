@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.cli.export_folder import Selection, export_folder
+from raftdoc.cli.main import main
 from raftdoc.cli.progress import Progress
 from raftdoc.client.blocking import Client, Collection
 from raftdoc.client.options import CallOptions, ClientOptions
@@ -59,6 +60,14 @@ def test_a_finished_import_begins_anew(raftdoc_cluster: LocalCluster, client: Cl
     client.database(DATABASE).drop_collection("again")
     assert imported(raftdoc_cluster, "again", path) == (0, "2500 created")
     assert [info.name for info in client.database(DATABASE).collections() if "again" in info.name] == ["again"]
+
+
+def test_a_database_with_parts_takes_an_import(raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
+    spread = client.create_database("spread-files", {"parts": 2})
+    path = lines(tmp_path / "a.ndjson", 20)
+    assert main(["import", "--url", raftdoc_cluster.urls[0], spread.name, "rows", str(path)]) == 0
+    assert [(info.name, info.document_count) for info in spread.collections()] == [("rows", 20)]
+    client.drop_database(spread.name)
 
 
 def test_a_mended_file_goes_on_where_its_bad_line_was(
