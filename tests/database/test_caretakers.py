@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from contextlib import AsyncExitStack
 
 import orjson
 import pytest
-from world import World
+from world import LateClock, World
 
 from raftdoc.cluster.view import ClusterView
 from raftdoc.database.catalog import Catalog
+from raftdoc.database.indexes import driver
 from raftdoc.database.members.conductor import Conductor
 from raftdoc.database.members.steward import Steward
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.raft import SnapshotVerdict
@@ -72,6 +75,25 @@ async def test_documents_that_expire_while_the_disk_is_full_go_when_there_is_spa
         await world.until("it was tried", lambda: proposals.added_count > known_count and not proposals.queued)
         assert machine.collection(C).document_count == 3
         files.capacity_bytes = had
+        await world.until("they are gone", lambda: machine.collection(C).document_count == 0)
+
+
+async def test_expiry_waits_for_a_catalog_that_does_not_know_the_level_of_the_database_yet(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """After an upgrade and a power cut, a database may have a leader before the catalog has applied the new level."""
+    monkeypatch.setattr(driver, "ROUND_INTERVAL_S", 0.005)
+    caplog.set_level(logging.DEBUG, "raftdoc.database")
+    clock = LateClock()
+    async with World(count=1, clock=clock) as world:
+        await world.create()
+        specification = {"name": "i", "fields": {"t": 1}, "expire_after_s": 3600}
+        await world.database("n1").create_index(world.request(), "shop", C, specification)
+        await put_many(world, "shop", 3)
+        node, machine = world.node("n1"), machine_of(world, "shop")
+        node.level, clock.days = LEVEL_MIN, 1
+        await world.until("it was tried", lambda: "expiry waits" in caplog.text, timeout_s=10)
+        node.level = LEVEL_MAX
         await world.until("they are gone", lambda: machine.collection(C).document_count == 0)
 
 

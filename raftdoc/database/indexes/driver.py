@@ -13,7 +13,7 @@ from typing import Final
 
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.indexes.build_pace import Pace
-from raftdoc.errors import NOT_NOW, NotFound
+from raftdoc.errors import NOT_NOW, NotFound, UpgradeUnfinished
 from raftdoc.ids import GroupId
 from raftdoc.limits import (
     EXPIRE_DOCUMENTS_MAX,
@@ -71,6 +71,9 @@ class IndexDriver:
                 await self._build(replica, machine, done)
             for ref in self._expired(replica, machine):
                 await self._expire(replica, machine, ref)
+        except UpgradeUnfinished:
+            # The group has the new level already, and the catalog on this node is behind.
+            log.debug("expiry waits until this node knows the level of the cluster group=%d", replica.group)
         except (*NOT_NOW, NotFound) as error:
             log.debug("index builds pause: they will be tried again group=%d reason=%s", replica.group, error)
         finally:
