@@ -437,7 +437,7 @@ class Dispatcher:
                 if handed_on is not None:
                     return handed_on
             return self._problem(call, error) if call.payload.is_whole else self._discard(call, error)
-        except Exception as error:  # noqa: BLE001  # one of the three edges, see below
+        except Exception as error:  # noqa: BLE001  # one of the edges, see below
             # Unexpected errors of a handler are logged, and answered without details.
             return self._bug(call, error)
 

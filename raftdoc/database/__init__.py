@@ -13,7 +13,7 @@
     catalog       creates, lists and drops databases            indexes       creates, builds and drops indexes
     access        who gets in, and which documents he may see or write
     members       the nodes, their replicas, and maintenance in the background
-    diagnostics   what nodes tell about themselves
+    diagnostics   what nodes tell about themselves              chores        errors in the background
 
 Each call has one deadline for everything that it does, on all nodes. Every error says correctly whether a write was
 done.

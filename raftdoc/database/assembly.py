@@ -25,6 +25,7 @@ from raftdoc.database.access.gate import Gate
 from raftdoc.database.backup_schedules import BackupSchedules
 from raftdoc.database.callers import Callers
 from raftdoc.database.catalog import Catalog
+from raftdoc.database.chores import Chores
 from raftdoc.database.database import Database
 from raftdoc.database.diagnostics.diagnostics import Diagnostics
 from raftdoc.database.files.keeper import FileKeeper
@@ -75,6 +76,8 @@ class Platform:
     """Returns the writer of the log. It reports to `Node.persisted` and `Node.persist_failed`."""
     on_fatal: Callable[[BaseException], None]
     """Called with an error that does not allow the node to continue."""
+    on_bug: Callable[[Exception], None] = lambda _error: None
+    """Called with a bug in background work, which the node logs and survives. Tests and the simulation fail on it."""
     registry: Registry = field(default_factory=Registry)
     reaches: Callable[[str], Awaitable[bool]] = reaches
     """Returns whether something accepts connections at `host:port`."""
@@ -201,8 +204,9 @@ class Assembly:
         accounts = Accounts(node, directory, router, random, status.spread)
         road = Road(node, directory, router, places, leaders, is_connected, random, callers)
         home = Home(node, directory, router, places, road)
-        keeper = TransactionKeeper(node, directory, router, road)
-        self.diagnostics = Diagnostics(node, directory, road, status, settings.node_groups_max)
+        chores = Chores(node.clock.now_ns, platform.registry, platform.on_bug)
+        keeper = TransactionKeeper(node, directory, router, road, chores)
+        self.diagnostics = Diagnostics(node, directory, road, status, chores, settings.node_groups_max)
         group_calls = GroupCalls(node, leaders, random)
         views = ClusterView(directory, leaders, node.loads, status.is_alive, node.can_lead)
         catalog = Catalog(node, directory, router, views, leaders, settings.replica_count, settings.node_groups_max)
@@ -230,11 +234,13 @@ class Assembly:
             random,
         )
         self.caretakers = (
-            Steward(node, directory, router, catalog, home, settings.me, settings.cluster_id, surroundings, random),
-            Conductor(node, directory, router, views, group_calls, is_connected),
-            IndexDriver(node, directory),
+            Steward(
+                node, directory, router, catalog, home, settings.me, settings.cluster_id, surroundings, random, chores
+            ),
+            Conductor(node, directory, router, views, group_calls, is_connected, chores),
+            IndexDriver(node, directory, chores),
             keeper,
-            FileKeeper(node, directory, callers, self.database),
+            FileKeeper(node, directory, callers, self.database, chores),
         )
 
     def host_groups(self) -> None:

@@ -9,7 +9,13 @@ from raftdoc.server.settings import SETTINGS
 
 from .source_tree import PURE_PACKAGES, Source, calls, everything, imports, product, sources
 
-EDGES_MAX = 3
+EDGES = [
+    "raftdoc/api/dispatcher.py",
+    "raftdoc/database/calls/answerer.py",
+    "raftdoc/database/chores.py",
+    "raftdoc/node/node.py",
+]
+"""A request, a call of a peer, an attempt at background work, the turn."""
 JUDGED_IN_CONFIG = {"insecure", "secret_file"}
 """Settings that the settings themselves are judged by."""
 BLOCKING_SLEEP = "time.sleep"
@@ -21,15 +27,15 @@ def _handlers(source: Source, caught: str) -> Iterator[ast.ExceptHandler]:
             yield node
 
 
-def test_exception_is_caught_at_three_edges_at_most() -> None:
+def test_exception_is_caught_at_the_edges_only() -> None:
     edges = [
-        f"{source.name}:{node.lineno}"
+        source.name
         for source in product()
         for node in _handlers(source, "Exception")
         # A transaction runs the function of its caller again, or passes on what that has raised.
         if not isinstance(node.body[-1], ast.Raise)
     ]
-    assert len(edges) <= EDGES_MAX, edges
+    assert sorted(edges) == EDGES
 
 
 def test_nothing_swallows_what_ends_a_task() -> None:

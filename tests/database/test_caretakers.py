@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from contextlib import AsyncExitStack
+from typing import Any
 
 import orjson
 import pytest
@@ -12,9 +13,13 @@ from world import LateClock, World
 
 from raftdoc.cluster.view import ClusterView
 from raftdoc.database.catalog import Catalog
+from raftdoc.database.files import keeper as file_keeper
+from raftdoc.database.files.layout import UPKEEP
 from raftdoc.database.indexes import driver
+from raftdoc.database.members import conductor, steward
 from raftdoc.database.members.conductor import Conductor
 from raftdoc.database.members.steward import Steward
+from raftdoc.database.transactions import keeper as transaction_keeper
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.node.node import Node
@@ -95,6 +100,46 @@ async def test_expiry_waits_for_a_catalog_that_does_not_know_the_level_of_the_da
         await world.until("it was tried", lambda: "expiry waits" in caplog.text, timeout_s=10)
         node.level = LEVEL_MAX
         await world.until("they are gone", lambda: machine.collection(C).document_count == 0)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "database"),
+    [
+        (DatabaseMachine, "has_to_forget", "shop"),
+        (DatabaseMachine, "unsettled", "shop"),
+        (DatabaseMachine, "index_builds", "shop"),
+        (DatabaseMachine, "next_stop", "shop"),
+        (file_keeper.FileKeeper, "tidy", "shop"),
+        (transaction_keeper, "settle", "shop"),
+        (Steward, "_finish_databases", None),
+        (Conductor, "_conduct_catalog", None),
+    ],
+)
+async def test_work_that_meets_a_bug_is_shown_and_tried_again(
+    monkeypatch: pytest.MonkeyPatch, owner: object, name: str, database: str | None
+) -> None:
+    def stumble(*_: object, **__: object) -> None:
+        raise KeyError(name)
+
+    for module in (driver, file_keeper, steward, transaction_keeper):
+        monkeypatch.setattr(module, "ROUND_INTERVAL_S", 0.005)
+    monkeypatch.setattr(conductor, "IDLE_INTERVAL_S", 0.005)
+    monkeypatch.setattr("raftdoc.statemachine.open_transactions.OpenTransactions.__bool__", lambda _: True)
+    async with World(count=1) as world:
+        await world.create()
+        shop, bugs = world.database("n1"), world.members[N1].fatal
+        await put_many(world, "shop", 3)
+        await shop.create_collection(world.request(), "shop", UPKEEP, {})
+        with monkeypatch.context() as patch:
+            patch.setattr(owner, name, stumble)
+            specification: dict[str, Any] = {"name": "i", "fields": {"t": 1}}
+            await shop.create_index(world.request(), "shop", C, specification)
+            await world.until("it was tried again", lambda: len(bugs) >= 2, timeout_s=10)
+        await world.until("the index is built", lambda: machine_of(world, "shop").indexes(C)[0].state == "ready")
+        found = (await shop.diagnostics.health.look(world.request())).findings
+        assert [each.database for each in found if each.code == "work_fails"] == [database]
+        assert {type(bug) for bug in bugs} == {KeyError}
+        bugs.clear()
 
 
 async def test_a_node_that_starts_on_a_full_disk_names_it() -> None:

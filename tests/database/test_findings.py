@@ -79,6 +79,12 @@ def test_a_cluster_that_is_well_has_no_findings() -> None:
             "shop is 365 days ahead of the clocks: they were wrong when it was written to. Until they get there, all "
             "its changes have the same time.",
         ),
+        (
+            with_report(N1, failing=[(SHOP, "ending transactions"), (GroupId(8), "of a database that is gone")]),
+            "warning",
+            "work_fails",
+            "shop has background work that failed on n1 in the last minutes: ending transactions.",
+        ),
         (with_report(N2, fsync_ms=80), "warning", "disk_slow", "n2 waits 80 ms for each write to its disk."),
         (with_report(N2, loop_lag_ms=200), "warning", "node_busy", "n2 is overloaded: its loop is 200 ms late."),
         (

@@ -310,6 +310,7 @@ class Process:
             store=member,
             make_persister=self._make_persister,
             on_fatal=member.fatal.append,
+            on_bug=member.fatal.append,
             reaches=_reachable,
             release=own,
         )

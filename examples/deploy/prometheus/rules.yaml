@@ -83,6 +83,13 @@ groups:
           description: Its log says why.
 
       # The counter of an operation appears with its first error, which `increase` does not count.
+      - alert: RaftdocBackgroundWorkFails
+        expr: increase(raftdoc_background_failures_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Background work fails on {{ $labels.instance }}"
+          description: "`raftdoc diagnostics health` names the database. It is a bug: the log of the node has the traceback."
+
       - alert: RaftdocInternalErrors
         expr: |
           sum by (job, instance, operation) (

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftdoc.cluster.directory import Directory
+from raftdoc.database.chores import Chores
 from raftdoc.database.diagnostics.activity import Activity
 from raftdoc.database.diagnostics.health import ClusterHealth
 from raftdoc.database.diagnostics.indexes import IndexOverview
@@ -22,10 +23,16 @@ HISTORY = "history"
 
 class Diagnostics:
     def __init__(
-        self, node: Node, directory: Directory, road: Road, status: Status, node_groups_max: int = NODE_GROUPS_MAX
+        self,
+        node: Node,
+        directory: Directory,
+        road: Road,
+        status: Status,
+        chores: Chores,
+        node_groups_max: int = NODE_GROUPS_MAX,
     ) -> None:
         self.nodes = Nodes(node.clock, directory, road)
-        self.health = ClusterHealth(node, directory, self.nodes, status, node_groups_max)
+        self.health = ClusterHealth(node, directory, self.nodes, status, chores, node_groups_max)
         self.activity = Activity(node.node, node.clock, self.nodes)
         self.indexes = IndexOverview(node, directory, self.nodes)
         self.slow = SlowLog(node.node, node.clock, self.nodes)

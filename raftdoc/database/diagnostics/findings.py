@@ -204,6 +204,22 @@ def _clock_wrong(cluster: Cluster) -> Iterator[Finding]:
             )
 
 
+def _work_fails(cluster: Cluster) -> Iterator[Finding]:
+    groups = {group.id: group for group in cluster.groups}
+    for node, report in cluster.reports.items():
+        for id, work in report.failing:
+            if (group := groups.get(id)) is not None:
+                yield Finding(
+                    "warning",
+                    "work_fails",
+                    f"{group.name} has background work that failed on {node} in the last minutes: {work}.",
+                    f"That is a bug: please report it with the traceback in the log of {node}. The node tries again.",
+                    node,
+                    id,
+                    group.database,
+                )
+
+
 def _time_ahead(cluster: Cluster) -> Iterator[Finding]:
     """Log time never goes back. So when the clocks of a majority were wrong and are right again, it stands still."""
     groups = {group.id: group for group in cluster.groups}
@@ -383,6 +399,7 @@ RULES: Final[tuple[Rule, ...]] = (
     _node_gone,
     _replica_lags,
     _backup_late,
+    _work_fails,
     _disk_slow,
     _node_busy,
     _many_groups,

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from raftdoc.cluster.directory import Directory
+from raftdoc.database.chores import Chores
 from raftdoc.database.diagnostics.findings import LAG_ENTRIES_MIN, Backup, Cluster, Finding, Group, Member, findings
 from raftdoc.database.diagnostics.nodes import Nodes
 from raftdoc.database.diagnostics.report import Report, Vitals, read_report, report
@@ -29,7 +30,9 @@ class HealthInfo(NamedTuple):
 
 
 class ClusterHealth:
-    def __init__(self, node: Node, directory: Directory, nodes: Nodes, status: Status, node_groups_max: int) -> None:
+    def __init__(
+        self, node: Node, directory: Directory, nodes: Nodes, status: Status, chores: Chores, node_groups_max: int
+    ) -> None:
         self._node = node
         self._directory = directory
         self._nodes = nodes
@@ -39,7 +42,7 @@ class ClusterHealth:
         """What the process knows of itself; the server sets it."""
         self.fault: Callable[[NodeId], str | None] = lambda _node: None
         """Why this node has no link to another; the server sets it too."""
-        nodes.open(REPORT, lambda _request: report(node, self.vitals(), LAG_ENTRIES_MIN))
+        nodes.open(REPORT, lambda _request: report(node, self.vitals(), chores.failing(), LAG_ENTRIES_MIN))
 
     async def look(self, request: Request) -> HealthInfo:
         """Ask every node, and return what is wrong."""

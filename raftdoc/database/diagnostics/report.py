@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
 from typing import Any, Final
 
+from raftdoc.database.chores import Failing
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
@@ -54,9 +55,11 @@ class Report(Vitals):
     """Of the groups that this node leads: replicas that are far behind."""
     ahead: Sequence[tuple[GroupId, int]] = ()
     """Of the groups that this node leads: those whose log time is ahead of its clock, and by how many milliseconds."""
+    failing: Sequence[Failing] = ()
+    """Background work that has met a bug on this node recently."""
 
 
-def report(node: Node, vitals: Vitals, lag_min: int) -> dict[str, Any]:
+def report(node: Node, vitals: Vitals, failing: Sequence[Failing], lag_min: int) -> dict[str, Any]:
     """Return a Report as it travels. `lag_min` is how many entries count as far behind."""
     replicas = list(node.replicas.values())
     wall_ms = node.clock.wall_ms()
@@ -72,6 +75,7 @@ def report(node: Node, vitals: Vitals, lag_min: int) -> dict[str, Any]:
         "ahead": [
             (replica.group, ms) for replica in led if (ms := replica.machine.log_time_ms - wall_ms) > AHEAD_MS_MIN
         ],
+        "failing": failing,
     }
 
 

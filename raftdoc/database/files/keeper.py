@@ -15,15 +15,17 @@ import orjson
 
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.callers import Callers
+from raftdoc.database.chores import Chores
 from raftdoc.database.files.layout import CHUNKS, FILES, UPKEEP
 from raftdoc.database.files.turns import delete, note_of
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, find, get
 from raftdoc.database.updates.plan import Wanted
-from raftdoc.errors import NOT_NOW, Conflict, InvalidRequest, NotFound, PreconditionFailed
+from raftdoc.errors import Conflict, InvalidRequest, NotFound, PreconditionFailed
 from raftdoc.limits import DOCUMENT_BYTES_MAX, NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.statemachine.catalog_machine import DatabaseRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 log = logging.getLogger("raftdoc.database")
@@ -36,31 +38,30 @@ FIRST_OBJECT_ID: Final = {"$oid": "0" * 24}
 
 
 class FileKeeper:
-    def __init__(self, node: Node, directory: Directory, callers: Callers, store: Store) -> None:
+    def __init__(self, node: Node, directory: Directory, callers: Callers, store: Store, chores: Chores) -> None:
         self._node = node
         self._directory = directory
         self._callers = callers
         self._store = store
+        self._chores = chores
 
     async def run(self) -> None:
         """Look at the databases that this node leads; runs until cancelled."""
         while True:
             for database in self._led():
-                try:
-                    await self.tidy(database)
-                except (*NOT_NOW, NotFound) as error:
-                    log.debug("chunks of files wait to be deleted database=%s reason=%s", database, error)
+                with self._chores.attempt("deleting chunks of files", database.group):
+                    await self.tidy(database.name)
             await asyncio.sleep(ROUND_INTERVAL_S)
 
-    def _led(self) -> list[str]:
+    def _led(self) -> list[DatabaseRecord]:
         """Return the databases that have had files over HTTP."""
-        names = []
+        led = []
         for replica in list(self._node.replicas.values()):
             if replica.is_leader and isinstance(replica.machine, DatabaseMachine):
                 owner = self._directory.owner_of(replica.group)
                 if owner is not None and owner.group == replica.group and replica.machine.has_collection(UPKEEP):
-                    names.append(owner.name)
-        return names
+                    led.append(owner)
+        return led
 
     async def tidy(self, database: str) -> None:
         """Delete what is due.

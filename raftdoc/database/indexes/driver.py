@@ -12,8 +12,9 @@ from collections import deque
 from typing import Final
 
 from raftdoc.cluster.directory import Directory
+from raftdoc.database.chores import Chores
 from raftdoc.database.indexes.build_pace import Pace
-from raftdoc.errors import NOT_NOW, NotFound, UpgradeUnfinished
+from raftdoc.errors import UpgradeUnfinished
 from raftdoc.ids import GroupId
 from raftdoc.limits import (
     EXPIRE_DOCUMENTS_MAX,
@@ -29,6 +30,7 @@ from raftdoc.statemachine.outcome import Outcome
 
 log = logging.getLogger("raftdoc.database")
 
+WORK: Final = "building indexes and deleting expired documents"
 ROUND_INTERVAL_S: Final = 0.2
 STEP_TIMEOUT_MS: Final = 5000
 EXPIRING_FROM_LEVEL: Final = 2
@@ -36,9 +38,10 @@ EXPIRING_FROM_LEVEL: Final = 2
 
 
 class IndexDriver:
-    def __init__(self, node: Node, directory: Directory) -> None:
+    def __init__(self, node: Node, directory: Directory, chores: Chores) -> None:
         self._node = node
         self._directory = directory
+        self._chores = chores
         self._busy: set[GroupId] = set()
 
     async def run(self) -> None:
@@ -47,15 +50,16 @@ class IndexDriver:
             while True:
                 for replica in list(self._node.replicas.values()):
                     machine = replica.machine
-                    if isinstance(machine, DatabaseMachine) and self._has_work(replica, machine):
-                        self._busy.add(replica.group)
-                        tasks.create_task(self._work(replica, machine))
+                    if isinstance(machine, DatabaseMachine) and replica.is_leader and replica.group not in self._busy:
+                        self._begin(tasks, replica, machine)
                 await asyncio.sleep(ROUND_INTERVAL_S)
 
-    def _has_work(self, replica: Replica, machine: DatabaseMachine) -> bool:
-        if not replica.is_leader or replica.group in self._busy:
-            return False
-        return bool(machine.index_builds() or self._expired(replica, machine))
+    def _begin(self, tasks: asyncio.TaskGroup, replica: Replica, machine: DatabaseMachine) -> None:
+        """Begin the work of a group, if it has any."""
+        with self._chores.attempt(WORK, replica.group):
+            if machine.index_builds() or self._expired(replica, machine):
+                self._busy.add(replica.group)
+                tasks.create_task(self._work(replica, machine))
 
     def _expired(self, replica: Replica, machine: DatabaseMachine) -> list[IndexRef]:
         """Return the indexes by which documents have to be deleted."""
@@ -64,20 +68,21 @@ class IndexDriver:
         return [] if found and self._directory.database_of(replica.group) in self._directory.unfinished else found
 
     async def _work(self, replica: Replica, machine: DatabaseMachine) -> None:
+        with self._chores.attempt(WORK, replica.group):
+            await self._build_and_expire(replica, machine)
+        self._busy.discard(replica.group)
+
+    async def _build_and_expire(self, replica: Replica, machine: DatabaseMachine) -> None:
+        done: Build | None = None
+        while replica.is_leader and (builds := machine.index_builds()) and builds[0] != done:
+            done = builds[0]
+            await self._build(replica, machine, done)
         try:
-            done: Build | None = None
-            while replica.is_leader and (builds := machine.index_builds()) and builds[0] != done:
-                done = builds[0]
-                await self._build(replica, machine, done)
             for ref in self._expired(replica, machine):
                 await self._expire(replica, machine, ref)
         except UpgradeUnfinished:
             # The group has the new level already, and the catalog on this node is behind.
             log.debug("expiry waits until this node knows the level of the cluster group=%d", replica.group)
-        except (*NOT_NOW, NotFound) as error:
-            log.debug("index builds pause: they will be tried again group=%d reason=%s", replica.group, error)
-        finally:
-            self._busy.discard(replica.group)
 
     async def _build(self, replica: Replica, machine: DatabaseMachine, build: Build) -> None:
         """Propose the steps of a build, several at a time, until the index is built or dropped, or a step fails."""

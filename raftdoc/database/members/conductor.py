@@ -20,9 +20,10 @@ from typing import Final
 from raftdoc.cluster.directory import Directory
 from raftdoc.cluster.group_calls import OK, GroupCalls
 from raftdoc.cluster.view import ClusterView
+from raftdoc.database.chores import Chores
 from raftdoc.database.members.rebalancing import LeadershipCare, LeadershipPass
 from raftdoc.database.router import Router
-from raftdoc.errors import NOT_NOW, NoLeader
+from raftdoc.errors import NoLeader
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
@@ -75,6 +76,7 @@ class Conductor:
         views: ClusterView,
         calls: GroupCalls,
         is_connected: Callable[[NodeId], bool],
+        chores: Chores,
     ) -> None:
         self._node = node
         self._directory = directory
@@ -82,6 +84,7 @@ class Conductor:
         self._views = views
         self._calls = calls
         self._is_connected = is_connected
+        self._chores = chores
         self._seen_ns: dict[NodeId, int] = {}
         self._given_up_ns: dict[GroupId, int] = {}
         """Until when a group is not placed again."""
@@ -99,10 +102,8 @@ class Conductor:
             self._is_busy = False
             replica = self._node.replicas.get(CATALOG_GROUP)
             if replica is not None and replica.is_leader and self._directory.catalog.cluster_id:
-                try:
+                with self._chores.attempt("placing replicas and changing members", CATALOG_GROUP):
                     await self._round()
-                except NOT_NOW as error:
-                    log.debug("cannot check the placement of replicas now, will try again reason=%s", error)
             else:
                 self._seen_ns.clear()
             await asyncio.sleep(BUSY_INTERVAL_S if self._is_busy else IDLE_INTERVAL_S)

@@ -9,16 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Iterator
+from collections.abc import Iterator
 from random import Random
 
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.catalog import Catalog
+from raftdoc.database.chores import Chores
 from raftdoc.database.members.upgrade import Upgrade
 from raftdoc.database.parts.home import Home
 from raftdoc.database.router import Router
 from raftdoc.database.surroundings import Surroundings
-from raftdoc.errors import NOT_NOW, Fatal, NodeIdUsed, NodeRemoved, NodeTooOld, NodeUnreachable, NotFound, WrongStore
+from raftdoc.errors import NOT_NOW, Fatal, NodeIdUsed, NodeRemoved, NodeTooOld, NodeUnreachable, WrongStore
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.node import Node
@@ -55,6 +56,7 @@ class Steward:
         cluster_id: ClusterId,
         surroundings: Surroundings,
         random: Random,
+        chores: Chores,
     ) -> None:
         self._node = node
         self._directory = directory
@@ -65,6 +67,7 @@ class Steward:
         self._cluster_id = cluster_id
         self._surroundings = surroundings
         self._random = random
+        self._attempt = chores.attempt
         self._releases = surroundings.releases
         self._upgrade = Upgrade(directory, router, surroundings.releases)
         self._founding_until_ns: int | None = None
@@ -83,21 +86,29 @@ class Steward:
         """
         while True:
             self._check_removed()
-            await self._attend(self._round())
+            if not self._directory.is_current:
+                await self._catch_up()
+            if self._directory.is_current:
+                with self._attempt("keeping the catalog", CATALOG_GROUP):
+                    await self._round()
             await asyncio.sleep(ROUND_INTERVAL_S if self.is_registered else ROUND_INTERVAL_S / 25)
 
-    async def _round(self) -> None:
-        replica = self._node.replicas[CATALOG_GROUP]
-        if not self._directory.is_current:
+    async def _catch_up(self) -> None:
+        """Try to make the catalog on this node as new as the cluster's, and the replicas agree with it."""
+        with self._attempt("reading the catalog", CATALOG_GROUP):
             deadline_ns = self._node.clock.now_ns() + BARRIER_TIMEOUT_MS * NS_PER_MS
             try:
-                replica = await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
+                await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
             except NOT_NOW:
-                await self._register_from_outside(replica)
+                await self._register_from_outside(self._node.replicas[CATALOG_GROUP])
                 raise
             self._directory.is_current = True
+        if self._directory.is_current:
+            # Safety: this removes replicas, so any error in it stops the node, as it does within the turn.
             self._surroundings.reconcile()
-        machine = self._directory.catalog
+
+    async def _round(self) -> None:
+        replica, machine = self._node.replicas[CATALOG_GROUP], self._directory.catalog
         await self._releases.get_ready(self._directory.level)
         if replica.is_leader and not machine.cluster_id:
             await self._begin_level()
@@ -107,17 +118,21 @@ class Steward:
             await self._write(commands.initialise(self._cluster_id, cursor_key))
         elif self._misses_founders:
             # They may be started by hand, one by one.
-            await self._attend(self._begin_level())
+            with self._attempt("raising the level of a new cluster", CATALOG_GROUP):
+                await self._begin_level()
         if machine.cluster_id and not self._is_known():
             await self._register()
         self.is_registered = self._is_known()
         if replica.is_leader:
             await self._finish_databases()
         for replica, database in self._led():
-            await self._attend(self._sweep(replica, database))
-            if database.unsettled():
-                await self._attend(self._settle(replica, database))
-        await self._attend(self._open_collections())
+            with self._attempt("removing what was dropped or has expired", replica.group):
+                await self._sweep(replica, database)
+            with self._attempt("making the parts alike", replica.group):
+                if database.unsettled():
+                    await self._settle(replica, database)
+        with self._attempt("opening closed collections", CATALOG_GROUP):
+            await self._open_collections()
         await self._releases.look(self._directory.nodes())
 
     def _led(self) -> Iterator[tuple[Replica, DatabaseMachine]]:
@@ -130,9 +145,11 @@ class Steward:
         """Go on with what a leader before this one may have begun."""
         for record in list(self._directory.catalog.databases.values()):
             if record.state == "closing":
-                await self._attend(self._catalog.finish_drop(record, self._deadline_ns()))
+                with self._attempt("dropping the database", record.group):
+                    await self._catalog.finish_drop(record, self._deadline_ns())
             if record.state == "opening":
-                await self._attend(self._catalog.finish_opening(record, self._deadline_ns()))
+                with self._attempt("creating the database", record.group):
+                    await self._catalog.finish_opening(record, self._deadline_ns())
 
     async def _begin_level(self) -> None:
         """Raise a new cluster to the highest level that its first nodes know, if all of them were heard from."""
@@ -154,14 +171,6 @@ class Steward:
             return False
         log.warning("the cluster begins at an older level, until all of its first nodes have started")
         return True
-
-    async def _attend(self, work: Awaitable[None]) -> None:
-        """Do one task. If it cannot be done now, the other tasks are still done."""
-        try:
-            await work
-        except (*NOT_NOW, NotFound) as error:
-            # NotFound: a database was dropped in the meantime.
-            log.debug("a background task could not be done now, and will be tried again reason=%s", error)
 
     def _is_known(self) -> bool:
         """Return whether the catalog has the current entry of this node. The node does not decide its own state."""

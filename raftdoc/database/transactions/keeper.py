@@ -7,20 +7,19 @@ not be visible in its group yet.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Collection, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final
 
 from raftdoc.cluster.directory import Directory, database_machine
 from raftdoc.database.calls.values import DECISIONS
+from raftdoc.database.chores import Chores
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.router import Router
 from raftdoc.database.transactions.reading import see_committed
 from raftdoc.database.transactions.settler import LEFT_AFTER_MS, settle
 from raftdoc.database.transactions.shared_reading import SharedReading
-from raftdoc.errors import NOT_NOW, NotFound
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, TRANSACTION_MS
 from raftdoc.node.node import Node
@@ -29,18 +28,17 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import Outcome
 
-log = logging.getLogger("raftdoc.database")
-
 ROUND_INTERVAL_S: Final = 0.5
 STEP_TIMEOUT_MS: Final = 5000
 
 
 class TransactionKeeper:
-    def __init__(self, node: Node, directory: Directory, router: Router, road: Road) -> None:
+    def __init__(self, node: Node, directory: Directory, router: Router, road: Road, chores: Chores) -> None:
         self._node = node
         self._directory = directory
         self._router = router
         self._road = road
+        self._chores = chores
         self._reading = SharedReading(node.clock.now_ns)
         self._busy: set[GroupId] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -108,7 +106,7 @@ class TransactionKeeper:
         return await see_committed(waiting, question, partial(self._finish, replica, deadline_ns))
 
     async def _settle(self, group: GroupId, machine: DatabaseMachine) -> None:
-        try:
+        with self._chores.attempt("ending transactions", group):
             owner = self._directory.owner_of(group)
             if owner is not None:
                 clock = self._node.clock
@@ -118,10 +116,7 @@ class TransactionKeeper:
                     # An earlier leader's clock was ahead. Now log time stands still, and nothing seems to grow old.
                     time_ms = machine.log_time_ms + TRANSACTION_MS
                 await settle(self.ask, group, owner.group, machine.transactions, time_ms, deadline_ns)
-        except (*NOT_NOW, NotFound) as error:
-            log.debug("open transactions wait: they will be asked about again group=%d reason=%s", group, error)
-        finally:
-            self._busy.discard(group)
+        self._busy.discard(group)
 
     async def _question(
         self, deadline_ns: int, home: GroupId, database: str, ids: Sequence[bytes]

@@ -161,6 +161,7 @@ class Process:
             store=machine,
             make_persister=self._make_writer,
             on_fatal=self._fatal,
+            on_bug=self._fatal,
             reaches=_reachable,
             release=Release(LEVELS[self.level_max].release, self.level_max),
             make_node=partial(WatchedNode, watcher, self),
