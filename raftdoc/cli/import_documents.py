@@ -66,7 +66,7 @@ def add_parser(commands: Subparsers) -> None:
     parser.add_argument("collection")
     parser.add_argument("file", help="the file to read, a folder of such files, or - for the standard input")
     parser.add_argument("--upsert", action="store_true", help="replace documents whose _id already exists")
-    parser.add_argument("--drop", action="store_true", help="first drop the collection with its indexes")
+    parser.add_argument("--drop", action="store_true", help="first drop the collection with its indexes and its schema")
     parser.add_argument(
         "--restart",
         action="store_true",

@@ -137,7 +137,7 @@ class Import:
                 return
             await self._create_database()
             if self._is_drop:
-                await self._client.database(self._database).drop_collection(self._collection)
+                await self._drop()
             known_by = source_of(self._collection, place or new_key(), [record.text for record in first])
             run = await self._runs.begin(known_by, self._policy)
             if first[0].id is None and (name := _name_of_ids(first)):
@@ -167,6 +167,14 @@ class Import:
         except Conflict as error:
             if error.code != "conflict":
                 raise
+
+    async def _drop(self) -> None:
+        """Drop the collection. Its successor gets the same placement, because nobody can set that later."""
+        database = self._client.database(self._database)
+        options = next((info.options for info in await database.collections() if info.name == self._collection), {})
+        await database.drop_collection(self._collection)
+        if placement := {name: options[name] for name in ("near", "whole") if name in options}:
+            await database.create_collection(self._collection, placement)
 
     def _take_nothing(self, skip: int) -> None:
         """Note that there is nothing to create. A file that was to be dumped, and was not, is no reason to delete."""

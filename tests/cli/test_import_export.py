@@ -70,6 +70,19 @@ def test_a_database_with_parts_takes_an_import(raftdoc_cluster: LocalCluster, cl
     client.drop_database(spread.name)
 
 
+@pytest.mark.parametrize("placement", [{"whole": True}, {"near": "/"}], ids=["whole", "near"])
+def test_a_collection_that_an_import_drops_keeps_its_placement(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path, placement: dict[str, object]
+) -> None:
+    rows = client.database(DATABASE).create_collection("placed", placement)
+    rows.put("old", {})
+    path = lines(tmp_path / "a.ndjson", 2)
+    assert main(["import", "--url", raftdoc_cluster.urls[0], DATABASE, rows.name, str(path), "--drop"]) == 0
+    (info,) = [info for info in client.database(DATABASE).collections() if info.name == rows.name]
+    rows.drop()
+    assert (info.options, info.document_count) == (placement, 2)
+
+
 def test_a_mended_file_goes_on_where_its_bad_line_was(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
