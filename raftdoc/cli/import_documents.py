@@ -199,7 +199,7 @@ def _create(arguments: argparse.Namespace, source: Reading, notes: Notes) -> int
         complain(*tally.faults)
     if tally.refused:
         complain(CORRECT_ALONE)
-    advise(notes.hints, "--drop", is_alone=tally.is_alone)
+    advise(notes.hints, "--drop", is_alone=tally.is_alone, has_rules=tally.has_rules)
     print(tally.summary())
     return EXIT_BAD_NEWS if tally.refused or tally.is_other else 0
 

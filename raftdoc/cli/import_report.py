@@ -22,17 +22,19 @@ def ask(error: Unclear) -> None:
         complain("nothing was created: correct the file, then run the same command again")
 
 
-def advise(hints: Sequence[Hint], again: str, *, is_alone: bool = True) -> None:
+def advise(hints: Sequence[Hint], again: str, *, is_alone: bool = True, has_rules: bool = False) -> None:
     """Show what may not be as the caller means it, and the command that reads the file in that way.
 
     `again`: the option with which it is run again. `is_alone`: the collection has no other documents.
+    `has_rules`: it has indexes or a schema.
     """
     complain(*map(str, hints))
     better = [hint.options for hint in hints if hint.is_better]
     if better:
         types = ",".join(kind for option, *kinds in better for kind in kinds if option == "--type")
         flags = [option for option, *kinds in better if not kinds]
-        warning = "" if is_alone else f" ({again} deletes the older documents, too)"
+        lost = ["the older documents"] * (not is_alone) + ["the indexes and the schema"] * has_rules
+        warning = f" ({again} deletes {', '.join(lost)}, too)" if lost else ""
         complain(f"most callers want this command instead{warning}:")
         show_command([*flags, *(["--type", types] if types else []), *([] if again in sys.argv else [again])])
 

@@ -67,6 +67,8 @@ class Tally:
     refused: int = 0
     is_alone: bool = False
     """The collection has no other documents: it can be dropped, and imported again in another way."""
+    has_rules: bool = False
+    """The collection has indexes or a schema, which a drop would delete."""
     is_other: bool = False
     """The collection does not have what the file has; a fault says why."""
     skipped: int = 0
@@ -157,6 +159,12 @@ class Import:
             await self._finish(run)
             if self._tally.notes.hints:
                 self._tally.is_alone = await self._runs.document_count() <= self._tally.done
+                self._tally.has_rules = await self._has_rules()
+
+    async def _has_rules(self) -> bool:
+        database = self._client.database(self._database)
+        infos = [info for info in await database.collections() if info.name == self._collection]
+        return any(info.options.get("schema") for info in infos) or bool(await database[self._collection].indexes())
 
     async def _create_database(self) -> None:
         """Create the database, unless it exists with any options, such as parts."""

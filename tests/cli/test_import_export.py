@@ -83,6 +83,22 @@ def test_a_collection_that_an_import_drops_keeps_its_placement(
     assert (info.options, info.document_count) == (placement, 2)
 
 
+@pytest.mark.parametrize("rule", ["index", "schema", None])
+def test_the_advice_to_drop_says_that_indexes_and_schema_go_too(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str], rule: str | None
+) -> None:
+    options = {"schema": {"required": ["price"]}} if rule == "schema" else {}
+    rows = client.database(DATABASE).create_collection("ruled", options)
+    if rule == "index":
+        rows.create_index("name", unique=True, wait=False)
+    path = tmp_path / "a.csv"
+    path.write_text("name,price\nink,3\npen,4\n")
+    assert main(["import", "--url", raftdoc_cluster.urls[0], DATABASE, rows.name, str(path)]) == 0
+    rows.drop()
+    warning = " (--drop deletes the indexes and the schema, too)" if rule else ""
+    assert f"most callers want this command instead{warning}:" in capsys.readouterr().err
+
+
 def test_a_mended_file_goes_on_where_its_bad_line_was(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
