@@ -22,6 +22,7 @@ import hashlib
 import time
 import zlib
 from collections.abc import Iterable
+from contextlib import suppress
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -164,6 +165,8 @@ class Runs:
             CannotGoOn: see `open_run`.
             RaftdocError: of the client.
         """
+        from raftdoc.client.errors import AccessDenied
+
         infos = await self._database.collections()
         gone = forgotten_marks(infos, self._target, source, policy)
         for info in gone:
@@ -171,7 +174,7 @@ class Runs:
         left = [info for info in infos if info not in gone]
         run = open_run(left, self._target, source, policy)
         if run is not None:
-            # A mark of an earlier release is empty.
+            # The mark of an earlier release is empty, and so is that of a user who may not write its document.
             named = await self._database.collection(run.mark).get(RUN_ID)
             return run if named is None else run._replace(created_ms=named["created_ms"])
         # First: a mark that is older than its target is stale.
@@ -180,7 +183,9 @@ class Runs:
         name = mark_of(self._target, source)
         await self._database.create_collection(name)
         created_ms = next(info.created_ms for info in await self._database.collections() if info.name == name)
-        await self._database.collection(name).put(RUN_ID, {"created_ms": created_ms})
+        # The filter of a grant may refuse this document. Only a copy of the database needs it.
+        with suppress(AccessDenied):
+            await self._database.collection(name).put(RUN_ID, {"created_ms": created_ms})
         return Run(name, created_ms, is_old=False)
 
     async def end(self, run: Run) -> None:

@@ -14,6 +14,7 @@ from raftdoc.cli.files.reading import Reading
 from raftdoc.cli.import_runs import CannotGoOn, Policy, Run, Runs, Source, forgotten_marks, mark_of, open_run, source_of
 from raftdoc.cli.import_sending import Import, Tally, batches_of
 from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import AccessDenied
 from raftdoc.client.values import CollectionInfo
 
 MINE = Source("here", "these")
@@ -127,6 +128,25 @@ async def test_an_import_goes_on_with_the_same_ids_in_a_copy_of_its_database() -
     going_on = await Runs(cast(AsyncClient, copy), "shop", "orders").begin(MINE, Policy.GO_ON)
     assert going_on == begun._replace(is_old=True)
     assert going_on.id_of(7) == begun.id_of(7)
+
+
+class _Guarded(_Collection):
+    async def put(self, id: str, document: dict[str, Any]) -> None:
+        raise AccessDenied("the user may not write this document")
+
+
+class _Filtered(_Database):
+    """As a user sees it whose grant has a filter for all collections."""
+
+    def collection(self, name: str) -> _Collection:
+        return _Guarded(self.documents[name])
+
+
+async def test_a_user_who_may_not_write_into_the_mark_can_import() -> None:
+    """Else `--drop` would delete the collection, and create nothing in its place."""
+    runs = Runs(cast(AsyncClient, _Filtered(1_700_000_000_000)), "shop", "orders")
+    begun = await runs.begin(MINE, Policy.RESTART)
+    assert await runs.begin(MINE, Policy.GO_ON) == begun._replace(is_old=True)
 
 
 class _Emptied:
