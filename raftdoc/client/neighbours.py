@@ -174,7 +174,7 @@ def run_neighbours(
     chosen = choose(only)
     needed = {heavy.collection for heavy in chosen}
     for name in (database, *_others(database)):
-        _expect(control.call("PUT", f"{urls[0]}/v1/dbs/{name}", b"{}", content_type="application/json"))
+        _create(control, name)
     url, other = _find_leader(control, database)
     for fill in fills(key_count):
         if fill.collection in needed:
@@ -259,6 +259,13 @@ def _send(control: Control, url: str, database: str, heavy: Heavy, body: bytes) 
 def _leaders(control: Control, url: str) -> dict[int, tuple[str | None, int]]:
     groups = control.call("GET", f"{url}/v1/cluster", timeout_s=REQUEST_TIMEOUT_S).json()["groups"]
     return {group["id"]: (group["leader"], group["term"]) for group in groups}
+
+
+def _create(control: Control, database: str) -> None:
+    """Create a database, unless it exists with any options, such as parts."""
+    answer = control.ask("PUT", f"/v1/dbs/{database}", {})
+    if answer.status != http.HTTPStatus.CONFLICT or answer.json().get("code") != "conflict":
+        _expect(answer)
 
 
 def _others(database: str) -> list[str]:

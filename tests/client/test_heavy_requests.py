@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 
+from raftdoc.client.control import Control
 from raftdoc.client.heavy_requests import HEAVY, Heavy, fills
-from raftdoc.client.neighbours import NeighboursFailed, choose
+from raftdoc.client.neighbours import NeighboursFailed, _create, choose
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.reads import requests
 
@@ -44,3 +46,13 @@ def test_a_name_that_is_unknown_is_told_with_those_there_are() -> None:
     assert choose([]) == list(HEAVY)
     with pytest.raises(NeighboursFailed, match=r"there is no request 'x'; there are: 490 conditions"):
         choose(["x"])
+
+
+def test_a_database_that_exists_with_parts_is_used() -> None:
+    def refusing(code: str) -> Control:
+        answer = SimpleNamespace(status=409, body=code.encode(), json=lambda: {"code": code})
+        return cast(Control, SimpleNamespace(ask=lambda *_: answer))
+
+    _create(refusing("conflict"), "bench")
+    with pytest.raises(NeighboursFailed, match="limit_reached"):
+        _create(refusing("limit_reached"), "bench")
