@@ -110,8 +110,8 @@ def _group_row(group: dict[str, Any]) -> tuple[object, ...]:
         "" if size is None else size,
         "" if load is None else f"{load['leader']:.0%}",
         group["leader"] or "NONE",
-        group["term"],
-        group["commit_index"],
+        # A node without a replica of the group knows neither, and tells 0.
+        *((group["term"], group["commit_index"]) if group["term"] else ("?", "?")),
         applied,
     )
 

@@ -90,3 +90,9 @@ def test_first_line_says_the_level_and_when_an_upgrade_can_be_finished(
 ) -> None:
     cluster = CLUSTER | {"level": 2 if upgrade is None else 1, "upgrade": upgrade}
     assert describe(cluster).splitlines()[0] == shown
+
+
+def test_term_and_commit_of_a_group_on_other_nodes_are_not_shown_as_zero() -> None:
+    home, part = CLUSTER["groups"]
+    cluster = CLUSTER | {"groups": [home, part | {"leader": "n2", "term": 0, "commit_index": 0}]}
+    assert describe(cluster).splitlines()[-1].split()[-5:] == ["n2", "?", "?", "n2", "7"]
