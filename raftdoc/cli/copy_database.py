@@ -53,7 +53,7 @@ HOLD_S: Final = 1.0
 NOTE_S: Final = 5.0
 """How long one has to wait at least between two notes of how far a copy has come."""
 NEAR_S: Final = 60.0
-"""A copy that follows gets its name when it is so near to its database: no note about files is due so soon."""
+"""A copy that follows gets its name when it is so near to its database."""
 LOOK_S: Final = 5.0
 """How often a copy that follows looks up the indexes and the options of the collections."""
 RENAME: Final = "rename"
@@ -198,6 +198,7 @@ async def fill(
                 taking, count = await _fill(client, left or state, new, progress)
                 if is_followed:
                     await _catch_up(taking, new, progress)
+                    await new.postpone_uploads()
                 await new.publish()
                 return taking, count
         except CannotFollow as error:
@@ -283,8 +284,8 @@ def _remade(end: End, record: Record) -> End:
 async def _catch_up(taking: Taking, new: NewDatabase, progress: Progress) -> None:
     """Do what has changed since the moment that was copied, until little is left.
 
-    Comparing and indexing may take hours, and the copy must not have its name yet. With a name, it loses what is due by
-    its old notes, like the chunks of an upload that went on elsewhere. The feed would not tell them again.
+    Comparing and indexing may take hours, and the copy must not have its name yet. With a name, it deletes what is due
+    by its old documents and indexes.
     """
     from raftdoc.backup.records import Record
 
@@ -359,10 +360,10 @@ async def follow(taking: Taking, new: NewDatabase, progress: Progress) -> None:
 
 async def _send(taking: Taking, new: NewDatabase, batch: Sequence[Record]) -> bool:
     """Do what records say; return whether indexes or rules have to be looked up anew."""
-    from raftdoc.cli.new_database import Refused
+    from raftdoc.cli.new_database import Refused, postponed
 
     try:
-        await new.send(batch)
+        await new.send(list(map(postponed, batch)))
     except Refused as refusal:
         # The database took them: it has other rules by now.
         await new.align((await taking.end()).collections)

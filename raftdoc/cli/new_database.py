@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
@@ -24,9 +25,11 @@ from raftdoc.cli.backup_taking import RESTORING, definition_of, read_checksums
 from raftdoc.cli.commands import complain, first_fault
 from raftdoc.cli.progress import Progress
 from raftdoc.client.options import CallOptions
+from raftdoc.database.files.layout import UPKEEP
 from raftdoc.document import check_id, id_key
 from raftdoc.errors import TooLarge
-from raftdoc.limits import NAME_LENGTH_MAX
+from raftdoc.limits import NAME_LENGTH_MAX, NS_PER_MS
+from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.rules.rules import SPREADING
 from raftdoc.statemachine.checksum import Checksum
 
@@ -42,6 +45,8 @@ SUFFIX: Final = ".restoring"
 PAUSE_S: Final = 0.5
 DUPLICATE: Final = "duplicate_key"
 ONE_PART_ONLY: Final = "one_part_only"
+UPLOAD_KEPT_MS: Final = 30 * 24 * 3600 * 1000
+"""How long a copy that follows keeps the chunks of an upload of which it hears nothing more."""
 
 
 class CannotFollow(ArchiveFault):
@@ -430,6 +435,18 @@ class NewDatabase:
         if settings is not None:
             await self._send_call("PATCH", "", orjson.dumps({"changes": settings}))
 
+    async def postpone_uploads(self) -> None:
+        """Do with the notes of uploads that are there already what `postponed` does with one that comes."""
+        from raftdoc.client.errors import missing_is_answer
+
+        path, uploads = f"/collections/{UPKEEP}", {"filter": {"$expr": {"$eq": ["$_id", "$files_id"]}}}
+        with missing_is_answer("collection_not_found"):
+            if orjson.loads(await self._send_call("POST", f"{path}/count", orjson.dumps(uploads)))["count"]:
+                # An attempt that went on from here would find that the notes differ: the next one has to begin anew.
+                await self.note({"token": ""})
+                update = uploads | {"update": {"$set": _much_later()}, "multi": True}
+                await self._send_call("POST", f"{path}/update", orjson.dumps(update))
+
     async def _indexes(self, collection: str) -> list[dict[str, Any]]:
         path = f"{self._path}/collections/{collection}/indexes"
         answer = await self._client.call("GET", path, self._options, conditions=[RESTORING])
@@ -452,6 +469,24 @@ class NewDatabase:
                 raise
             raise error_of_problem(error.status, error.problem) from None
         return answer.body
+
+
+def postponed(record: Record) -> Record:
+    """Return a record for a copy that follows: the note of an upload is due much later there.
+
+    The upload renews its note only in the database. While the command stalls, the nodes of the copy would delete the
+    chunks, and the feed does not tell them again. If the database gives the upload up, the feed tells that.
+    """
+    if record.collection != UPKEEP or record.document is None:
+        return record
+    note = orjson.loads(record.document)
+    if note.get("files_id") != record.id:
+        return record
+    return record._replace(document=orjson.dumps(note | _much_later()))
+
+
+def _much_later() -> dict[str, Any]:
+    return {"delete_after": tagged_date(time.time_ns() // NS_PER_MS + UPLOAD_KEPT_MS, "")}
 
 
 def _check(refused: Sequence[tuple[Record, Mapping[str, Any]]]) -> None:

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -334,6 +335,23 @@ def test_a_copy_that_is_to_follow_gets_its_name_with_what_changed_while_it_was_m
 
     asyncio.run(copy())
     assert contents(copies[f"{shop.name}-copy"]) == contents(shop)
+
+
+def test_a_copy_that_is_to_follow_keeps_the_chunks_of_an_upload_that_began_before_it(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database, copies: Client
+) -> None:
+    name, soon = f"{raftdoc_database.name}-copy", datetime.now(UTC) + timedelta(minutes=10)
+    upload, replaced = ({"_id": id, "files_id": 1, "delete_after": {"$date": f"{soon:%FT%TZ}"}} for id in (1, 2))
+    raftdoc_database["fs.upkeep"].insert_many([upload, replaced])
+
+    async def copy() -> None:
+        async with AsyncClient(raftdoc_cluster.urls) as client:
+            await fill(client, raftdoc_database.name, NewDatabase(client, name), Progress("records"), is_followed=True)
+
+    asyncio.run(copy())
+    due = {"delete_after": {"$lt": {"$date": f"{soon + timedelta(days=7):%FT%TZ}"}}}
+    assert [note["_id"] for note in copies[name]["fs.upkeep"].find(due)] == [2]
+    assert copies[name]["fs.upkeep"].count_documents({}) == 2
 
 
 def test_a_copy_that_follows_has_the_rules_and_indexes_of_its_database(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any, cast
@@ -19,7 +20,10 @@ from raftdoc.cli.progress import Progress
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import LoginRequired, NotFound
+from raftdoc.database.files.layout import UPKEEP
+from raftdoc.database.files.turns import note_of
 from raftdoc.ids import Index
+from raftdoc.query.expressions.calendar import iso_text
 from raftdoc.statemachine.change_log import end_of
 
 CHANGES = [parse_record(b'{"op":"delete","at":"0:%d","collection":"orders","_id":%d}' % (at, at)) for at in range(5)]
@@ -49,6 +53,34 @@ async def test_changes_that_come_without_a_pause_are_held_for_a_moment_only(
     copy = Copy()
     await copy_database.follow(cast("Taking", BusyFeed()), cast("NewDatabase", copy), Progress("records"))
     assert copy.sent == CHANGES[:count]
+
+
+async def test_an_upload_is_not_given_up_in_a_copy_while_the_command_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Turns, notes of replaced files and documents of other collections stay as they are."""
+    upload, old = {"$oid": "1" * 24}, {"$oid": "2" * 24}
+    documents = [
+        (UPKEEP, note_of(upload, upload, 1000)),
+        (UPKEEP, note_of(upload, old, 1000)),
+        (UPKEEP, b'{"_id":7,"last":1}'),
+        ("orders", note_of(upload, upload, 1000)),
+    ]
+    records = [
+        CHANGES[0]._replace(operation="insert", collection=name, id=orjson.loads(text)["_id"], document=text)
+        for name, text in documents
+    ]
+
+    class Feed:
+        async def records(self, **_: Any) -> AsyncIterator[Record]:
+            for record in records:
+                yield record
+
+    monkeypatch.setattr(copy_database, "HOLD_S", 0)
+    copy, next_week_ms = Copy(), int(time.time() + 7 * 24 * 3600) * 1000
+    await copy_database.follow(cast("Taking", Feed()), cast("NewDatabase", copy), Progress("records"))
+    note = orjson.loads(copy.sent[0].document or b"")
+    assert note.pop("delete_after")["$date"] > iso_text(next_week_ms)
+    assert note == {"_id": upload, "files_id": upload}
+    assert copy.sent[1:] == records[1:]
 
 
 class LaggingPart:
