@@ -301,9 +301,9 @@ async def _catch_up(taking: Taking, new: NewDatabase, progress: Progress) -> Non
                 await new.note({"token": ""})
             batch.append(record)
             if batch.is_full:
-                await _send(taking, new, batch)
+                await _send(new, batch)
                 batch = Batch()
-        await _send(taking, new, batch)
+        await _send(new, batch)
         took_s = time.monotonic() - began_s
 
 
@@ -331,7 +331,7 @@ async def follow(taking: Taking, new: NewDatabase, progress: Progress) -> None:
             is_told = False
             if not batch.is_full and time.monotonic() - began_s < HOLD_S:
                 continue
-        if await _send(taking, new, batch):
+        if await _send(new, batch):
             known = ahead = None
         batch = Batch()
         if ahead is None:
@@ -358,18 +358,24 @@ async def follow(taking: Taking, new: NewDatabase, progress: Progress) -> None:
                 is_told = True
 
 
-async def _send(taking: Taking, new: NewDatabase, batch: Sequence[Record]) -> bool:
+async def _send(new: NewDatabase, batch: Sequence[Record]) -> bool:
     """Do what records say; return whether indexes or rules have to be looked up anew."""
-    from raftdoc.cli.new_database import Refused, postponed
+    from raftdoc.cli.new_database import Refused, Rule, postponed
 
-    try:
-        await new.send(list(map(postponed, batch)))
-    except Refused as refusal:
-        # The database took them: it has other rules by now.
-        await new.align((await taking.end()).collections)
-        await new.send(refusal.records)
-        return True
-    return any(record.operation in REMAKING for record in batch)
+    left: Sequence[Record] = list(map(postponed, batch))
+    lifted: set[Rule] = set()
+    while True:
+        try:
+            await new.send(left)
+            return bool(lifted) or any(record.operation in REMAKING for record in batch)
+        except Refused as refusal:
+            if refusal.rule is None or refusal.rule in lifted:
+                raise
+            # The database took them, so it did not have this rule then. Its rules of now must wait for the feed: they
+            # may refuse the documents too, or belong to another collection that has got the name.
+            await new.lift(refusal.rule)
+            lifted.add(refusal.rule)
+            left = refusal.records
 
 
 def _forms(end: End) -> list[tuple[object, ...]]:

@@ -15,7 +15,7 @@ from http import HTTPStatus
 from itertools import groupby
 from operator import attrgetter
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 import orjson
 
@@ -44,6 +44,7 @@ CREATED_AT_ONCE: Final = 1000
 SUFFIX: Final = ".restoring"
 PAUSE_S: Final = 0.5
 DUPLICATE: Final = "duplicate_key"
+VIOLATION: Final = "schema_violation"
 ONE_PART_ONLY: Final = "one_part_only"
 UPLOAD_KEPT_MS: Final = 30 * 24 * 3600 * 1000
 """How long a copy that follows keeps the chunks of an upload of which it hears nothing more."""
@@ -53,6 +54,12 @@ class CannotFollow(ArchiveFault):
     """A feed tells something that the new database cannot do."""
 
 
+class Rule(NamedTuple):
+    collection: str
+    index_name: str | None
+    """None: the schema."""
+
+
 class Refused(ArchiveFault):
     """Documents do not fit into the new database; all else that was to be done is done."""
 
@@ -60,6 +67,10 @@ class Refused(ArchiveFault):
         first = records[0]
         super().__init__(f"document {first.id!r} of {first.collection}: {error.get('detail', error['title'])}")
         self.records = records
+        self.rule = (
+            Rule(first.collection, error.get("index")) if error.get("index") or error["code"] == VIOLATION else None
+        )
+        """What has refused the first document; None: neither an index nor a schema."""
 
 
 def name_with(name: str, ending: str) -> str:
@@ -413,13 +424,7 @@ class NewDatabase:
             # As JSON, because the order of the fields counts.
             missing = [index for index in collection.indexes if left.pop(index["name"], None) != orjson.dumps(index)]
             for name in [*left, *(index["name"] for index in missing)]:
-                await self._delete(f"{path}/indexes/{name}")
-                # Nothing expires in a database before it has its name.
-                if "expire_after_s" in indexes.get(name, ()) and self.stored_name == self.name:
-                    complain(
-                        f"the index {name} of {collection.name} was dropped or changed. Until now it deleted expired "
-                        "documents in the copy, also those that the database keeps: if you need them, copy it again"
-                    )
+                await self._drop_index(collection.name, name, indexes.get(name, {}))
             try:
                 for index in missing:
                     await self._send_call("POST", f"{path}/indexes", orjson.dumps(index))
@@ -429,6 +434,23 @@ class NewDatabase:
                 detail = f"{collection.name} has got a unique index, which a copy with several parts cannot have"
                 raise CannotFollow(detail) from None
         return differing
+
+    async def lift(self, rule: Rule) -> None:
+        """Take a schema or an index away, until `align` brings it back."""
+        if rule.index_name is None:
+            await self._send_call("PATCH", f"/collections/{rule.collection}", b'{"schema":null}')
+        for index in await self._indexes(rule.collection):
+            if index["name"] == rule.index_name:
+                await self._drop_index(rule.collection, index["name"], index)
+
+    async def _drop_index(self, collection: str, name: str, definition: Mapping[str, Any]) -> None:
+        await self._delete(f"/collections/{collection}/indexes/{name}")
+        # Nothing expires in a database before it has its name.
+        if "expire_after_s" in definition and self.stored_name == self.name:
+            complain(
+                f"the index {name} of {collection} was dropped or changed. Until now it deleted expired "
+                "documents in the copy, also those that the database keeps: if you need them, copy it again"
+            )
 
     async def keep_changes(self, settings: Mapping[str, Any] | None) -> None:
         """Have the change log stay on with these settings; None: it goes on and off with its readers."""

@@ -15,7 +15,7 @@ from raftdoc.backup.records import Record, parse_record
 from raftdoc.cli import copy_database
 from raftdoc.cli.backup_taking import End, Taking
 from raftdoc.cli.main import main
-from raftdoc.cli.new_database import NewDatabase
+from raftdoc.cli.new_database import NewDatabase, Refused
 from raftdoc.cli.progress import Progress
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
@@ -81,6 +81,48 @@ async def test_an_upload_is_not_given_up_in_a_copy_while_the_command_stalls(monk
     assert note.pop("delete_after")["$date"] > iso_text(next_week_ms)
     assert note == {"_id": upload, "files_id": upload}
     assert copy.sent[1:] == records[1:]
+
+
+class Strict:
+    """A cluster whose collection refuses each document for the first of some errors, until its rule is taken away."""
+
+    def __init__(self, *errors: dict[str, str]) -> None:
+        self.errors = list(errors)
+        self.changed: list[str] = []
+
+    async def call(self, method: str, path: str, *_: Any, body: bytes = b"", **__: Any) -> Answer:
+        if method == "GET":
+            return Answer(200, {}, b'{"indexes":[{"name":"mail"},{"name":"other"}]}')
+        if method != "POST":
+            self.changed.append(f"{method} {path.partition('/collections/')[2]} {body.decode()}".strip())
+            del self.errors[:1]
+        if self.errors and b"replace" in body:
+            return Answer(200, {}, orjson.dumps({"status": 422, "error": self.errors[0] | {"title": "refused"}}))
+        return Answer(200, {}, b'{"status":200}')
+
+
+class OneWrite:
+    async def records(self, **_: Any) -> AsyncIterator[Record]:
+        yield CHANGES[0]._replace(operation="insert", document=b'{"_id":0}')
+
+
+async def test_a_copy_takes_away_only_the_rules_that_refuse_what_its_database_took(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The rules that the database has by now do not help: it may have the same ones again."""
+    monkeypatch.setattr(copy_database, "HOLD_S", 0)
+    cluster = Strict({"code": "schema_violation"}, {"code": "duplicate_key", "index": "mail"})
+    new = NewDatabase(cast("AsyncClient", cluster), "shop")
+    await copy_database.follow(cast("Taking", OneWrite()), new, Progress("records"))
+    assert cluster.changed == ['PATCH orders {"schema":null}', "DELETE orders/indexes/mail"]
+
+
+@pytest.mark.parametrize("code", ["invalid_document", "schema_violation"])
+async def test_a_copy_ends_if_a_document_is_still_refused(monkeypatch: pytest.MonkeyPatch, code: str) -> None:
+    monkeypatch.setattr(copy_database, "HOLD_S", 0)
+    new = NewDatabase(cast("AsyncClient", Strict({"code": code}, {"code": code})), "shop")
+    with pytest.raises(Refused, match="document 0 of orders: refused"):
+        await copy_database.follow(cast("Taking", OneWrite()), new, Progress("records"))
 
 
 class LaggingPart:
