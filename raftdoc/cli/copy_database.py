@@ -293,8 +293,8 @@ async def _catch_up(taking: Taking, new: NewDatabase, progress: Progress) -> Non
     took_s = NEAR_S
     while took_s >= NEAR_S:
         began_s = time.monotonic()
-        batch = Batch()
-        async for record in taking.records_until(await taking.end()):
+        batch, end = Batch(), await taking.end()
+        async for record in taking.records_until(end):
             assert isinstance(record, Record), record
             if record.operation == RENAME:
                 # An attempt that goes on from the last note would do it twice: the next one has to begin anew.
@@ -304,6 +304,7 @@ async def _catch_up(taking: Taking, new: NewDatabase, progress: Progress) -> Non
                 await _send(new, batch)
                 batch = Batch()
         await _send(new, batch)
+        await new.align(end.collections)
         took_s = time.monotonic() - began_s
 
 

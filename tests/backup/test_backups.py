@@ -321,12 +321,13 @@ def test_a_document_that_is_too_large_for_this_cluster_is_named_with_the_setting
 def test_a_copy_that_is_to_follow_gets_its_name_with_what_changed_while_it_was_made(
     raftdoc_cluster: LocalCluster, shop: Database, copies: Client
 ) -> None:
-    """Else nodes would delete what is due by old documents in it, such as the chunks of an upload that went on."""
+    """Else nodes would delete what is due by old documents in it, or by an index that the database has dropped."""
 
     class Slow(NewDatabase):
         async def complete(self, collections: Collection[StoredCollection], progress: Progress) -> None:
             await asyncio.to_thread(shop["notes"].insert_one, {"_id": "written while indexes are built"})
             await asyncio.to_thread(shop["notes"].rename, "remarks")
+            await asyncio.to_thread(shop["orders"].drop_index, "qty_1")
             await super().complete(collections, progress)
 
     async def copy() -> None:
@@ -335,6 +336,7 @@ def test_a_copy_that_is_to_follow_gets_its_name_with_what_changed_while_it_was_m
 
     asyncio.run(copy())
     assert contents(copies[f"{shop.name}-copy"]) == contents(shop)
+    assert _forms(copies[f"{shop.name}-copy"]) == _forms(shop)
 
 
 def test_a_copy_that_is_to_follow_keeps_the_chunks_of_an_upload_that_began_before_it(
