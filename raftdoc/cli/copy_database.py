@@ -319,6 +319,7 @@ async def follow(taking: Taking, new: NewDatabase, progress: Progress) -> None:
     batch = Batch()
     began_s = 0.0
     is_told, is_built = False, True
+    written_ms = told_ms = 0
     known: End | None = None
     """What the copy is like."""
     ahead: End | None = None
@@ -329,7 +330,7 @@ async def follow(taking: Taking, new: NewDatabase, progress: Progress) -> None:
         if not is_pause:
             began_s = began_s if batch else time.monotonic()
             batch.append(record)
-            is_told = False
+            is_told, written_ms = False, max(written_ms, record.time_ms)
             if not batch.is_full and time.monotonic() - began_s < HOLD_S:
                 continue
         if await _send(new, batch):
@@ -351,12 +352,13 @@ async def follow(taking: Taking, new: NewDatabase, progress: Progress) -> None:
                 await new.complete(known.collections, progress)
                 is_built = True
             news = f"up to date as of {shown_time(known.time_ms)}"
-            if is_told:
+            # Only a terminal shows the progress. A log needs a line with a moment after the last write too.
+            if is_told and told_ms > written_ms:
                 progress.say(news)
             else:
                 progress.say("")
                 tell(news)
-                is_told = True
+                is_told, told_ms = True, known.time_ms
 
 
 async def _send(new: NewDatabase, batch: Sequence[Record]) -> bool:

@@ -10,7 +10,7 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from raftdoc.backup.manifest import HOME, WHOLE
+from raftdoc.backup.manifest import HOME, WHOLE, shown_time
 from raftdoc.backup.records import Record, parse_record
 from raftdoc.cli import copy_database
 from raftdoc.cli.backup_taking import End, Taking
@@ -191,6 +191,29 @@ async def test_indexes_follow_though_changes_come_without_a_pause(
     assert sent_when_aligned == [3]
     assert not copy.sent_when_complete, "the changes do not wait for a build"
     assert "up to date" not in "".join(capsys.readouterr())
+
+
+async def test_the_last_line_of_a_copy_has_a_moment_after_the_last_write(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Moments are whole seconds, and a script waits for a later one."""
+    moments_ms = [1000, 2000, 3000]
+
+    class Quiet:
+        async def records(self, **_: Any) -> AsyncIterator[Record]:
+            yield CHANGES[0]._replace(time_ms=1500)
+            for _pause in range(6):
+                yield CHANGES[0]._replace(operation="token")
+
+        async def end(self, _: End | None) -> End:
+            return End("", {WHOLE: 0}, moments_ms.pop(0), ())
+
+        async def has_told(self, _: End) -> bool:
+            return True
+
+    monkeypatch.setattr(copy_database, "LOOK_S", 0)
+    await copy_database.follow(cast("Taking", Quiet()), cast("NewDatabase", OrderedCopy()), Progress("records"))
+    assert capsys.readouterr().out.splitlines() == [f"up to date as of {shown_time(ms)}" for ms in (1000, 2000)]
 
 
 def test_a_copy_names_the_cluster_whose_login_has_ended(
