@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, Self
 
 OutcomeKind = Literal["applied", "not_applied", "unknown"]
 
@@ -23,3 +23,9 @@ class RaftdocError(Exception):
         """Whether it was recorded under an idempotency key, and this is the second answer."""
         self.changed_before = 0
         """Documents that an update of many had changed when it ended with this."""
+
+    def copy(self) -> Self:
+        """Return an equal error, for one of several requests that fail together: each notes its own outcome in it."""
+        other = type(self).__new__(type(self), *self.args)
+        other.__dict__.update(self.__dict__)
+        return other

@@ -118,7 +118,7 @@ class Forwarding:
     def _fail(self, proposals: list[Proposal], error: RaftdocError) -> None:
         for proposal in proposals:
             if not proposal.waiter.done():
-                proposal.waiter.set_exception(error)
+                proposal.waiter.set_exception(error.copy())
 
 
 def _weight(command: bytes) -> int:

@@ -164,7 +164,7 @@ class Proposals:
         self.waiting_count -= len(proposals)
         for proposal in proposals:
             if not proposal.waiter.done():
-                proposal.waiter.set_exception(error)
+                proposal.waiter.set_exception(error.copy())
 
     def applied(self, entry: Entry, outcomes: list[Outcome], leader: NodeId | None) -> None:
         """Answer the proposals of an applied entry."""
@@ -238,7 +238,7 @@ class Proposals:
     def _fail(self, batch: Batch, error: RaftdocError) -> None:
         for proposal in batch.proposals:
             if not proposal.waiter.done():
-                proposal.waiter.set_exception(error)
+                proposal.waiter.set_exception(error.copy())
 
 
 def cut(proposals: list[Proposal], weigh: Callable[[bytes], int] = len) -> list[list[Proposal]]:

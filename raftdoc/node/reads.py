@@ -116,4 +116,4 @@ class Reads:
     def _fail(self, waiter: ReadWaiter, error: RaftdocError) -> None:
         self.waiting_count -= 1
         if not waiter.future.done():
-            waiter.future.set_exception(error)
+            waiter.future.set_exception(error.copy())

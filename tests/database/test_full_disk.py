@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from world import World
 
-from raftdoc.errors import Unavailable
+from raftdoc.database.outcomes import applied
+from raftdoc.errors import DiskFull, Unavailable
 from raftdoc.ids import CATALOG_GROUP, NodeId
 
 
@@ -42,6 +45,41 @@ async def test_a_full_node_that_lacks_writes_refuses_reads_at_once_and_is_not_re
         world.members[full].files.capacity_bytes = had
         await world.until("it is ready", lambda: not database.readiness())
         assert len(await database.collections(world.request(), "shop")) == 1
+
+
+async def test_what_one_request_has_done_does_not_change_the_error_of_another() -> None:
+    async with World() as world:
+        await world.create()
+        leads_catalog = world.node("n1").replicas[CATALOG_GROUP].core.leader
+        full = next(id for id in world.ids if id != leads_catalog)
+        database = world.database(full)
+        await database.databases(world.request())
+        await fill(world, full)
+        # The first has created its database when it reads again, in one round with those that have not begun.
+        first = asyncio.ensure_future(database.create_database(world.request(), "first", {}))
+        others = []
+        while not first.done():
+            others.append(asyncio.ensure_future(database.databases(world.request())))
+            await asyncio.sleep(0)
+        answers = await asyncio.gather(first, *others, return_exceptions=True)
+        outcomes = [answer.outcome for answer in answers if isinstance(answer, Unavailable)]
+        assert (outcomes[0], set(outcomes[1:])) == ("applied", {"not_applied"})
+
+
+async def test_writes_that_are_refused_together_have_outcomes_of_their_own() -> None:
+    async with World(count=1) as world:
+        await world.create()
+        await fill(world, world.ids[0])
+
+        async def write() -> None:
+            await world.database("n1").delete_document(world.request(), "shop", "orders", "a", if_match=None)
+
+        async def last_step() -> None:
+            with applied():
+                await write()
+
+        errors = await asyncio.gather(write(), last_step(), return_exceptions=True)
+        assert [error.outcome for error in errors if isinstance(error, DiskFull)] == ["not_applied", "applied"]
 
 
 async def test_a_full_node_that_was_elected_again_hands_over_to_a_node_with_room() -> None:
