@@ -156,7 +156,17 @@ def _says_less(error: RaftdocError, before: RaftdocError, had_s: float) -> bool:
 class Journey(Generic[T]):
     """One call on its way. Its attempts follow each other, and run side by side where a node shows no life."""
 
-    __slots__ = ("_call", "_deadline_s", "_finish", "_is_awaited", "_retrier", "_tried", "discard", "was_unknown")
+    __slots__ = (
+        "_applied",
+        "_call",
+        "_deadline_s",
+        "_finish",
+        "_is_awaited",
+        "_retrier",
+        "_tried",
+        "discard",
+        "was_unknown",
+    )
 
     def __init__(
         self,
@@ -175,6 +185,8 @@ class Journey(Generic[T]):
         self._tried: list[NodeState] = []
         self._is_awaited = False
         """Whether a node has answered that it may do it later."""
+        self._applied: RaftdocError | None = None
+        """The error of an attempt that has done the write, and failed after that."""
         self.was_unknown = False
         """Whether an attempt at a write was lost sight of."""
 
@@ -196,6 +208,8 @@ class Journey(Generic[T]):
             except RaftdocError as error:
                 error.idempotency_key = call.idempotency_key
                 self.was_unknown = self.was_unknown or (call.is_write and error.outcome == "unknown")
+                if call.is_write and error.outcome == "applied":
+                    self._applied = error
                 is_alone = len(set(self._tried)) >= len(retrier.cluster.nodes())
                 self._is_awaited = self._is_awaited or (error.retryable and not isinstance(error, Unreachable))
                 repeats = may_repeat(error, is_safe=call.is_safe, is_alone=is_alone and not self._is_awaited)
@@ -272,6 +286,8 @@ class Journey(Generic[T]):
         A refusal says nothing of an earlier attempt that was lost sight of, but the cluster remembers what it has
         decided under a key. So the same request is sent once more: an answer from memory holds for all attempts.
         """
+        if self._applied is not None:
+            raise self._applied
         call = self._call
         if was_unknown and call.idempotency_key is not None and error.status in REMEMBERED_STATUSES:
             try:

@@ -131,6 +131,18 @@ async def test_an_unknown_attempt_outweighs_a_later_refusal() -> None:
     assert caught.value.outcome == "unknown"
 
 
+async def test_an_attempt_that_was_applied_outweighs_a_later_refusal() -> None:
+    answers = [problem(503, "unavailable", retryable=True, outcome="applied"), problem(507, "disk_full")]
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(answers.pop(0))
+
+    async with running(ScriptedServer(act)) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.RaftdocError) as caught:
+            await client.create_database("d")
+    assert (caught.value.outcome, answers) == ("applied", [])
+
+
 async def test_a_refusal_from_memory_holds_for_the_attempt_that_was_lost_sight_of() -> None:
     refusal, replayed = "duplicate_key", "Idempotency-Replayed: true\r\n"
     answers = [b"", problem(409, refusal), problem(409, refusal, fields=replayed)]
