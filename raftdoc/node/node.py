@@ -45,6 +45,7 @@ from raftdoc.node.snapshot_stream import SnapshotHost
 from raftdoc.node.staleness import Staleness
 from raftdoc.raft import LogMark, Ready, RoleChange
 from raftdoc.raft.messages import HardState, Message, ReadIndexRequest, ReadIndexResponse
+from raftdoc.raft.quorum import has_quorum
 from raftdoc.statemachine.commands import refuse_early
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
@@ -512,12 +513,17 @@ class Node:
         """Hand the groups that this node leads with a full disk to a peer that has room, and has caught up.
 
         A core hands over only once, because it does not know who has room. It may have been elected again since then.
+        If a quorum is full, this node goes on refusing writes: with the peer they would wait, and fill its log.
         """
         if not self.health.is_disk_full or not self.can_lead(peer):
             return
         for group, replica in self.replicas.items():
-            if replica.is_leader and (self.staleness.applied_index(peer, group) or 0) >= replica.core.commit_index:
-                replica.core.transfer(peer, now_ns)
+            core = replica.core
+            if not replica.is_leader or (self.staleness.applied_index(peer, group) or 0) < core.commit_index:
+                continue
+            roomy = [node for node in core.configuration.voters if node != self.node and self.loads.free_bytes(node)]
+            if has_quorum(core.configuration, roomy):
+                core.transfer(peer, now_ns)
                 self._touched[group] = replica
 
     def _take_beats(self, peer: NodeId, message: Heartbeats, now_ns: int) -> None:

@@ -82,21 +82,35 @@ async def test_writes_that_are_refused_together_have_outcomes_of_their_own() -> 
         assert [error.outcome for error in errors if isinstance(error, DiskFull)] == ["not_applied", "applied"]
 
 
-async def test_a_full_node_that_was_elected_again_hands_over_to_a_node_with_room() -> None:
-    async with World(count=2) as world:
+async def test_a_full_node_that_was_elected_again_hands_over_when_a_quorum_has_room() -> None:
+    async with World() as world:
         cores = {id: world.node(id).replicas[CATALOG_GROUP].core for id in world.ids}
-        full, other = sorted(world.ids, key=lambda id: cores[id].leader != id)
+        full, other, last = sorted(world.ids, key=lambda id: cores[id].leader != id)
         had, term = world.members[other].files.capacity_bytes, cores[full].term
-        await fill(world, other)
-        # So it refuses to take over, and does not campaign: the leader steps down, and is elected again.
-        world.node(other).is_draining = True
+        for id in (other, last):
+            await fill(world, id)
+            # So it refuses to take over, and does not campaign: the leader steps down, and is elected again.
+            world.node(id).is_draining = True
         await fill(world, full)
         await world.until("it leads again", lambda: cores[full].leader == full and cores[full].term > term)
-        world.node(other).is_draining = False
-        world.members[other].files.capacity_bytes = had
+        for id in (other, last):
+            world.node(id).is_draining = False
 
         def has_handed_over() -> bool:
-            world.node(other).tell_loads([full])
-            return cores[other].leader == other
+            for id in (last, other):
+                world.node(id).tell_loads([full])
+            return cores[other].leader in (other, last)
 
-        await world.until("the node with room leads", has_handed_over, timeout_s=5)
+        told, loads = world.node(full).staleness, world.node(full).loads
+        await world.until(
+            "it has caught up", lambda: told.applied_index(other, CATALOG_GROUP) == cores[full].last_index
+        )
+        await world.until("it is known to be full", lambda: has_handed_over() or not loads.free_bytes(other))
+        world.members[other].files.capacity_bytes = had
+        await world.until("it is known to have room", lambda: has_handed_over() or loads.free_bytes(other))
+        # A leader with room would take the write into its log, and nobody else could.
+        with pytest.raises(DiskFull):
+            await world.database(full).create_database(world.request(timeout_ms=1000), "shop", {})
+
+        world.members[last].files.capacity_bytes = had
+        await world.until("a node with room leads", has_handed_over, timeout_s=5)
