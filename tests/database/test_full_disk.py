@@ -8,6 +8,7 @@ import pytest
 from world import World
 
 from raftdoc.database.outcomes import applied
+from raftdoc.database.updates.plan import Wanted
 from raftdoc.errors import DiskFull, Unavailable
 from raftdoc.ids import CATALOG_GROUP, NodeId
 
@@ -114,3 +115,26 @@ async def test_a_full_node_that_was_elected_again_hands_over_when_a_quorum_has_r
 
         world.members[last].files.capacity_bytes = had
         await world.until("a node with room leads", has_handed_over, timeout_s=5)
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])
+async def test_a_full_node_does_not_deny_an_update_that_it_knows_of(options: dict[str, object]) -> None:
+    async with World() as world:
+        healthy, full = world.database("n1"), world.database("n3")
+        wanted = Wanted(filter={}, update={"$inc": {"n": 1}})
+
+        async def put(ids: range) -> None:
+            items = [(id, b'{"_id":%d}' % id) for id in ids]
+            await healthy.create_documents(world.request(), "shop", "orders", items, atomic=False)
+
+        await healthy.create_database(world.request(), "shop", options)
+        await put(range(8))
+        await full.change_documents(world.request(key="k"), "shop", "orders", wanted)
+        await full.request_outcome(world.request(), "shop", "k")
+        await fill(world, NodeId("n3"))
+        replicas = [replica for id in world.ids for replica in world.node(id).replicas.values()]
+        await world.until("the others lead", lambda: all(each.core.leader in ("n1", "n2") for each in replicas))
+        await put(range(8, 16))
+        with pytest.raises(Unavailable) as caught:
+            await full.change_documents(world.request(key="k"), "shop", "orders", wanted)
+        assert caught.value.outcome == "unknown"

@@ -41,6 +41,7 @@ from raftdoc.errors import (
     NotFound,
     OnePartOnly,
     PreconditionFailed,
+    Unavailable,
 )
 from raftdoc.limits import KIB, TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.filters.named import named_id
@@ -132,7 +133,10 @@ class FoundChanges:
         it."""
         try:
             yield
-        except (DeadlineExceeded, Cancelled) as error:
+        except (DeadlineExceeded, Cancelled, Unavailable) as error:
+            if isinstance(error, Unavailable) and error.code != Unavailable.code:
+                # Only the refusal of a full node takes the place of a deadline.
+                raise
             key, home = request.idempotency, self._places.home(database)
             if error.outcome == "not_applied" and key is not None and home is not None:
                 at_home = request.in_part(home.group)

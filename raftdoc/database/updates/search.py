@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Generator, Sequence
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 import orjson
@@ -20,7 +19,7 @@ from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.updates.plan import STEP_EFFORT_MAX, Found, Plan
 from raftdoc.document import id_key
-from raftdoc.errors import DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError
+from raftdoc.errors import DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
 from raftdoc.ids import GroupId
 from raftdoc.node.replica import Replica
 from raftdoc.query.context import Context
@@ -167,8 +166,15 @@ class Search:
 
     async def is_decided(self, key: str) -> bool:
         """Return whether an outcome is remembered under an idempotency key: where no time is left, as known here."""
-        with suppress(DeadlineExceeded):
+        try:
             await self._reads.barrier(self._request, self._database)
+        except DeadlineExceeded:
+            pass
+        except Unavailable as error:
+            # Safety: a full node lacks entries, so what it has under the key may be left over from another request.
+            if error.code == Unavailable.code and self._reads.has_outcome_here(self._request, self._database, key):
+                error.outcome = "unknown"
+            raise
         return bool(self._reads.has_outcome_here(self._request, self._database, key))
 
     def restart(self) -> None:
