@@ -69,6 +69,6 @@ class Chores:
         self._failures.value += 1
         # The same bug comes again in each round, and perhaps in each of hundreds of groups.
         way = tuple([(frame.f_code, line) for frame, line in walk_tb(error.__traceback__)])
-        if self._gate.opens(type(error), way, now_ns):
+        if self._gate.opens(type(error).__name__, way, now_ns):
             log.error("background work failed: a bug, please report it work=%s group=%d", work, group, exc_info=error)
         self._on_bug(error)
