@@ -217,7 +217,7 @@ class Archive:
             raise ArchiveFault(f"{lost}. It may have later changes than all others: without them, use --at {moment}")
         covering = [chain for chain in chains if chain.from_ms <= time_ms <= chain.until_ms]
         if covering:
-            # When all documents were written again is known to the second: in that one, the chain before is exact.
+            # The time of a base is only as exact as the clock of its writer. Changes have their own.
             exact = [chain for chain in covering if time_ms - chain.from_ms >= SECOND_MS]
             return moment_in((exact or covering)[-1], time_ms)
         moments = [moment for chain in chains for moment in (chain.from_ms, chain.until_ms)]

@@ -17,6 +17,7 @@ from raftdoc.backup.chains import Chain, rank_behind
 from raftdoc.backup.manifest import HOME, WHOLE, Cut, Manifest, StoredCollection
 from raftdoc.backup.records import Record, parse_record, without_token
 from raftdoc.backup.renames import Rename
+from raftdoc.backup.schedule import SECOND_MS
 from raftdoc.backup.target import Target
 from raftdoc.backup.writer import BackupWriter
 from raftdoc.client.options import CallOptions
@@ -94,6 +95,22 @@ def follower_of(cluster: dict[str, Any], database: str) -> str | None:
     return None
 
 
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _time_of(answer: Answer, asked_ms: int) -> int:
+    """Return the time of the state in an answer that has just come. `asked_ms` is by the clock of this machine.
+
+    The `Date` of the answer names only the second, and a busy node sets it late. It must not stand for the state: a
+    backup of all documents would lack what was deleted after its own time. So the clock of this machine counts if it
+    fits, and else the end of that second.
+    """
+    date_ms = int(parsedate_to_datetime(answer.fields["Date"]).timestamp() * 1000)
+    fits = date_ms <= _now_ms() and asked_ms < date_ms + 2 * SECOND_MS
+    return max(asked_ms, date_ms) if fits else date_ms + SECOND_MS
+
+
 class Taking:
     """Reads what a database has, and what changes in it."""
 
@@ -155,7 +172,7 @@ class Taking:
     ) -> Manifest | None:
         """`is_lazy`: nothing is written if no document has changed."""
         base = None if follows is None else follows.base_name
-        writer = BackupWriter(target, self._database, time.time_ns() // 1_000_000, base=base)
+        writer = BackupWriter(target, self._database, _now_ms(), base=base)
         # Before the documents are read: what others write meanwhile may be newer.
         earlier = (await asyncio.to_thread(Archive(target, self._database).listing)).chains if follows is None else []
         with writer.or_nothing():
@@ -324,9 +341,10 @@ class Taking:
         return await self._end(known)
 
     async def _end(self, known: Manifest | End | None) -> End:
+        asked_ms = _now_ms()
         answer = await self._client.call("GET", f"{self._path}/collections", self._options_of_end)
+        time_ms = _time_of(answer, asked_ms)
         positions = await self.positions_of(answer)
-        time_ms = int(parsedate_to_datetime(answer.fields["Date"]).timestamp() * 1000)
         found = orjson.loads(answer.body)["collections"]
         state, digests = answer.fields["Raftdoc-Index"], [(info["id"], info["digest"]) for info in found]
         if known is not None and (known.positions, [(each.id, each.digest) for each in known.collections]) == (

@@ -12,8 +12,9 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from raftdoc.backup.manifest import MANIFEST
+from raftdoc.backup.manifest import MANIFEST, ArchiveFault
 from raftdoc.backup.target import Folder
+from raftdoc.cli import backup_taking
 from raftdoc.cli.backup_taking import BEHIND_MAX, Taking, follower_of
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
@@ -233,3 +234,21 @@ async def test_an_earlier_chain_that_goes_on_comes_back_also_while_the_time_stan
     await Taking(cast(AsyncClient, _Behind(5)), "shop").take(archive.target, None)
     last = await Taking(cast(AsyncClient, _Behind(6)), "shop").take(archive.target, base)
     assert archive.moment_at(None).chain.backups == (base, last)
+
+
+@pytest.mark.parametrize(
+    ("now_ms", "end_ms"),
+    [(1700, 1700), (2100, 2100), (900, 2000), (60_000, 2000)],
+    ids=["right clock", "late date", "clock behind", "clock ahead"],
+)
+async def test_all_documents_do_not_come_back_for_a_time_before_they_were_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, now_ms: int, end_ms: int
+) -> None:
+    """They lack what was deleted in between, and the node names only the second."""
+    monkeypatch.setattr(backup_taking, "_now_ms", lambda: now_ms)
+    archive = SmallArchive(Folder(tmp_path))
+    base = await Taking(cast(AsyncClient, _Behind(5)), "shop").take(archive.target, None)
+    await Taking(cast(AsyncClient, _Behind(6)), "shop").take(archive.target, base)
+    with pytest.raises(ArchiveFault, match=rf"the nearest is 1970-01-01T00:00:0{end_ms / 1000:.3f}Z"):
+        archive.moment_at(1000)
+    assert archive.moment_at(end_ms).time_ms == end_ms
