@@ -81,7 +81,8 @@ class Listing(NamedTuple):
         for each in reversed(self.chains):
             if each.leads_to(first):
                 first = each
-        ended = [each for each in self.chains if each.until_ms < first.from_ms]
+        # An earlier history may end by clocks that were ahead.
+        ended = [each for each in self.chains if each.end.ranked_until_ms < max(first.from_ms, chain.end.rank_ms)]
         if not ended:
             return None
         before = newest(ended)
@@ -219,7 +220,7 @@ class Archive:
         if covering:
             # The time of a base is only as exact as the clock of its writer. Changes have their own.
             exact = [chain for chain in covering if time_ms - chain.from_ms >= SECOND_MS]
-            return moment_in((exact or covering)[-1], time_ms)
+            return moment_in(newest(exact or covering), time_ms)
         moments = [moment for chain in chains for moment in (chain.from_ms, chain.until_ms)]
         near = min(moments, key=lambda moment: abs(moment - time_ms))
         if listing.unread:

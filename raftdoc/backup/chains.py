@@ -33,14 +33,8 @@ class Chain(NamedTuple):
         return self.backups[-1].until_ms
 
     @property
-    def rank_ms(self) -> int:
-        """The time by which it is compared with other chains."""
-        return max(self.until_ms, self.backups[0].rank_ms)
-
-    @property
-    def progress(self) -> int:
-        """Grows with every change of one database."""
-        return sum(self.backups[-1].positions.values())
+    def end(self) -> Manifest:
+        return self.backups[-1]
 
     @property
     def cluster(self) -> str:
@@ -69,7 +63,7 @@ class _Way(NamedTuple):
     def rank(self) -> tuple[int, int, int]:
         # Safety: the time alone does not tell which is further. Backups can end in one second, and the time of a
         # database stands still after its clocks were ahead.
-        return sum(self.last.positions.values()), self.last.until_ms, -self.length
+        return self.last.progress, self.last.until_ms, -self.length
 
     def chain(self) -> Chain:
         backups = []
@@ -87,7 +81,7 @@ def _positions(by_part: Mapping[str, int]) -> _Positions:
 
 def _order(backup: Manifest) -> tuple[bool, int, int, int]:
     """Return what puts a backup behind all that can lead to it: no position ever goes back."""
-    return backup.base is not None, sum(backup.positions.values()), sum(backup.start.values()), backup.until_ms
+    return backup.base is not None, backup.progress, sum(backup.start.values()), backup.until_ms
 
 
 def join(backups: Iterable[Manifest]) -> tuple[list[Chain], list[Manifest]]:
@@ -186,17 +180,29 @@ def moment_in(chain: Chain, time_ms: int | None) -> Moment:
 
 
 def newest(chains: Sequence[Chain]) -> Chain:
-    """Return the chain that goes on the longest; of equal ones the one that begins last."""
-    return max(chains, key=lambda chain: (chain.rank_ms, chain.progress, chain.from_ms, chain.backups[0].name))
+    """Return the chain that has come furthest in the last history; of equal ones the one that ends or begins last."""
+    history = _latest([chain.end for chain in chains]).history
+    # Safety: only positions tell which is further. One chain may end by a clock that was ahead while another goes on.
+    return max(
+        [chain for chain in chains if chain.end.history == history],
+        key=lambda chain: (chain.end.progress, chain.until_ms, chain.from_ms, chain.backups[0].name),
+    )
 
 
-def rank_behind(chains: Sequence[Chain], positions: Mapping[str, int]) -> int:
-    """Return the `rank_ms` that makes a new base, which ends at `positions`, newer than the chains before it.
+def rank_of_base(earlier: Sequence[Manifest], cluster: str, origin: str, positions: Mapping[str, int]) -> int:
+    """Return the `rank_ms` of a new base that ends at `positions`. The `earlier` backups were there before it began.
 
-    Its own time may not do that: an earlier chain may end in the same second, or by clocks that were ahead.
+    It belongs to the last history, unless its database is another one or has lost the end of its log. Then it begins
+    a history that passes all others: its own time may not do that, because clocks may have been ahead.
     """
-    if not chains:
+    if not earlier:
         return 0
-    last = newest(chains)
-    # If the positions have gone back, it is another database. Else the earlier chain may still go on, and overtake it.
-    return last.rank_ms + int(sum(positions.values()) < last.progress)
+    last = _latest(earlier)
+    progress = max([backup.progress for backup in earlier if backup.history == last.history])
+    is_same = (cluster, origin) == (last.cluster, last.origin) and sum(positions.values()) >= progress
+    return last.rank_ms if is_same else last.ranked_until_ms + 1
+
+
+def _latest(backups: Iterable[Manifest]) -> Manifest:
+    """Return a backup of the last history."""
+    return max(backups, key=lambda backup: (backup.ranked_until_ms, backup.rank_ms, backup.name))

@@ -93,8 +93,25 @@ class Manifest(NamedTuple):
     """Of collections, in their order. `collections` has the names at the end."""
     changes: dict[str, Any] | None = None
     """The settings of a change log that stays on: `{"keep": "7d", "old": true}`. None: it follows its readers."""
+    origin: str = ""
+    """Tells the database from others that had its name: its group, and when it was created."""
     rank_ms: int = 0
-    """Of a backup of all documents: among the chains, its own counts as ending no earlier. See `chains.rank_behind`."""
+    """Its history counts as ending no earlier than this, whatever the clocks say. See `chains.rank_of_base`."""
+
+    @property
+    def history(self) -> tuple[str, str, int]:
+        """The same in all backups whose positions can be compared: of one database, which has lost nothing between."""
+        return self.cluster, self.origin, self.rank_ms
+
+    @property
+    def ranked_until_ms(self) -> int:
+        """The time by which it is compared with backups of other histories."""
+        return max(self.until_ms, self.rank_ms)
+
+    @property
+    def progress(self) -> int:
+        """Grows with every change in one history."""
+        return sum(self.positions.values())
 
     @property
     def positions(self) -> dict[str, int]:

@@ -13,7 +13,7 @@ import orjson
 
 import raftdoc
 from raftdoc.backup.archive import Archive
-from raftdoc.backup.chains import Chain, rank_behind
+from raftdoc.backup.chains import rank_of_base
 from raftdoc.backup.manifest import HOME, WHOLE, Cut, Manifest, StoredCollection
 from raftdoc.backup.records import Record, parse_record, without_token
 from raftdoc.backup.renames import Rename
@@ -136,6 +136,8 @@ class Taking:
         self._places: dict[str, str] = {}
         self._created_ms = 0
         """When the database was created; known with its places."""
+        self._origin = ""
+        """See `Manifest.origin`; known with its places."""
         self._changes: dict[str, Any] | None = None
         """The settings of its change log; known with its places."""
 
@@ -174,7 +176,7 @@ class Taking:
         base = None if follows is None else follows.base_name
         writer = BackupWriter(target, self._database, _now_ms(), base=base)
         # Before the documents are read: what others write meanwhile may be newer.
-        earlier = (await asyncio.to_thread(Archive(target, self._database).listing)).chains if follows is None else []
+        earlier = (await asyncio.to_thread(Archive(target, self._database).listing)).backups if follows is None else []
         with writer.or_nothing():
             terms = await self._read(writer, follows, end, earlier)
         settings = terms["collections"], terms["changes"]
@@ -185,11 +187,11 @@ class Taking:
         return await asyncio.to_thread(writer.finish, **terms)
 
     async def _read(
-        self, writer: BackupWriter, follows: Manifest | None, end: End | None, earlier: list[Chain]
+        self, writer: BackupWriter, follows: Manifest | None, end: End | None, earlier: list[Manifest]
     ) -> dict[str, Any]:
         """Add the records up to an end, or all documents; return what the manifest says of them.
 
-        `earlier`: the chains that a backup of all documents is newer than.
+        `earlier`: the backups that a backup of all documents is newer than.
         """
         self.token = "" if follows is None else follows.token
         last_ms = 0 if follows is None else follows.until_ms
@@ -212,8 +214,13 @@ class Taking:
         assert end is not None, "a feed ended"
         until_ms = max(last_ms, end.time_ms)
         cuts = (Cut(until_ms, end.positions),) if HOME in end.positions else ()
+        cluster = await self.cluster_id()
+        if follows is None:
+            origin, rank_ms = self._origin, rank_of_base(earlier, cluster, self._origin, end.positions)
+        else:
+            origin, rank_ms = follows.origin, follows.rank_ms
         return {
-            "cluster": await self.cluster_id(),
+            "cluster": cluster,
             "release": raftdoc.__version__,
             "after": 0 if follows is None else follows.position,
             # What was deleted before, no document tells: all of them are there as they were at the end, not earlier.
@@ -227,7 +234,8 @@ class Taking:
             "behind": follows.positions if follows is not None and cuts else None,
             "renames": tuple(renames),
             "changes": end.changes,
-            "rank_ms": rank_behind(earlier, end.positions),
+            "origin": origin,
+            "rank_ms": rank_ms,
         }
 
     async def records_until(
@@ -371,6 +379,7 @@ class Taking:
         if not self._places:
             info = (await self._client.call("GET", self._path, self._options)).object()
             self._created_ms = info["created_ms"]
+            self._origin = f"{info['group']}:{self._created_ms}"
             changes = info.get("changes")
             # Without `always`, readers have switched it on, and will again.
             self._changes = {name: changes[name] for name in ("keep", "old")} if changes and changes["always"] else None

@@ -12,8 +12,10 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from raftdoc.backup.manifest import MANIFEST, ArchiveFault
+from raftdoc.backup.chains import Chain
+from raftdoc.backup.manifest import MANIFEST, ArchiveFault, Manifest
 from raftdoc.backup.target import Folder
+from raftdoc.backup.tidying import prune
 from raftdoc.cli import backup_taking
 from raftdoc.cli.backup_taking import BEHIND_MAX, Taking, follower_of
 from raftdoc.client.call import Answer
@@ -204,12 +206,14 @@ async def test_a_reader_that_is_cancelled_while_a_piece_arrives_ends() -> None:
 class _Behind:
     """A database without documents, whose time is behind the end of the backups that are there."""
 
-    def __init__(self, index: int) -> None:
+    def __init__(self, index: int, *, now_s: int = 1, created_ms: int = 0) -> None:
         self._index = index
+        self._now_s = now_s
+        self._created_ms = created_ms
 
     async def call(self, method: str, path: str, *_: Any) -> Answer:
-        fields = {"Raftdoc-Index": f"7:{self._index}", "Date": formatdate(1, usegmt=True)}
-        info = {"group": 7, "created_ms": 0, "collections": [], "groups": [], "cluster_id": "x"}
+        fields = {"Raftdoc-Index": f"7:{self._index}", "Date": formatdate(self._now_s, usegmt=True)}
+        info = {"group": 7, "created_ms": self._created_ms, "collections": [], "groups": [], "cluster_id": "x"}
         return Answer(200, fields, orjson.dumps(info))
 
     async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
@@ -230,7 +234,8 @@ async def test_all_documents_that_were_written_last_come_back_whatever_the_time_
 async def test_an_earlier_chain_that_goes_on_comes_back_also_while_the_time_stands_still(tmp_path: Path) -> None:
     """A schedule goes on with its own chain, after somebody has written all documents by hand."""
     archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000)
-    base = archive.add(0, 2)
+    base = archive.add(0, 2)._replace(origin="7:0")
+    archive.target.write(f"shop/{base.name}/{MANIFEST}", base.encode())
     await Taking(cast(AsyncClient, _Behind(5)), "shop").take(archive.target, None)
     last = await Taking(cast(AsyncClient, _Behind(6)), "shop").take(archive.target, base)
     assert archive.moment_at(None).chain.backups == (base, last)
@@ -252,3 +257,41 @@ async def test_all_documents_do_not_come_back_for_a_time_before_they_were_read(
     with pytest.raises(ArchiveFault, match=rf"the nearest is 1970-01-01T00:00:0{end_ms / 1000:.3f}Z"):
         archive.moment_at(1000)
     assert archive.moment_at(end_ms).time_ms == end_ms
+
+
+async def _take(archive: SmallArchive, cluster: _Behind, follows: Manifest | None = None) -> Manifest:
+    return await Taking(cast(AsyncClient, cluster), "shop").take(archive.target, follows)
+
+
+async def test_a_chain_that_ends_by_a_clock_that_was_ahead_does_not_hide_one_that_goes_on(tmp_path: Path) -> None:
+    """Somebody writes all documents by hand, and asks a node whose clock is wrong."""
+    archive = SmallArchive(Folder(tmp_path))
+    base = await _take(archive, _Behind(5, now_s=10))
+    await _take(archive, _Behind(6, now_s=20), await _take(archive, _Behind(6, now_s=9000)))
+    last = await _take(archive, _Behind(7, now_s=30), base)
+    assert archive.to_go_on()[0] == archive.moment_at(None).chain == Chain((base, last))
+    prune(archive, archive.listing(), now_ms=60_000, keep_ms=1)
+    assert archive.moment_at(None).chain.backups == (base, last)
+
+
+async def test_a_time_that_two_chains_cover_comes_from_the_one_that_is_further(tmp_path: Path) -> None:
+    """The other one ends by a clock that was ahead, and lacks the changes up to this time."""
+    archive = SmallArchive(Folder(tmp_path))
+    base = await _take(archive, _Behind(5, now_s=10))
+    await _take(archive, _Behind(6, now_s=9000), await _take(archive, _Behind(5, now_s=15)))
+    last = await _take(archive, _Behind(7, now_s=30), base)
+    assert archive.moment_at(25_000).chain.backups == (base, last)
+
+
+async def test_a_database_that_was_created_again_comes_back_also_if_it_has_come_just_as_far(tmp_path: Path) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    await _take(archive, _Behind(5, now_s=9000))
+    last = await _take(archive, _Behind(5, created_ms=1))
+    assert archive.moment_at(None).chain.backups == (last,)
+
+
+async def test_a_fuller_database_of_before_is_named_also_if_its_clocks_were_ahead(tmp_path: Path) -> None:
+    archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000)
+    full = archive.add(0, 2)
+    await _take(archive, _Behind(5))
+    assert archive.listing().fuller_before(archive.moment_at(None).chain) == Chain((full,))
