@@ -70,7 +70,9 @@ class Listing(NamedTuple):
         # A backup without changes is left out of the chain if it ends in the same second, but it confirms the end.
         alike = [each for each in self.backups if (each.base_name, each.positions) == (end.base_name, end.positions)]
         last = max([each.name for each in (end, *alike)])
-        return next((reason for name, reason in self.unusable.items() if name > last), None)
+        # Names go by the clocks of the writers. A manifest that can be read tells more.
+        further = {each.name for each in self.loose if each.is_further_than(end)}
+        return next((reason for name, reason in self.unusable.items() if name > last or name in further), None)
 
     def fuller_before(self, chain: Chain) -> Chain | None:
         """Return what ended before a chain began, if there were more documents then: perhaps in another database.

@@ -131,6 +131,12 @@ class Manifest(NamedTuple):
     def byte_count(self) -> int:
         return sum(file.byte_count for file in self.files)
 
+    def is_further_than(self, other: Manifest) -> bool:
+        """Return whether it is certain that this one ends later, whatever the clocks said."""
+        if self.history == other.history:
+            return self.progress > other.progress
+        return self.rank_ms > other.ranked_until_ms
+
     def encode(self) -> bytes:
         """Return the manifest as JSON that people can read, with a checksum of itself."""
         members = self._asdict()

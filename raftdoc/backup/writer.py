@@ -26,6 +26,12 @@ def moment_name(time_ms: int) -> str:
     return f"{moment:%Y%m%dT%H%M%S}{time_ms % 1000:03}Z"
 
 
+def time_in(name: str) -> int:
+    """Return the time that a name begins with: see `moment_name`."""
+    second = datetime.strptime(name[:15], "%Y%m%dT%H%M%S").replace(tzinfo=UTC)
+    return int(second.timestamp()) * 1000 + int(name[15:18])
+
+
 NAME: Final = re.compile(r"\d{8}T\d{9}Z-[0-9a-f]{6}-(base|more)")
 """Of the folder of a backup."""
 

@@ -19,7 +19,7 @@ from raftdoc.backup.records import Record, parse_record, without_token
 from raftdoc.backup.renames import Rename
 from raftdoc.backup.schedule import SECOND_MS
 from raftdoc.backup.target import Target
-from raftdoc.backup.writer import BackupWriter
+from raftdoc.backup.writer import BackupWriter, time_in
 from raftdoc.client.options import CallOptions
 from raftdoc.document.place import spans
 from raftdoc.ids import REVISION_ORDINAL_BITS
@@ -174,7 +174,9 @@ class Taking:
     ) -> Manifest | None:
         """`is_lazy`: nothing is written if no document has changed."""
         base = None if follows is None else follows.base_name
-        writer = BackupWriter(target, self._database, _now_ms(), base=base)
+        # Safety: if it gets damaged, only its name tells that it is later. The clock may have gone back.
+        begun_ms = _now_ms() if follows is None else max(_now_ms(), time_in(follows.name) + 1)
+        writer = BackupWriter(target, self._database, begun_ms, base=base)
         # Before the documents are read: what others write meanwhile may be newer.
         earlier = (await asyncio.to_thread(Archive(target, self._database).listing)).backups if follows is None else []
         with writer.or_nothing():

@@ -295,3 +295,22 @@ async def test_a_fuller_database_of_before_is_named_also_if_its_clocks_were_ahea
     full = archive.add(0, 2)
     await _take(archive, _Behind(5))
     assert archive.listing().fuller_before(archive.moment_at(None).chain) == Chain((full,))
+
+
+@pytest.mark.parametrize("lost", ["last backup", "later base", "base of another database"])
+async def test_damage_is_noticed_also_if_the_clock_of_the_writer_has_gone_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: str
+) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    monkeypatch.setattr(backup_taking, "_now_ms", lambda: 9_000_000)
+    base = await _take(archive, _Behind(5, now_s=9000))
+    monkeypatch.setattr(backup_taking, "_now_ms", lambda: 1000)
+    if lost == "last backup":
+        damaged = await _take(archive, _Behind(6), base)
+    else:
+        index = 6 if lost == "later base" else 2
+        damaged = await _take(archive, _Behind(index))
+        await _take(archive, _Behind(index + 1), damaged)
+    archive.target.write(f"shop/{damaged.name}/{MANIFEST}", b"{}")
+    with pytest.raises(ArchiveFault, match="may have later changes"):
+        archive.moment_at(None)
