@@ -5,17 +5,18 @@ A file has all of them, and is written whenever they change. Passwords are in it
 
 from __future__ import annotations
 
+import re
 import secrets
-from datetime import datetime
 from typing import Any, Final
 
 from raftdoc.backup.manifest import ArchiveFault, Damaged, encode_checked, parse_checked, shown_time
 from raftdoc.backup.target import Target
-from raftdoc.backup.writer import moment_name
+from raftdoc.backup.writer import moment_name, time_in
 
 FOLDER: Final = "$access/"
 """No database can have this name."""
 ENDING: Final = ".json"
+NAME: Final = re.compile(r"\d{8}T\d{9}Z.*\.json")
 
 
 def store_access(target: Target, state: dict[str, Any], now_ms: int) -> None:
@@ -27,13 +28,16 @@ def store_access(target: Target, state: dict[str, Any], now_ms: int) -> None:
     names = _copies(target)
     if names and _same(target, names[-1], state):
         return
+    if names:
+        # Safety: the last name is the newest copy, and the clock may have gone back.
+        now_ms = max(now_ms, _time_of(names[-1]) + 1)
     data = encode_checked({"time_ms": now_ms, **state})
     target.write(f"{FOLDER}{moment_name(now_ms)}-{secrets.token_hex(3)}{ENDING}", data)
 
 
 def _copies(target: Target) -> list[str]:
     """Return the names of all copies, the oldest first. One whose writer was killed is none."""
-    return [name for name in target.files(FOLDER) if name.endswith(ENDING)]
+    return [name for name in target.files(FOLDER) if NAME.fullmatch(name.removeprefix(FOLDER))]
 
 
 def _same(target: Target, name: str, state: dict[str, Any]) -> bool:
@@ -53,17 +57,15 @@ def access_at(target: Target, time_ms: int | None) -> tuple[dict[str, Any], str]
     names = [name for name in _copies(target) if time_ms is None or name <= FOLDER + moment_name(time_ms + 1)]
     if not names:
         raise ArchiveFault(f"there are no users in {target}: only scheduled backups have them")
-    before = f"for those of before, use --at {_shown_moment(names[-2])}" if len(names) > 1 else ""
+    before = f"for those of before, use --at {shown_time(_time_of(names[-2]))}" if len(names) > 1 else ""
     try:
         return read_access(target, names[-1]), before
     except Damaged as fault:
         raise Damaged(f"{fault}; {before}" if before else str(fault)) from None
 
 
-def _shown_moment(name: str) -> str:
-    """Return the moment in the name of a file, as it can be given back."""
-    moment = datetime.strptime(name.removeprefix(FOLDER).partition("Z")[0] + "000+0000", "%Y%m%dT%H%M%S%f%z")
-    return shown_time(int(moment.timestamp() * 1000))
+def _time_of(name: str) -> int:
+    return time_in(name.removeprefix(FOLDER))
 
 
 def read_access(target: Target, name: str) -> dict[str, Any]:

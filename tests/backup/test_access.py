@@ -50,6 +50,16 @@ def test_who_takes_the_newest_copy_is_told_of_the_one_before(tmp_path: Path) -> 
         access_at(target, None)
 
 
+def test_the_copy_that_was_written_last_is_the_newest_also_if_the_clock_has_gone_back(tmp_path: Path) -> None:
+    """Else a user who was deleted since would come back."""
+    target = Folder(tmp_path)
+    store_access(target, STATE, 9000)
+    target.write(f"{FOLDER}notes.json", b"{}")
+    for now_ms, users in enumerate([[], STATE["users"], [{"name": "bob"}]]):
+        store_access(target, STATE | {"users": users}, now_ms)
+        assert access_at(target, None)[0]["users"] == users
+
+
 def test_an_encrypted_file_asks_for_its_key(tmp_path: Path) -> None:
     store_access(Sealed(Folder(tmp_path), bytes(KEY_BYTES)), STATE, 5)
     with pytest.raises(ArchiveFault, match="encrypted: give its key with --key-file"):
