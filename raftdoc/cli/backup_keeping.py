@@ -15,6 +15,7 @@ from raftdoc.backup.manifest import ArchiveFault, Manifest, Unread
 from raftdoc.backup.schedule import Schedule, Status
 from raftdoc.backup.tidying import merge, mergeable, prune
 from raftdoc.backup.verify import verify
+from raftdoc.backup.writer import time_in
 from raftdoc.cli.backup_restoring import restore
 from raftdoc.cli.backup_taking import Taking
 from raftdoc.cli.new_database import NewDatabase, name_with
@@ -136,7 +137,9 @@ class Keeping:
         # A chain that cannot be verified brings nothing back: it does not have to grow as old as others.
         is_damaged = chain.backups[0].name == self._damaged
         base_ms = min(self._schedule.base_ms, self._schedule.verify_ms) if is_damaged else self._schedule.base_ms
-        if self._next is None and self._is_due(FULL, chain.from_ms, base_ms):
+        # The time of a database stays ahead after its clocks were. The name of a base is by the clock of its writer.
+        written_ms = chain.from_ms if chain.from_ms <= now_ms else time_in(chain.backups[0].name)
+        if self._next is None and self._is_due(FULL, written_ms, base_ms):
             self._next = asyncio.create_task(self._take_all())
         backup, until_ms = await self._take_news(chain)
         if backup is not None:
@@ -194,7 +197,9 @@ class Keeping:
         """Return whether long work has to begin now. If it has just failed, it waits."""
         now_ms = _now_ms()
         pause_ms = RETRY_MS if what in self._faults else 0
-        if (last_ms is None or now_ms - last_ms >= every_ms) and now_ms - self._tried_ms.get(what, 0) >= pause_ms:
+        # If the clock was ahead the last time, the work must not wait until it gets there again.
+        is_time = last_ms is None or abs(now_ms - last_ms) >= every_ms
+        if is_time and abs(now_ms - self._tried_ms.get(what, 0)) >= pause_ms:
             self._tried_ms[what] = now_ms
             return True
         return False

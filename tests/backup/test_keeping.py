@@ -151,6 +151,32 @@ async def test_a_verification_that_could_not_read_a_manifest_is_tried_again(
         assert "no answer" in (keeping._status.fault or "")
 
 
+def test_a_verification_does_not_wait_for_the_time_of_a_clock_that_was_ahead(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keeping = Keeping(cast(AsyncClient, None), SmallArchive(Folder(tmp_path)), Schedule())
+    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: 9000)
+    assert keeping._is_due(PROOF, None, 100)
+    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: 1000)
+    assert keeping._is_due(PROOF, 9000, 100)
+    assert not keeping._is_due(PROOF, 1010, 100), "the clock of the last leader was a little ahead"
+
+
+@pytest.mark.parametrize(("base_ms", "is_due"), [(2, True), (100, False)])
+async def test_all_documents_are_written_again_by_schedule_also_while_the_time_of_the_database_is_ahead(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, base_ms: int, *, is_due: bool
+) -> None:
+    """Else nothing would take the place of a damaged chain either."""
+    archive = SmallArchive(Folder(tmp_path), step_ms=1000)
+    archive.add(0, REST, begun_ms=1)
+    keeping = _keeping_at_rest(archive, monkeypatch)
+    keeping._schedule = Schedule(base_ms=base_ms)
+    await keeping._write()
+    if keeping._next is not None:
+        await keeping._next
+    assert len(archive.listing().chains) == 1 + is_due
+
+
 async def test_a_drill_that_has_failed_does_not_keep_the_next_ones_from_the_newest_chain(tmp_path: Path) -> None:
     class Cluster:
         """Keeps the note of a restore, and is lost when the first document comes."""
