@@ -241,7 +241,7 @@ def _verbs(row: Row, body: Body) -> tuple[Verb, ...]:
 
 
 def _has_denied_write(answer: Body) -> bool:
-    """Return whether a grant has refused one of the writes of a command."""
+    """Return whether one of the writes of a command was refused by a grant, or because the login has ended."""
     errors = answer["cursor"]["firstBatch"] if answer.get("nErrors") else answer.get("writeErrors", ())
     return any(error.get("code") == UNAUTHORIZED for error in errors)
 

@@ -206,11 +206,12 @@ def describe_write(error: RaftdocError, position: int) -> Body:
 
 
 def is_for_all(error: RaftdocError) -> bool:
-    """Return whether an error says something about the node or the caller, and nothing about a document.
+    """Return whether an error says something about the node, and nothing about a document.
 
-    `AccessDenied` is not among them: a grant with a filter refuses single documents, while other writes are done.
+    `AccessDenied` and `LoginRequired` are not among them: a grant with a filter refuses single documents, and a login
+    can end between two writes. No driver sends such a command again, so its answer has to count what was done.
     """
-    return is_transient(error) or isinstance(error, LoginRequired) or error.outcome == "unknown"
+    return is_transient(error) or error.outcome == "unknown"
 
 
 def is_transient(error: RaftdocError) -> bool:

@@ -1,0 +1,56 @@
+"""A command of several steps fails in the middle: its answer says what was done, and what may have been done."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, TypeAlias
+
+import pytest
+from pymongo import InsertOne, UpdateOne
+from pymongo.errors import BulkWriteError
+
+from raftdoc.database.writes.writes import Writes
+from raftdoc.errors import LoginRequired
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.update_steps import STEPS_MAX
+
+Send: TypeAlias = Callable[[], Awaitable[Outcome]]
+ADD = {"$inc": {"n": 1}}
+
+
+def at_second_step(monkeypatch: pytest.MonkeyPatch, act: Callable[[Send], Awaitable[Outcome]]) -> None:
+    """Hand the second command from now on to `act`, which may send it."""
+    write, count = Writes.write, 0
+
+    def counted(*arguments: Any, **options: Any) -> Awaitable[Outcome]:
+        nonlocal count
+        count += 1
+        send = partial(write, *arguments, **options)
+        return act(send) if count == 2 else send()
+
+    monkeypatch.setattr(Writes, "write", counted)
+
+
+@pytest.mark.parametrize(
+    ("writes", "count", "done"),
+    [
+        ([InsertOne({"_id": id}) for id in range(STEPS_MAX + 1)], "nInserted", STEPS_MAX),
+        ([UpdateOne({"_id": "a"}, ADD)] * (STEPS_MAX + 1), "nModified", STEPS_MAX),
+        ([UpdateOne({}, ADD)] * 2, "nModified", 1),
+    ],
+)
+async def test_a_login_that_ends_does_not_hide_the_writes_before(
+    orders: Any, monkeypatch: pytest.MonkeyPatch, writes: list[Any], count: str, done: int
+) -> None:
+    """No driver sends the command again after `Unauthorized`, although it has a number in its session."""
+
+    async def refuse(_: Send) -> Outcome:
+        raise LoginRequired("the password was changed: log in again")
+
+    await orders.insert_one({"_id": "a"})
+    at_second_step(monkeypatch, refuse)
+    with pytest.raises(BulkWriteError) as ended:
+        await orders.bulk_write(writes)
+    told = ended.value.details
+    assert (told[count], [(each["index"], each["code"]) for each in told["writeErrors"]]) == (done, [(done, 13)])
