@@ -192,7 +192,7 @@ class Statements:
             makes_database = wanted.upsert or command.makes_database
             return await (in_database(self._database, command, change) if makes_database else change())
         except NotFound as error:
-            if error.what not in ("database", "collection") or wanted.upsert:
+            if error.what not in ("database", "collection") or wanted.upsert or error.changed_before:
                 raise
             return Changed()
 

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 import pytest
 from pymongo import InsertOne, UpdateOne
-from pymongo.errors import BulkWriteError
+from pymongo.errors import BulkWriteError, OperationFailure
 
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import LoginRequired
@@ -54,3 +54,17 @@ async def test_a_login_that_ends_does_not_hide_the_writes_before(
         await orders.bulk_write(writes)
     told = ended.value.details
     assert (told[count], [(each["index"], each["code"]) for each in told["writeErrors"]]) == (done, [(done, 13)])
+
+
+async def test_an_update_of_many_tells_what_it_has_changed_before_its_collection_was_renamed(
+    orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def rename(send: Send) -> Outcome:
+        await orders.rename("old")
+        return await send()
+
+    await orders.insert_many([{"_id": id} for id in range(STEPS_MAX + 1)])
+    at_second_step(monkeypatch, rename)
+    with pytest.raises(OperationFailure, match=f"{STEPS_MAX} documents were already changed"):
+        await orders.update_many({}, ADD)
+    assert await orders.database.old.count_documents({"n": 1}) == STEPS_MAX
