@@ -20,7 +20,7 @@ from raftdoc.gateway.databases import in_database
 from raftdoc.gateway.documents import stored_document
 from raftdoc.gateway.failures import CommandRefused, is_for_all
 from raftdoc.gateway.held_writes import HeldWrites
-from raftdoc.gateway.retries import keyed_request, object_id
+from raftdoc.gateway.retries import ends_command, keyed_request, object_id
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX
@@ -72,7 +72,7 @@ class Inserts:
             refused = await self._held.create(transaction, command, collection, items)
         else:
             request = keyed_request(command, b"".join([item.step[2] for item in items.values()]), first)
-            create = self._create_one if len(items) == 1 else partial(self._create_many, is_ordered=is_ordered)
+            create = self._create_one if len(items) == 1 else partial(self._create_many, command, is_ordered=is_ordered)
             place = _Place(request, command.database, collection)
             refused = await in_database(self._database, command, partial(create, place, items))
         for position, error in refused.items():
@@ -91,7 +91,7 @@ class Inserts:
         return {}
 
     async def _create_many(
-        self, place: _Place, items: Mapping[int, BulkItem], *, is_ordered: bool
+        self, command: Command, place: _Place, items: Mapping[int, BulkItem], *, is_ordered: bool
     ) -> dict[int, RaftdocError]:
         mode = Mode.ORDERED if is_ordered else Mode.UNORDERED
         try:
@@ -103,8 +103,7 @@ class Inserts:
             if result.code != "ok":
                 names = {"collection": place.collection, "document": id_text(item.id)}
                 refused[position] = error = error_of(result.code, names, result.reason)
-                if is_for_all(error) and place.request.idempotency is not None:
-                    # The driver sends all of it again, and what was done is not done again.
+                if ends_command(command, error, len(items)):
                     raise error
         return refused
 

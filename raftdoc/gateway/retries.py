@@ -14,7 +14,9 @@ from bson.objectid import ObjectId
 from raftdoc.database.fingerprints import Fingerprint
 from raftdoc.database.requests import Request
 from raftdoc.document import DocumentId, encode_json
+from raftdoc.errors import RaftdocError
 from raftdoc.gateway.command import Command
+from raftdoc.gateway.failures import is_for_all
 from raftdoc.statemachine.outcome import Idempotency
 
 RETENTION_MS: Final = 30 * 60 * 1000
@@ -29,6 +31,15 @@ def key_of(command: Command, position: int = 0) -> str | None:
     if not isinstance(number, int) or not isinstance(id, bytes):
         return None
     return f"m:{id.hex()}:{number}" + (f":{position}" if position else "")
+
+
+def ends_command(command: Command, error: RaftdocError, count: int) -> bool:
+    """Return whether an error that met `count` writes together is told as that of the whole command, without counts."""
+    if key_of(command) is not None:
+        # The driver sends all of it again, and what was done is not done again.
+        return is_for_all(error)
+    # Safety: the error of one write of an ordered command says that those behind it were not done.
+    return command.is_ordered and count > 1 and error.outcome == "unknown"
 
 
 def keyed_request(command: Command, content: object, position: int = 0) -> Request:

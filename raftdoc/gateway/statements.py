@@ -5,7 +5,7 @@ There may be thousands. Those that apply can do by itself, with the id in the fi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple, TypeAlias
@@ -25,7 +25,7 @@ from raftdoc.gateway.failures import CommandRefused, describe_write, is_for_all
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.held_writes import HeldWrites
 from raftdoc.gateway.hints import Hints
-from raftdoc.gateway.retries import key_of, keyed_request
+from raftdoc.gateway.retries import ends_command, keyed_request
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import json_of
@@ -109,8 +109,7 @@ class Statements:
                 try:
                     results += await self._run_together(command, collection, together, is_ordered=is_ordered)
                 except RaftdocError as error:
-                    count = 1 if is_ordered else len(together)
-                    results += told_of_each(command, error, count, has_others=bool(results))
+                    results += told_of_each(command, error, len(together), has_others=bool(results))
             else:
                 results += await self._run_in_turn(command, collection, some, is_ordered=is_ordered)
             if is_ordered and results and error_in(results[-1]) is not None:
@@ -146,7 +145,9 @@ class Statements:
             # Several groups have the documents, and the order matters.
             return await self._run_in_turn(command, collection, statements, is_ordered=is_ordered)
         results = [_result_of(collection, *both) for both in zip(statements, bulk.results, strict=False)]
-        _raise_for_all(command, results)
+        for result in results:
+            if isinstance(result, RaftdocError) and ends_command(command, result, len(results)):
+                raise result
         return results
 
     async def _run_in_turn(
@@ -173,9 +174,8 @@ class Statements:
             request = keyed_request(command, statement.asked, statement.position)
             return await self.change(command, collection, statement.wanted, request)
         except RaftdocError as error:
-            if is_for_all(error) and statement.position == 0:
+            if (is_for_all(error) and statement.position == 0) or ends_command(command, error, 1):
                 raise
-            _raise_for_all(command, [error])
             return error
 
     async def change(self, command: Command, collection: str, wanted: Wanted, request: Request) -> Changed:
@@ -242,24 +242,12 @@ def _result_of(collection: str, statement: Statement, result: StepResult) -> Res
     return Changed(matched=1, modified=int(bool(result.flags & Flag.MODIFIED)))
 
 
-def _raise_for_all(command: Command, results: Sequence[Result]) -> None:
-    """Have a driver send the command again, where that is safe, if something came between."""
-    if key_of(command) is not None:
-        for error in _errors(results):
-            if is_for_all(error):
-                raise error
-
-
 def told_of_each(command: Command, error: RaftdocError, count: int, *, has_others: bool) -> list[Result]:
     """Return an error that came between as that of each of some writes, if others of the command are done.
 
     Raises:
-        RaftdocError: `error`: there are no others, or the driver sends all of it again and they are not done twice.
+        RaftdocError: `error`: there are no others, or it `ends_command`.
     """
-    if not has_others or (key_of(command) is not None and is_for_all(error)):
+    if not has_others or ends_command(command, error, count):
         raise error
-    return [error] * count
-
-
-def _errors(results: Sequence[Result]) -> Iterator[RaftdocError]:
-    return (result for result in results if isinstance(result, RaftdocError))
+    return [error] * (1 if command.is_ordered else count)

@@ -11,7 +11,7 @@ from pymongo import InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, OperationFailure
 
 from raftdoc.database.writes.writes import Writes
-from raftdoc.errors import LoginRequired
+from raftdoc.errors import LoginRequired, OutcomeUnknown
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import STEPS_MAX
 
@@ -68,3 +68,30 @@ async def test_an_update_of_many_tells_what_it_has_changed_before_its_collection
     with pytest.raises(OperationFailure, match=f"{STEPS_MAX} documents were already changed"):
         await orders.update_many({}, ADD)
     assert await orders.database.old.count_documents({"n": 1}) == STEPS_MAX
+
+
+@pytest.mark.parametrize("is_of_client", [False, True])
+@pytest.mark.parametrize("is_insert", [False, True])
+@pytest.mark.parametrize("before", [0, STEPS_MAX])
+async def test_an_ordered_command_names_no_write_as_its_end_if_later_ones_may_be_done(
+    client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, is_of_client: bool, is_insert: bool, before: int
+) -> None:
+    """A program takes the writes behind a write error for not tried, and sends them again."""
+
+    async def lose_answer(send: Send) -> Outcome:
+        await send()
+        raise OutcomeUnknown("the leader was lost")
+
+    await orders.insert_one({"_id": "a"})
+    at_second_step(monkeypatch, lose_answer)
+    if is_of_client:
+        write = {"insert": 0, "document": {}} if is_insert else {"update": 0, "filter": {"_id": "a"}, "updateMods": ADD}
+        first = [] if before else [{"update": 0, "filter": {}, "updateMods": ADD}]
+        command = {"bulkWrite": 1, "nsInfo": [{"ns": "shop.orders"}], "ops": first + [write] * (before + 2)}
+    elif is_insert:
+        command = {"insert": "orders", "documents": [{}] * (before + STEPS_MAX + 2)}
+    else:
+        first = [] if before else [{"q": {}, "u": ADD}]
+        command = {"update": "orders", "updates": first + [{"q": {"_id": "a"}, "u": ADD}] * (before + 2)}
+    with pytest.raises(OperationFailure, match="the leader was lost"):
+        await client["admin" if is_of_client else "shop"].command(command)

@@ -80,8 +80,7 @@ class BulkWrites:
                 within.makes_database = within.database in made
                 done = await self._run(within, together, is_ordered=is_ordered)
             except RaftdocError as error:
-                count = 1 if is_ordered else len(together)
-                done = told_of_each(command, error, count, has_others=bool(results))
+                done = told_of_each(command, error, len(together), has_others=bool(results))
             results += zip(together, done, strict=False)
             if is_ordered and error_in(results[-1][1]) is not None:
                 break
