@@ -19,7 +19,9 @@ from raftdoc.errors import (
     NotIndexable,
     RaftdocError,
     StateCorrupt,
+    UpgradeUnfinished,
 )
+from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.limits import (
     CLUSTER_NODES_MAX,
     COLLECTIONS_MAX,
@@ -117,6 +119,11 @@ def error_of(code: str, names: dict[str, str], data: Any = None) -> RaftdocError
         return _refusal_of_index(code, data)
     if code == Moved.code:
         return _moved(data)
+    if code == UpgradeUnfinished.code:
+        # It has refused one chunk of a bulk. The results of its lines do not keep the levels.
+        unfinished = UpgradeUnfinished(LEVEL_MAX, LEVEL_MIN)
+        unfinished.detail = data["detail"] if isinstance(data, dict) else unfinished.title
+        return unfinished
     for what in MISSING:
         if code == f"{what}_not_found":
             missing = NotFound(what, names.get(what, ""))
@@ -132,9 +139,12 @@ def error_of(code: str, names: dict[str, str], data: Any = None) -> RaftdocError
     return cls(DETAILS.get(code, Conflict.title).format_map(_Names(names)))
 
 
-def _moved(data: tuple[str | None, bool] | None) -> Moved:
+def _moved(data: tuple[str | None, bool] | dict[str, Any] | None) -> Moved:
     if data is None:
         return Moved(is_missing=True)
+    if isinstance(data, dict):
+        # The reason of a line of a bulk, whose chunk was refused while others were done.
+        return Moved()
     near, is_whole = data
     return Moved(near, is_whole=is_whole)
 

@@ -8,11 +8,12 @@ from typing import Any
 import msgpack
 import pytest
 
+from raftdoc.database.outcomes import error_of
 from raftdoc.database.requests import Request
 from raftdoc.database.transactions.bulks import JoinedBulks
-from raftdoc.database.writes.bulk import CHUNK_DOCUMENTS, Bulk
-from raftdoc.database.writes.bulk_writes import BulkItem, BulkWrites
-from raftdoc.errors import NoLeader, OutcomeUnknown, OverBudget, RaftdocError
+from raftdoc.database.writes.bulk import CHUNK_DOCUMENTS, Bulk, failed_outcome
+from raftdoc.database.writes.bulk_writes import BulkItem, BulkWrites, failed_results
+from raftdoc.errors import Moved, NoLeader, OutcomeUnknown, OverBudget, RaftdocError, UpgradeUnfinished
 from raftdoc.ids import GroupId
 from raftdoc.limits import MIB, NS_PER_S
 from raftdoc.statemachine import update_steps
@@ -58,6 +59,14 @@ async def test_bulk_of_which_one_chunk_may_have_happened_is_unknown(send: Any) -
     with pytest.raises(RaftdocError) as raised:
         await send()
     assert raised.value.outcome == "unknown"
+
+
+@pytest.mark.parametrize("error", [Moved(is_missing=True), UpgradeUnfinished(2, 1)])
+def test_what_refuses_one_chunk_can_be_told_of_its_lines(error: RaftdocError) -> None:
+    """A collection with parts is dropped during a bulk; or a chunk has an object as an id, and the cluster level 1."""
+    (result,), outcome = failed_results(error, 1), failed_outcome(error)
+    for told in (error_of(result.code, {}, result.reason), error_of(outcome.code, {}, outcome.data)):
+        assert (told.code, told.outcome) == (error.code, "not_applied")
 
 
 class Busy:
