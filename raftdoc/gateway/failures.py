@@ -160,7 +160,7 @@ TRANSIENT: Final = "TransientTransactionError"
 """The label by which a driver runs the whole function of a transaction again."""
 RESUMABLE: Final = "ResumableChangeStreamError"
 """The label by which a driver opens a change stream again, behind what it has read."""
-WRITES: Final = ("documents", "updates", "deletes", "ops")
+WRITES: Final = ("documents", "updates", "deletes", "ops", "index")
 """Fields of commands with the writes that they do one after the other."""
 
 

@@ -136,6 +136,7 @@ async def test_a_number_is_of_one_command(wire: Wire, orders: Any) -> None:
         ({"update": "orders", "updates": [{"multi": True}]}, "unknown", False),
         ({"update": "orders", "updates": [{"multi": True}, {}]}, "not_applied", False),
         ({"update": "orders", "updates": [{}, {}], "txnNumber": 1}, "unknown", True),
+        ({"dropIndexes": "orders", "index": ["a", "b"]}, "not_applied", False),
     ],
 )
 def test_a_driver_sends_again_what_a_busy_node_refused_only_if_nothing_is_done_twice(
