@@ -48,6 +48,9 @@ Run `create` as often as you want to be able to lose nothing, for example every 
 watch` does, beside all other work. A backup can restore each moment that it covers, not only its end. `list`, `verify`
 and `prune` need no cluster.
 
+`prune` verifies the newest backups first, and deletes nothing if that fails. It trusts the clock of this machine: if
+that is ahead by more than --keep, only the newest backup of all documents and those that follow it stay.
+
 Exit code 0: it is done. 1: the cluster refused, or a backup is damaged or missing. 2: the folder cannot be read or
 written.
 """
@@ -348,10 +351,21 @@ def _verify(arguments: argparse.Namespace) -> int:
 
 
 def _prune(arguments: argparse.Namespace) -> int:
+    from raftdoc.backup.chains import newest
+    from raftdoc.backup.manifest import ArchiveFault, Unread
     from raftdoc.backup.tidying import prune
+    from raftdoc.backup.verify import verify
 
     archive = _archive(arguments)
     listing = archive.listing()
+    try:
+        # Safety: a listing does not show damage within a file, and what would be deleted may be the only good backup.
+        if listing.chains:
+            verify(archive, newest(listing.chains))
+    except ArchiveFault as error:
+        helps = "try again when the file can be read" if isinstance(error, Unread) else "run `create --full` first"
+        complain(*listing.faults, f"{error}. The newest backups are not verified, so nothing was deleted: {helps}")
+        return EXIT_BAD_NEWS
     count = prune(archive, listing, time.time_ns() // 1_000_000, arguments.keep)
     complain(*listing.faults)
     print(f"{arguments.database}: {counted(count, 'backup')} deleted")

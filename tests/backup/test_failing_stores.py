@@ -152,6 +152,24 @@ def test_verify_names_the_failure(monkeypatch: pytest.MonkeyPatch, capsys: pytes
     assert all(codes[1:])
 
 
+def test_prune_by_hand_deletes_nothing_unless_the_newest_backups_are_verified(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    store = Store({})
+    monkeypatch.setattr(backup, "_target", lambda _: store)
+    archive, arguments = SmallArchive(store), Namespace(action="prune", database=DATABASE, keep=1)
+    archive.add(0, 1)
+    last = archive.add(0, 2)
+    name = f"{DATABASE}/{last.name}/{last.files[0].name}"
+    store.stored[name] = bytes(len(store.stored[name]))
+    assert backup.run(arguments) == 1
+    assert "nothing was deleted" in capsys.readouterr().err
+    assert archive.restored(1) == [1]
+    whole = archive.add(0, 3)
+    assert backup.run(arguments) == 0
+    assert archive.listing().backups == [whole]
+
+
 class Growing:
     """A database that gets a document whenever it is looked at."""
 
