@@ -101,7 +101,8 @@ class Manifest(NamedTuple):
     @property
     def history(self) -> tuple[str, str, int]:
         """The same in all backups whose positions can be compared: of one database, which has lost nothing between."""
-        return self.cluster, self.origin, self.rank_ms
+        # Without an origin, another chain may be of another database.
+        return self.cluster, self.origin or self.base_name, self.rank_ms
 
     @property
     def ranked_until_ms(self) -> int:

@@ -290,6 +290,14 @@ async def test_a_database_that_was_created_again_comes_back_also_if_it_has_come_
     assert archive.moment_at(None).chain.backups == (last,)
 
 
+def test_positions_do_not_decide_between_chains_that_do_not_name_their_database(tmp_path: Path) -> None:
+    """The later one is of a database that was created again."""
+    SmallArchive(Folder(tmp_path)).add(0, 5)
+    archive = SmallArchive(Folder(tmp_path), step_ms=1000)
+    archive.add(0, 2)
+    assert archive.restored() == [1, 2]
+
+
 async def test_a_fuller_database_of_before_is_named_also_if_its_clocks_were_ahead(tmp_path: Path) -> None:
     archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000)
     full = archive.add(0, 2)
