@@ -189,12 +189,18 @@ def newest(chains: Sequence[Chain]) -> Chain:
     )
 
 
-def rank_of_base(earlier: Sequence[Manifest], cluster: str, origin: str, positions: Mapping[str, int]) -> int:
+def rank_of_base(
+    earlier: Sequence[Manifest], cluster: str, origin: str, positions: Mapping[str, int], least_ms: int | None
+) -> int:
     """Return the `rank_ms` of a new base that ends at `positions`. The `earlier` backups were there before it began.
 
     It belongs to the last history, unless its database is another one or has lost the end of its log. Then it begins
     a history that passes all others: its own time may not do that, because clocks may have been ahead.
+
+    `least_ms` is its own time if other backups could not be read. They may tell of a loss, so it begins a history.
     """
+    if least_ms is not None:
+        return max([least_ms, *[backup.ranked_until_ms + 1 for backup in earlier]])
     if not earlier:
         return 0
     last = _latest(earlier)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import orjson
 
 import raftdoc
-from raftdoc.backup.archive import Archive
+from raftdoc.backup.archive import Archive, Listing
 from raftdoc.backup.chains import rank_of_base
 from raftdoc.backup.manifest import HOME, WHOLE, Cut, Manifest, StoredCollection
 from raftdoc.backup.records import Record, parse_record, without_token
@@ -178,7 +178,7 @@ class Taking:
         begun_ms = _now_ms() if follows is None else max(_now_ms(), time_in(follows.name) + 1)
         writer = BackupWriter(target, self._database, begun_ms, base=base)
         # Before the documents are read: what others write meanwhile may be newer.
-        earlier = (await asyncio.to_thread(Archive(target, self._database).listing)).backups if follows is None else []
+        earlier = await asyncio.to_thread(Archive(target, self._database).listing) if follows is None else None
         with writer.or_nothing():
             terms = await self._read(writer, follows, end, earlier)
         settings = terms["collections"], terms["changes"]
@@ -189,7 +189,7 @@ class Taking:
         return await asyncio.to_thread(writer.finish, **terms)
 
     async def _read(
-        self, writer: BackupWriter, follows: Manifest | None, end: End | None, earlier: list[Manifest]
+        self, writer: BackupWriter, follows: Manifest | None, end: End | None, earlier: Listing | None
     ) -> dict[str, Any]:
         """Add the records up to an end, or all documents; return what the manifest says of them.
 
@@ -218,7 +218,9 @@ class Taking:
         cuts = (Cut(until_ms, end.positions),) if HOME in end.positions else ()
         cluster = await self.cluster_id()
         if follows is None:
-            origin, rank_ms = self._origin, rank_of_base(earlier, cluster, self._origin, end.positions)
+            assert earlier is not None
+            origin, least_ms = self._origin, until_ms if earlier.unread else None
+            rank_ms = rank_of_base(earlier.backups, cluster, origin, end.positions, least_ms)
         else:
             origin, rank_ms = follows.origin, follows.rank_ms
         return {

@@ -23,7 +23,7 @@ from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import NotFound, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS
 
-from .archives import SmallArchive
+from .archives import Failing, SmallArchive
 
 
 def _cluster(**applied: int | None) -> dict[str, Any]:
@@ -272,6 +272,16 @@ async def test_a_chain_that_ends_by_a_clock_that_was_ahead_does_not_hide_one_tha
     assert archive.to_go_on()[0] == archive.moment_at(None).chain == Chain((base, last))
     prune(archive, archive.listing(), now_ms=60_000, keep_ms=1)
     assert archive.moment_at(None).chain.backups == (base, last)
+
+
+async def test_a_new_base_passes_the_backups_that_could_not_be_read_when_it_began(tmp_path: Path) -> None:
+    """The database has lost the end of its log, and only these backups tell that."""
+    place = Failing(tmp_path)
+    archive = SmallArchive(place)
+    place.lost = (await _take(archive, _Behind(9, now_s=10))).name
+    last = await _take(archive, _Behind(5, now_s=20))
+    place.lost = ""
+    assert archive.moment_at(None).chain.backups == (last,)
 
 
 async def test_a_time_that_two_chains_cover_comes_from_the_one_that_is_further(tmp_path: Path) -> None:
