@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import shutil
 
-CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
+NAMES = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+"""The shell has the same engine, and opens a tab in a third of the time."""
+CHROMIUM = next(filter(None, map(shutil.which, NAMES)), None)
 """None if this machine has no browser."""
 QUIET = (
     "--disable-gpu",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -17,10 +16,10 @@ import pytest
 from raftdoc import AsyncClient
 from raftdoc.client.errors import NotFound
 from raftdoc.testing import LocalCluster
+from tests.chromium import CHROMIUM
 
 pytestmark = pytest.mark.processes
 RUN = Path(__file__).parents[2] / "examples" / "shop" / "run.py"
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 
 
 def test_no_order_is_lost_doubled_or_oversold_and_each_is_packed_once() -> None:
@@ -57,7 +56,7 @@ def open_shop() -> Iterator[str]:
 
 def browse(*flags: str, url: str) -> str:
     assert CHROMIUM is not None
-    base = [CHROMIUM, "--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run"]
+    base = [CHROMIUM, "--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run"]
     command = [*base, "--virtual-time-budget=4000", *flags, url]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
 
