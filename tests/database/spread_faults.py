@@ -20,16 +20,20 @@ DECIDE = "raftdoc.statemachine.decide_commands"
 class Fault(NamedTuple):
     name: str
     piece: Piece
+    seed: int = 0
+    """The one to begin with: it found the fault when this was written, and a seed takes a second."""
 
 
 FAULTS = (
     Fault(
         "a commit is forgotten before all groups have finished it",
         Piece(SETTLER, "deadline_ns) for group in groups])\n", "deadline_ns) for group in groups[:1]])\n"),
+        seed=10,
     ),
     Fault(
         "an ended transaction is forgotten before its time is over",
         Piece(LOCKS, "staged.time_ms.to_bytes(DEADLINE", "(1 << 62).to_bytes(DEADLINE"),
+        seed=11,
     ),
     Fault(
         "no tombstone remains of a finished transaction",
@@ -38,6 +42,7 @@ FAULTS = (
             "        progress.prepared_count -= 1\n        end(target, id, is_committed=is_committed)\n",
             "        progress.prepared_count -= 1\n",
         ),
+        seed=6,
     ),
     Fault(
         "a refusal is answered without asking the home group for the key",
@@ -46,6 +51,7 @@ FAULTS = (
             "                _check_decided(refused)\n",
             "                _check_decided(refused)\n                return Decided(refused, {})\n",
         ),
+        seed=3,
     ),
     Fault(
         "a lock is released by time",
@@ -62,10 +68,12 @@ FAULTS = (
     Fault(
         "a commit after its time",
         Piece(PREPARE, "    return staged.time_ms > deadline_ms(id) or staged.get(", "    return staged.get("),
+        seed=15,
     ),
     Fault(
         "a read passes over a lock",
         Piece(READING, "    decisions = await question(waiting)\n", "    return frozenset()\n"),
+        seed=7,
     ),
     Fault(
         "a single write passes over a lock",
@@ -78,6 +86,7 @@ FAULTS = (
     Fault(
         "conditions about a collection are not held",
         Piece(LOCKS, "    if not staged.progress.condition_count:\n", "    if True:\n"),
+        seed=15,
     ),
     Fault(
         "conditions are not judged by what is already prepared",
@@ -90,6 +99,7 @@ FAULTS = (
             "        stored = staged.get(record_key)\n        if stored is not None:",
             "        stored = staged.get(record_key)\n        if stored is not None and False:",
         ),
+        seed=10,
     ),
 )
 

@@ -31,8 +31,7 @@ from raftdoc.storage.memory import MemoryEngine
 from .spread_faults import FAULTS, Fault, first_found
 from .spread_world import HOME, A, B, World
 
-SEEDS_OF_A_FAULT = (0, 10, 15, 11, 3, *range(40))
-"""Those come first that find most: a seed takes a second."""
+SEEDS_OF_A_FAULT = range(40)
 PATIENCE_NS = 60 * NS_PER_S
 """Nothing here waits for it: the machine may be busy."""
 
@@ -44,7 +43,7 @@ def test_transactions_over_groups_are_atomic_serializable_and_done_once(seed) ->
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
 def test_each_rule_is_needed(fault: Fault) -> None:
-    assert first_found(fault, SEEDS_OF_A_FAULT) is not None
+    assert first_found(fault, (fault.seed, *SEEDS_OF_A_FAULT)) is not None
 
 
 async def test_a_node_whose_clock_is_slow_commits_by_the_time_of_the_groups() -> None:

@@ -12,6 +12,7 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.limits import PIPELINE_BYTES_MAX, PIPELINE_DEPTH_MAX, PIPELINE_STAGES_MAX, QUERY_PARTS_MAX
 from raftdoc.query.aggregate import STAGES, parse_pipeline
 from raftdoc.query.context import Context
+from raftdoc.query.stages.stage import Meter
 
 ITEMS = [{"_id": n, "a": n % 3, "tags": ["x", "y"][: n % 3]} for n in range(9)]
 
@@ -283,9 +284,12 @@ def test_what_nests_documents_without_end_is_refused() -> None:
     assert refusal_of(nested)[1] == 15
 
 
-def test_a_group_counts_with_its_fields() -> None:
+def test_a_group_counts_with_its_fields(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The real bound takes millions of accumulators: bound and input are a fortieth.
+    monkeypatch.setattr(f"{Meter.__module__}.PIPELINE_BYTES_MAX", PIPELINE_BYTES_MAX // 40)
     fields = {f"f{number}": {"$avg": "$n"} for number in range(400)}
-    items = ({"n": number} for number in range(10_000))
+    items = [{"n": number} for number in range(10_000 // 40)]
+    assert {"_id": 0, "f0": 0} in run([{"$group": {"_id": "$n", "f0": fields["f0"]}}], items)
     assert refusal_of([{"$group": {"_id": "$n", **fields}}], items)[1] == 292
 
 

@@ -25,8 +25,9 @@ PLANS: Final[tuple[dict[str, Any], ...]] = (
         "faults": ("isolate_leader", "transfer", "pause", "silence"),
     },
 )
-SEEDS_OF_A_FAULT: Final = (0, 6, *range(1, 40))
-"""Each fault was found by one of the first two when this was written."""
+SEEDS_OF_A_FAULT: Final = range(40)
+FIRST_SEEDS: Final = {"home keeps its state after the parts": 6, "a cut passes over locks": 6}
+"""These found their faults when this was written, and seed 0 found the others."""
 
 PIN_HOME: Final = "await ask(home, calls.PIN, asked, database, *terms)"
 PIN_PARTS: Final = "await together(ask(group, calls.PIN, asked, database, *terms) for group in groups[1:])"
@@ -64,8 +65,8 @@ def run(plan: dict[str, Any], seed: int) -> Any:
     return import_module("raftdoc.simulation.nodes.run").run_seed(seed, plan=make(**plan))
 
 
-def verdicts() -> Iterator[str]:
-    for seed in SEEDS_OF_A_FAULT:
+def verdicts(first_seed: int) -> Iterator[str]:
+    for seed in dict.fromkeys((first_seed, *SEEDS_OF_A_FAULT)):
         result = run(PLANS[0], seed)
         if not result.is_ok:
             yield result.verdict
@@ -81,4 +82,4 @@ def test_what_is_read_as_of_one_moment_fits_one_order_with_all_transactions(seed
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
 def test_each_rule_of_a_cut_is_needed(fault: Fault) -> None:
     with planted(fault):
-        assert "list-append" in next(verdicts(), "not found")
+        assert "list-append" in next(verdicts(FIRST_SEEDS.get(fault.name, 0)), "not found")

@@ -34,7 +34,7 @@ CHEAP = {
     "what is new proposed while an older node is there": 2,
     "checks of a transaction that nobody judges": 3,
     "a check of what a filter finds that sees no phantoms": 3,
-    "a feed that goes on from revisions, not positions": 1,
+    "a feed that goes on from revisions, not positions": 3,
     "a feed that does not look whether its changes are still there": 3,
     "changes lost in snapshots": 3,
     "a retry that fails hides that the attempt before is unknown": 5,
