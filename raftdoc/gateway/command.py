@@ -84,6 +84,7 @@ class Command:
     __slots__ = (
         "body",
         "database",
+        "has_denied_write",
         "is_feed",
         "makes_database",
         "name",
@@ -110,6 +111,8 @@ class Command:
         self.started_ns = now_ns
         self.is_feed = False
         """It waits for changes, and takes as long as it is told to."""
+        self.has_denied_write = False
+        """The caller was not allowed one of the writes of a `bulkWrite`, whose answer may tell it in a later batch."""
         self.makes_database = False
         """One of its statements makes documents. So the first one makes the database, where it is remembered what that
         one found: a retry does not find what a later one has made."""

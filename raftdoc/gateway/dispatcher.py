@@ -196,7 +196,7 @@ class Dispatcher:
         """None: nobody knows what became of it, because the node stops or has met a bug."""
         try:
             answer = await settled(self._do(command, row))
-            status = UNAUTHORIZED if _has_denied_write(answer) else 0
+            status = UNAUTHORIZED if _has_denied_write(command, answer) else 0
             return answer
         except RaftdocError as error:
             status = number_of(error)
@@ -240,10 +240,9 @@ def _verbs(row: Row, body: Body) -> tuple[Verb, ...]:
     return (*done, Verb.WRITE) if is_writing(body.get("pipeline")) else done
 
 
-def _has_denied_write(answer: Body) -> bool:
+def _has_denied_write(command: Command, answer: Body) -> bool:
     """Return whether one of the writes of a command was refused by a grant, or because the login has ended."""
-    errors = answer["cursor"]["firstBatch"] if answer.get("nErrors") else answer.get("writeErrors", ())
-    return any(error.get("code") == UNAUTHORIZED for error in errors)
+    return command.has_denied_write or any(error["code"] == UNAUTHORIZED for error in answer.get("writeErrors", ()))
 
 
 def _noted_places(command: Command) -> list[tuple[str, str | None]]:

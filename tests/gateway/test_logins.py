@@ -327,10 +327,12 @@ async def test_the_audit_says_that_a_grant_has_refused_a_write(world: World, tmp
             await bob.shop.orders.insert_one({})
         with pytest.raises(OperationFailure):
             await bob.bulk_write([InsertOne({}, namespace="shop.orders")])
+        ops = [{"insert": 0, "document": {"owner": owner}} for owner in ("bob", "eve")]
+        await bob.admin.command("bulkWrite", ops=ops, nsInfo=[{"ns": "shop.orders"}], cursor={"batchSize": 1})
     await server.close(drain_s=5)
     await audit.close()
     lines = [json.loads(line) for line in (tmp_path / "audit").read_text().splitlines()]
-    assert [line["status"] for line in lines if line.get("collection")] == [0, 13, 13]
+    assert [line["status"] for line in lines if line.get("collection")] == [0, 13, 13, 13]
 
 
 async def test_the_audit_says_where_a_bulk_writes_and_who_ends_a_request(world: World, tmp_path: Path) -> None:

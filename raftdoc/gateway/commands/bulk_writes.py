@@ -15,7 +15,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.command import Command, Row, flag_of, integer_of, parse_namespace, shown_bson
 from raftdoc.gateway.commands.writes import check_members, wanted_deletion, wanted_update
 from raftdoc.gateway.cursors import Batch, Cursors
-from raftdoc.gateway.failures import CommandRefused
+from raftdoc.gateway.failures import UNAUTHORIZED, CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.inserts import Inserts
 from raftdoc.gateway.settings import GatewaySettings
@@ -112,6 +112,7 @@ class BulkWrites:
                 counts["nMatched"] += result.matched if operation.kind == "update" else 0
                 counts["nUpserted"] += result.upserted_id is not None
             counts["nErrors"] += not line["ok"]
+            command.has_denied_write |= line.get("code") == UNAUTHORIZED
             if not line["ok"] or not command.flag("errorsOnly"):
                 shown.append(line)
 
