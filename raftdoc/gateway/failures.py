@@ -162,6 +162,16 @@ RESUMABLE: Final = "ResumableChangeStreamError"
 """The label by which a driver opens a change stream again, behind what it has read."""
 WRITES: Final = ("documents", "updates", "deletes", "ops", "index")
 """Fields of commands with the writes that they do one after the other."""
+OF_CATALOG: Final = frozenset(
+    {"create", "collMod", "drop", "renameCollection", "createIndexes", "dropIndexes", "deleteIndexes", "dropDatabase"}
+)
+"""Commands that no driver sends again after a lost answer. Only the text of their error can tell its outcome."""
+OUTCOMES: Final[Mapping[str, str]] = MappingProxyType(
+    {
+        "applied": "; the change was made before this error",
+        "unknown": "; the change, or a part of it, may have been made",
+    }
+)
 
 
 class CommandRefused(RaftdocError):
@@ -193,7 +203,10 @@ def name_of(number: int) -> str:
 def describe(error: RaftdocError, command: Body, *, is_feed: bool = False) -> Body:
     """Return the answer to a command that failed. `is_feed`: it was about a change stream."""
     number = number_of(error)
-    answer = {"ok": 0.0, "errmsg": _message(error), "code": number, "codeName": name_of(number), **_details(error)}
+    message = _message(error)
+    if next(iter(command), "") in OF_CATALOG and "autocommit" not in command:
+        message += OUTCOMES.get(error.outcome, "")
+    answer = {"ok": 0.0, "errmsg": message, "code": number, "codeName": name_of(number), **_details(error)}
     labels = _labels(error, command)
     if is_feed and error.retryable:
         labels.append(RESUMABLE)

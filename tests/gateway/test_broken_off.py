@@ -10,8 +10,9 @@ import pytest
 from pymongo import InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, OperationFailure
 
+from raftdoc.database.database import Database
 from raftdoc.database.writes.writes import Writes
-from raftdoc.errors import LoginRequired, OutcomeUnknown
+from raftdoc.errors import LoginRequired, NoLeader, NotFound, OutcomeUnknown, RaftdocError
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import STEPS_MAX
 
@@ -95,3 +96,41 @@ async def test_an_ordered_command_names_no_write_as_its_end_if_later_ones_may_be
         command = {"update": "orders", "updates": first + [{"q": {"_id": "a"}, "u": ADD}] * (before + 2)}
     with pytest.raises(OperationFailure, match="the leader was lost"):
         await client["admin" if is_of_client else "shop"].command(command)
+
+
+async def test_the_error_of_a_change_of_collections_or_indexes_says_whether_it_was_made(
+    client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def told(command: dict[str, Any], step: str, error: RaftdocError, *, passed: int = 0) -> str:
+        """Return what the answer adds to the error of a step, which fails when it was done `passed` times."""
+        acts = [getattr(Database, step)] * passed
+
+        async def fail(*arguments: Any, **options: Any) -> Any:
+            if not acts:
+                raise error
+            return await acts.pop()(*arguments, **options)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Database, step, fail)
+            answer = await client[command.pop("$db", "shop")].command(command, check=False)
+        return "ok" if answer["ok"] else answer["errmsg"].removeprefix(error.detail)
+
+    def afterwards(error: RaftdocError) -> RaftdocError:
+        error.outcome = "applied"
+        return error
+
+    made, maybe = "; the change was made before this error", "; the change, or a part of it, may have been made"
+    await orders.insert_one({})
+    rename = {"renameCollection": "shop.orders", "to": "shop.old"}
+    assert await told(rename, "collection_info", NoLeader("none")) == made
+    back = {"renameCollection": "shop.old", "to": "shop.orders"}
+    assert await told(back, "collection_info", NotFound("collection", "orders")) == "ok"
+    assert await told({"drop": "orders"}, "drop_collection", OutcomeUnknown("lost")) == maybe
+    assert await told({"drop": "orders"}, "drop_collection", NoLeader("none")) == ""
+    assert await told({"create": "a", "$db": "new"}, "create_database", afterwards(NoLeader("none"))) == ""
+    create = {"createIndexes": "orders", "indexes": [{"name": name, "key": {name: 1}} for name in "ab"]}
+    assert await told(create, "create_index", afterwards(NoLeader("none"))) == maybe
+    assert await told(create, "create_index", NoLeader("none"), passed=1) == maybe
+    assert await told(create, "get_index", NoLeader("none"), passed=1) == maybe
+    await orders.create_index("b", name="b")
+    assert await told({"dropIndexes": "orders", "index": "*"}, "drop_index", NoLeader("none"), passed=1) == maybe

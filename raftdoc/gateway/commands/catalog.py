@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -16,7 +17,7 @@ from raftdoc.database.requests import Consistency
 from raftdoc.database.together import together
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.strict_json import is_too_deep
-from raftdoc.errors import NOT_NOW, Conflict, DuplicateKey, NotFound
+from raftdoc.errors import NOT_NOW, AccessDenied, Conflict, DuplicateKey, LoginRequired, NotFound, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.collations import Collation
 from raftdoc.gateway.command import Command, Row, checked_namespace, flag_of, parse_namespace, shown_bson
@@ -43,6 +44,8 @@ NAMESPACE_EXISTS: Final = 48
 AMBIGUOUS_INDEX_KEY: Final = 181
 BUILD_LOOK_S: Final = 0.01
 BUILD_LOOK_S_MAX: Final = 0.5
+BREAKS_OFF: Final = (*NOT_NOW, AccessDenied, LoginRequired)
+"""Errors that can come between any two steps of a command, and say nothing about an index."""
 SIZED_AT_ONCE: Final = 64
 """Databases that are asked for their sizes at the same time."""
 SIZE_READS: Final[tuple[Consistency, ...]] = ("linearizable", "stale")
@@ -239,7 +242,10 @@ class Catalog:
         drops_target = command.flag("dropTarget")
         try:
             await self._database.rename_collection(command.request, database, collection, to, drop_target=drops_target)
-        except NotFound:
+        except NotFound as error:
+            if error.outcome == "applied":
+                # It was renamed, and somebody else has dropped or renamed it since then.
+                return {"ok": 1.0}
             raise CommandRefused(f"Source collection {named[0]} does not exist", NAMESPACE_NOT_FOUND) from None
         except Conflict as error:
             if error.code != Conflict.code:
@@ -292,14 +298,17 @@ class Catalog:
                 "ok": 1.0,
             }
         if is_new:
-            await self._make(command, collection, {})
+            with _one_of_several(has_changed=False):
+                await self._make(command, collection, {})
         created = 0
         for specification in specifications:
             if specification is None:
                 continue
-            outcome, status = await self._create_index(command, collection, specification)
+            with _one_of_several(has_changed=is_new or created > 0):
+                outcome, status = await self._create_index(command, collection, specification)
             created += outcome.created
-            await self._built(command, collection, status.info.definition.name)
+            with _one_of_several(has_changed=True):
+                await self._built(command, collection, status.info.definition.name)
         answer = {"numIndexesBefore": before, "numIndexesAfter": before + created}
         if not created:
             answer["note"] = "all indexes already exist"  # type: ignore[assignment]
@@ -357,9 +366,21 @@ class Catalog:
             raise CommandRefused(f"ns not found {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
         wanted = command.body.get("index")
         names = [each.name for each in found] if wanted == "*" else _names(wanted, found)
-        for name in names:
-            await self._database.drop_index(command.step(), command.database, collection, name)
+        for position, name in enumerate(names):
+            with _one_of_several(has_changed=position > 0):
+                await self._database.drop_index(command.step(), command.database, collection, name)
         return {"nIndexesWas": len(found) + 1, "ok": 1.0}
+
+
+@contextmanager
+def _one_of_several(*, has_changed: bool) -> Iterator[None]:
+    """Give the error of a step the outcome of its command. `has_changed`: an earlier step has made a change."""
+    try:
+        yield
+    except RaftdocError as error:
+        if error.outcome == "applied" or (has_changed and isinstance(error, BREAKS_OFF)):
+            error.outcome = "unknown"
+        raise
 
 
 def _rules(command: Command) -> dict[str, object]:
