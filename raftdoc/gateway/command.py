@@ -78,6 +78,8 @@ class Session:
     login: Login | None = None
     command: Command | None = None
     """What it waits for."""
+    is_gone: bool = False
+    """The connection has ended."""
 
 
 class Command:
@@ -86,6 +88,7 @@ class Command:
         "database",
         "has_denied_write",
         "is_feed",
+        "limit_ns",
         "makes_database",
         "name",
         "nodes_wanted",
@@ -109,6 +112,8 @@ class Command:
         self.nodes_wanted = 0
         """How many are to acknowledge its writes."""
         self.started_ns = now_ns
+        self.limit_ns: int | None = None
+        """When its `maxTimeMS` is over; None: it has none."""
         self.is_feed = False
         """It waits for changes, and takes as long as it is told to."""
         self.has_denied_write = False
@@ -140,7 +145,8 @@ class Command:
         if "collation" in body and self.name not in WITH_COLLATION and not self.collation().is_simple:
             raise CommandRefused(f"{self.name} can only have the collation simple", INVALID_OPTIONS)
         if "maxTimeMS" in body and self.name != "getMore" and (limit_ms := self.integer("maxTimeMS", 0)):
-            self.request.deadline_ns = min(self.request.deadline_ns, self.end_ns(limit_ms))
+            self.limit_ns = self.end_ns(limit_ms)
+            self.request.deadline_ns = min(self.request.deadline_ns, self.limit_ns)
 
     def _check_others(self, known: frozenset[str]) -> None:
         """Refuse the first field that asks for something that is not there."""
@@ -156,6 +162,12 @@ class Command:
     def end_ns(self, limit_ms: int) -> int:
         """Return when the command has to be done that may take so long."""
         return self.started_ns + limit_ms * NS_PER_MS
+
+    def prolong(self, now_ns: int) -> None:
+        """Let the time of the command begin again, as far as `maxTimeMS` allows, unless its client is gone."""
+        if not self.session.is_gone:
+            end_ns = now_ns + REQUEST_TIMEOUT_MS_MAX * NS_PER_MS
+            self.request.deadline_ns = end_ns if self.limit_ns is None else min(end_ns, self.limit_ns)
 
     def within(self, database: str) -> Command:
         """Return the same command for another database."""

@@ -179,7 +179,7 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
-        self.is_closing = True
+        self.is_closing = self.session.is_gone = True
         if self.work is not None:
             self.work.cancel()
         self._host.lost(self)

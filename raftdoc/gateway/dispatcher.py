@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import nullcontext, suppress
+import asyncio
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from random import Random
 from typing import Final
@@ -12,7 +13,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.database.access.audit import Audit
 from raftdoc.database.cancellation import Cancellation
 from raftdoc.database.database import Database
-from raftdoc.errors import LoginRequired, RaftdocError
+from raftdoc.errors import DeadlineExceeded, LoginRequired, RaftdocError
 from raftdoc.gateway.absent import INSTEAD
 from raftdoc.gateway.command import EVERYWHERE, Answer, Command, Row, Session, settled
 from raftdoc.gateway.commands.bulk_writes import BulkWrites, places_of
@@ -39,7 +40,8 @@ from raftdoc.gateway.framing import Body, Message
 from raftdoc.gateway.harmless import harmless_for
 from raftdoc.gateway.outputs import is_writing
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import Transactions
+from raftdoc.gateway.transactions import Transaction, Transactions
+from raftdoc.limits import NS_PER_S
 from raftdoc.node.parser import Parser
 
 IN_TRANSACTIONS: Final = frozenset(
@@ -159,8 +161,30 @@ class Dispatcher:
     async def _end_transaction(self, command: Command, row: Row) -> Body:
         """Do a commit or an abort, when what the transaction was asked for before is done."""
         transaction = self.transactions.find(command)
-        async with nullcontext() if transaction is None else transaction.turn:
+        async with nullcontext() if transaction is None else self._turn(command, transaction):
             return await settled(row.handle(command))
+
+    @asynccontextmanager
+    async def _turn(self, command: Command, transaction: Transaction) -> AsyncIterator[None]:
+        """Wait until the earlier commands of a transaction are done, and keep later ones waiting.
+
+        Raises:
+            DeadlineExceeded: they take too long. That ends the transaction, unless this is its commit.
+        """
+        try:
+            async with asyncio.timeout((command.request.deadline_ns - self._database.now_ns()) / NS_PER_S):
+                await transaction.turn.acquire()
+        except TimeoutError:
+            is_commit = command.name == "commitTransaction"
+            if not is_commit:
+                # Safety: a commit must not go through without this command.
+                self.transactions.end(command)
+            detail = "the deadline passed while an earlier command of the transaction was under way"
+            raise DeadlineExceeded(detail, outcome="unknown" if is_commit else "not_applied") from None
+        try:
+            yield
+        finally:
+            transaction.turn.release()
 
     async def _do_in_transaction(self, command: Command, row: Row) -> Body:
         """Do a command of a transaction, when the ones before it are done. An error ends the transaction."""
@@ -172,7 +196,7 @@ class Dispatcher:
         if command.body.get("startTransaction"):
             await self._commits.prepare(command, *place)
         transaction = self.transactions.of(command, place[0])
-        async with transaction.turn:
+        async with self._turn(command, transaction):
             # One of them may have ended it.
             transaction.check_open()
             try:

@@ -17,7 +17,16 @@ from raftdoc.database.requests import Consistency
 from raftdoc.database.together import together
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.strict_json import is_too_deep
-from raftdoc.errors import NOT_NOW, AccessDenied, Conflict, DuplicateKey, LoginRequired, NotFound, RaftdocError
+from raftdoc.errors import (
+    NOT_NOW,
+    AccessDenied,
+    Conflict,
+    DeadlineExceeded,
+    DuplicateKey,
+    LoginRequired,
+    NotFound,
+    RaftdocError,
+)
 from raftdoc.errors.mongo_codes import BAD_VALUE, CANNOT_CREATE_INDEX, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.collations import Collation
 from raftdoc.gateway.command import Command, Row, checked_namespace, flag_of, parse_namespace, shown_bson
@@ -272,7 +281,9 @@ class Catalog:
             found = await self._indexes(command, collection)
         except NotFound:
             raise CommandRefused(f"ns does not exist: {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
-        documents = [ID_INDEX, *(_shown_index(status.info.definition) for status in found)]
+        # One that has failed stays if nobody waited for its build. A program would rely on it, as if it were unique.
+        definitions = [status.info.definition for status in found if status.info.definition.state != "failed"]
+        documents = [ID_INDEX, *map(_shown_index, definitions)]
         return _in_one_batch(documents, command.namespace(collection))
 
     async def create_indexes(self, command: Command) -> Body:
@@ -341,8 +352,11 @@ class Catalog:
     async def _built(self, command: Command, collection: str, name: str) -> None:
         """Wait until an index is ready; drop one that a document does not fit into.
 
+        A build takes as long as it needs, so only `maxTimeMS` ends the wait of a client that is still there.
+
         Raises:
             DuplicateKey, CommandRefused: why it cannot be.
+            DeadlineExceeded: the build goes on.
         """
         pause_s = BUILD_LOOK_S
         while True:
@@ -355,7 +369,12 @@ class Catalog:
                 if status.info.definition.unique:
                     raise DuplicateKey(failure, index=name)
                 raise CommandRefused(failure, CANNOT_CREATE_INDEX)
-            await asyncio.sleep(pause_s)
+            now_ns = self._database.now_ns()
+            command.prolong(now_ns)
+            # A read that needs no wait does not look at its deadline.
+            if now_ns >= command.request.deadline_ns:
+                raise DeadlineExceeded(f"the deadline passed before the index {name} was ready, and its build goes on")
+            await asyncio.sleep(min(pause_s, (command.request.deadline_ns - now_ns) / NS_PER_S))
             pause_s = min(2 * pause_s, BUILD_LOOK_S_MAX)
 
     async def drop_indexes(self, command: Command) -> Body:
