@@ -30,7 +30,7 @@ from raftdoc.errors import (
     RaftdocError,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import DOUBLINGS_MAX, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal, Waiter
 from raftdoc.node.replica import Replica
@@ -342,7 +342,8 @@ class Router:
         Raises:
             DeadlineExceeded: the next attempt would come too late.
         """
-        delay_s = self._random.uniform(BACKOFF_S_MIN, min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2**attempt))
+        delay_s_max = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** min(attempt, DOUBLINGS_MAX))
+        delay_s = self._random.uniform(BACKOFF_S_MIN, delay_s_max)
         if self._node.clock.now_ns() + int(delay_s * NS_PER_S) >= deadline_ns:
             outcome = "unknown" if is_unknown else last.outcome
             raise DeadlineExceeded(

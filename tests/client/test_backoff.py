@@ -25,6 +25,10 @@ def test_waits_are_spread_over_the_whole_time_up_to_a_bound_that_doubles(attempt
     assert bound_s * 0.8 < max(waits_s) <= bound_s
 
 
+def test_the_thousandth_wait_has_the_same_bound() -> None:
+    assert wait_s(1100, REFUSED, Random(1)) <= BACKOFF_S_MAX
+
+
 def test_after_a_node_that_is_not_there_another_is_asked_at_once() -> None:
     assert wait_s(0, errors.Unreachable("x"), Random(1)) == 0
     assert wait_s(1, errors.Unreachable("x"), Random(1)) > 0

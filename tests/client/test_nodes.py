@@ -123,3 +123,11 @@ def test_what_is_no_address_is_refused(url: str) -> None:
 
 def test_an_address_that_is_given_twice_is_one_node() -> None:
     assert len(parse_nodes(["http://h:1", "http://h:1/", "http://h:2"])) == 2
+
+
+def test_a_node_that_has_failed_a_thousand_times_rests_as_long_as_any() -> None:
+    """It has been down for three hours. No float holds 2**1024."""
+    (node,) = nodes_of(1)
+    for _ in range(1100):
+        node.fell_silent(0.0)
+    assert node.resting_until_s == REST_S_MAX

@@ -20,7 +20,7 @@ from raftdoc.database.router import Router
 from raftdoc.database.together import check_answers, together
 from raftdoc.errors import DeadlineExceeded, NotLeader, RaftdocError, Unavailable
 from raftdoc.ids import GroupId
-from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.limits import DOUBLINGS_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 
 log = logging.getLogger("raftdoc.database")
@@ -64,7 +64,7 @@ class _Line:
         self.free_ns = 0
         """When the next cut may begin."""
         self.failed_count = 0
-        """Since the last cut."""
+        """Since the last cut, as far as pauses grow by it."""
         self.reason = "others were waiting"
         """Why the last try failed."""
 
@@ -207,7 +207,7 @@ class Cuts:
             places = await self._cut(request, database, groups, name, len(sharing), keep_ms, hold_ms)
         except (Unavailable, DeadlineExceeded) as error:
             log.debug("no cut database=%s reason=%s", database, error)
-            line.failed_count += 1
+            line.failed_count = min(line.failed_count + 1, DOUBLINGS_MAX)
             line.reason = error.detail
             if isinstance(error, NotLeader) and error.group == home:
                 raise
