@@ -215,7 +215,10 @@ def describe(error: RaftdocError, command: Body, *, is_feed: bool = False) -> Bo
 
 def describe_write(error: RaftdocError, position: int) -> Body:
     """Return what is told of one of several writes."""
-    return {"index": position, "code": number_of(error), "errmsg": _message(error), **_details(error)}
+    # Safety: only the numbers of timeouts tell that the write may be done. Any error can end a later attempt at it.
+    is_in_doubt = error.outcome == "unknown" and not isinstance(error, DeadlineExceeded)
+    number = NETWORK_TIMEOUT if is_in_doubt else number_of(error)
+    return {"index": position, "code": number, "errmsg": _message(error), **_details(error)}
 
 
 def is_for_all(error: RaftdocError) -> bool:

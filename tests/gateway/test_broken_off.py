@@ -12,7 +12,8 @@ from pymongo.errors import BulkWriteError, OperationFailure
 
 from raftdoc.database.database import Database
 from raftdoc.database.writes.writes import Writes
-from raftdoc.errors import LoginRequired, NoLeader, NotFound, OutcomeUnknown, RaftdocError
+from raftdoc.errors import DiskFull, LoginRequired, NoLeader, NotFound, OutcomeUnknown, RaftdocError
+from raftdoc.gateway.failures import describe_write
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import STEPS_MAX
 
@@ -134,3 +135,8 @@ async def test_the_error_of_a_change_of_collections_or_indexes_says_whether_it_w
     assert await told(create, "get_index", NoLeader("none"), passed=1) == maybe
     await orders.create_index("b", name="b")
     assert await told({"dropIndexes": "orders", "index": "*"}, "drop_index", NoLeader("none"), passed=1) == maybe
+
+
+@pytest.mark.parametrize(("outcome", "code"), [("not_applied", 14031), ("unknown", 89)])
+def test_a_write_that_may_be_done_has_the_code_of_a_timeout_whatever_ended_it(outcome: Any, code: int) -> None:
+    assert describe_write(DiskFull("the disk is full", outcome=outcome), 1)["code"] == code
