@@ -52,7 +52,7 @@ STATE = (
         "raftdoc.statemachine.requests",
         "is_expired = oldest.expires_ms <= staged.time_ms",
         "is_expired = False",
-        test="statemachine/test_requests.py::test_plain_key_is_done_again_after_retention_and_not_before",
+        test="statemachine/test_requests.py::test_forgetting_goes_by_log_time_only_with_entries",
     ),
     Fault(
         "no cap on the number of keys",
@@ -91,8 +91,8 @@ STATE = (
     Fault(
         "refusals that are not remembered",
         "raftdoc.statemachine.requests",
-        "        if stored is None:\n            self._remember",
-        "        if stored is None and outcome.is_ok:\n            self._remember",
+        "        self._remember(staged, record,",
+        "        if outcome.is_ok:\n            self._remember(staged, record,",
         test="statemachine/test_requests.py::test_every_outcome_decided_at_apply_is_remembered",
     ),
     Fault(
