@@ -45,6 +45,8 @@ SUFFIX: Final = ".restoring"
 PAUSE_S: Final = 0.5
 DUPLICATE: Final = "duplicate_key"
 VIOLATION: Final = "schema_violation"
+PASSING: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT})
+"""Of a line of a bulk that has met a change of the leader, or a busy node: nothing is wrong with its document."""
 ONE_PART_ONLY: Final = "one_part_only"
 UPLOAD_KEPT_MS: Final = 30 * 24 * 3600 * 1000
 """How long a copy that follows keeps the chunks of an upload of which it hears nothing more."""
@@ -223,10 +225,10 @@ class NewDatabase:
             answer = await self._send_call("POST", f"/collections/{collection}/docs", body, media=NDJSON)
         there = []
         for record, text in zip(records, answer.splitlines(), strict=True):
-            if b'"error":' not in text or (error := orjson.loads(text).get("error")) is None:
+            if b'"error":' not in text or "error" not in (line := orjson.loads(text)):
                 continue
-            if error["code"] != DUPLICATE:
-                raise Refused([record], error)
+            if line["error"]["code"] != DUPLICATE and line["status"] not in PASSING:
+                raise Refused([record], line["error"])
             there.append(record)
         if there:
             _check(await self._write(collection, there))
@@ -235,8 +237,8 @@ class NewDatabase:
         """Wait until all documents are stored, or until no more than `left` requests are under way."""
         while len(self._under_way) > left:
             done, self._under_way = await asyncio.wait(self._under_way, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
-                task.result()
+            # It takes the errors of all, and raises the first.
+            await asyncio.gather(*done)
 
     async def take(self, records: Sequence[Record]) -> None:
         """Do what a feed tells, in its order."""
@@ -284,13 +286,33 @@ class NewDatabase:
 
     async def _write(self, collection: str, records: list[Record]) -> list[tuple[Record, dict[str, Any]]]:
         """Store documents as they were, or delete them: to do it twice changes nothing. Return what is refused, and
-        why."""
+        why.
+
+        The client repeats a request that fails as a whole. Lines that fail by themselves are sent again here.
+        """
+        deadline_s = time.monotonic() + CALL_TIMEOUT_S
+        refused = []
+        while True:
+            failed = await self._write_once(collection, records)
+            has_time = time.monotonic() < deadline_s
+            records = []
+            for record, line in failed:
+                if has_time and line["status"] in PASSING:
+                    records.append(record)
+                else:
+                    refused.append((record._replace(collection=collection), line["error"]))
+            if not records:
+                return refused
+            await asyncio.sleep(PAUSE_S)
+
+    async def _write_once(self, collection: str, records: list[Record]) -> list[tuple[Record, dict[str, Any]]]:
+        """Send one bulk; return the records that have failed, with their lines of the answer."""
         body = b"".join([bulk_line(record) for record in records])
         path = f"/collections/{collection}/bulk?ordered=false"
         with naming_too_large(collection, records):
             answer = await self._send_call("POST", path, body, media=NDJSON)
         return [
-            (record._replace(collection=collection), line["error"])
+            (record, line)
             for record, line in zip(records, map(orjson.loads, answer.splitlines()), strict=True)
             if line["status"] >= HTTPStatus.BAD_REQUEST and line["error"]["code"] != "document_not_found"
         ]

@@ -12,7 +12,7 @@ import pytest
 
 from raftdoc.backup.manifest import HOME, WHOLE, shown_time
 from raftdoc.backup.records import Record, parse_record
-from raftdoc.cli import copy_database
+from raftdoc.cli import copy_database, new_database
 from raftdoc.cli.backup_taking import End, Taking
 from raftdoc.cli.main import main
 from raftdoc.cli.new_database import NewDatabase, Refused
@@ -235,3 +235,44 @@ def test_a_copy_names_the_cluster_whose_login_has_ended(
     monkeypatch.setenv("RAFTDOC_TOKEN", "rdt_valid")
     assert main(["copy", "shop", "shop", "--url=http://127.0.0.1:7298", "--to=http://127.0.0.1:7299"]) != 0
     assert "raftdoc login --url=http://127.0.0.1:7299" in capsys.readouterr().err
+
+
+class ChangingLeaders:
+    """A cluster that loses sight of the second document of each bulk, some times in a row."""
+
+    def __init__(self, count: int) -> None:
+        self.count = count
+        self.sent: list[int] = []
+        """How many lines each bulk had."""
+
+    async def call(self, *_: Any, body: bytes = b"", **__: Any) -> Answer:
+        lines = body.splitlines()
+        self.sent.append(len(lines))
+        lost = {"status": 504, "error": {"code": "outcome_unknown", "title": "The outcome is unknown", "status": 504}}
+        results = [lost if b'"_id":1' in line and len(self.sent) <= self.count else {"status": 200} for line in lines]
+        return Answer(200, {}, b"\n".join(map(orjson.dumps, results)))
+
+
+DOCUMENTS = [change._replace(operation="insert", document=b'{"_id":%d}' % change.id) for change in CHANGES]
+
+
+async def test_documents_that_a_change_of_the_leader_left_in_doubt_are_sent_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(new_database, "PAUSE_S", 0)
+    cluster = ChangingLeaders(3)
+    async with NewDatabase(cast("AsyncClient", cluster), "shop") as new:
+        await new.add(DOCUMENTS)
+        await new.settle()
+        assert cluster.sent == [5, 1, 1, 1]
+        cluster.sent.clear()
+        await new.send(DOCUMENTS[1:2])
+        assert cluster.sent == [1, 1, 1, 1]
+
+
+async def test_a_document_that_stays_in_doubt_ends_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(new_database, "CALL_TIMEOUT_S", 1e-9)
+    async with NewDatabase(cast("AsyncClient", ChangingLeaders(100)), "shop") as new:
+        await new.add(DOCUMENTS)
+        with pytest.raises(Refused, match="document 1 of orders: The outcome is unknown"):
+            await new.settle()
