@@ -58,10 +58,13 @@ async def test_a_node_whose_disk_is_full_refuses_writes_and_comes_back_when_ther
         for node in cluster.nodes:
             status, answer, _ = await put_until_acknowledged(cluster, node, f"by-{node.id}")
             assert status in (200, 201), answer
+        status, refusal, _ = await cluster.request(victim, "GET", f"{DOCS}/by-n2")
+        assert (status, refusal.get("code")) == (503, "unavailable"), refusal
         filler.unlink()
 
         async def has_caught_up() -> bool:
-            _, status, _ = await cluster.request(victim, "GET", "/v1/cluster")
+            # The full node has applied all that it knows to be committed. Only the leader can tell what it lacks.
+            _, status, _ = await cluster.request(await cluster.leader("shop"), "GET", "/v1/cluster")
             group = next(group for group in status["groups"] if group["database"] == "shop")
             applied = {replica["node"]: replica["applied_index"] for replica in group["replicas"]}
             return applied["n1"] is not None and applied["n1"] >= group["commit_index"] > 0
