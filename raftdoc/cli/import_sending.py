@@ -178,10 +178,12 @@ class Import:
 
     async def _drop(self) -> None:
         """Drop the collection. Its successor gets the same placement, because nobody can set that later."""
+        from raftdoc.query.rules.rules import SPREADING
+
         database = self._client.database(self._database)
         options = next((info.options for info in await database.collections() if info.name == self._collection), {})
         await database.drop_collection(self._collection)
-        if placement := {name: options[name] for name in ("near", "whole") if name in options}:
+        if placement := {name: options[name] for name in SPREADING if name in options}:
             await database.create_collection(self._collection, placement)
 
     def _take_nothing(self, skip: int) -> None:
