@@ -63,7 +63,7 @@ def judge(directory: Path) -> Judgement:
     reports += _guarded("sanity", lambda: [_sanity(events, options, ok_min, found, exchanges)])
     if options.nemesis:
         reports += _guarded("load", lambda: [_load(directory, events, ok_min)])
-    reports.append(report("run", [], list(found["troubles"])))
+    reports.append(report("run", list(found.get("findings", ())), list(found["troubles"])))
     judgement = Judgement(worst(one.verdict for one in reports), reports)
     _write_results(directory, judgement, events)
     return judgement

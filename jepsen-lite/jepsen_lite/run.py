@@ -70,6 +70,7 @@ class _Run:
         self._workloads: list[Workload] = [WORKLOADS[name]() for name in options.workloads]
         self._clients: list[Client] = []
         self._troubles: list[str] = []
+        self._findings: list[str] = []
         self._found: dict[str, Any] = {"skipped": self._skipped}
 
     def _equip(self) -> None:
@@ -141,9 +142,8 @@ class _Run:
     async def _attack(self) -> None:
         """Let clients and nemesis work for the time of the run, then heal."""
         names = [f"c{one.number}" for one in self._clients]
-        world = World(
-            self._cluster, self._links, self._observer, Random(self._random.random()), names, self._cluster.disks
-        )
+        cluster, random = self._cluster, Random(self._random.random())
+        world = World(cluster, self._links, self._observer, random, names, cluster.disks, findings=self._findings)
         nemesis = Nemesis(world, self._recorder, self._clock, Random(self._random.random()))
         breaking = asyncio.create_task(
             nemesis.run(self._faults, rhythm_of(self._options.seconds), has_packages=self._options.has_packages)
@@ -245,6 +245,7 @@ class _Run:
         logs = {node: await asyncio.to_thread(read_logs, self._cluster.data(node)) for node in self._judged_nodes()}
         self._found["exits"] = ended_before + [one._asdict() for one in self._cluster.exits[len(ended_before) :]]
         self._found["troubles"] = self._troubles
+        self._found["findings"] = self._findings
         self._found["starved_s"] = self._clock.starved_s
         write_history(self._directory / "history.jsonl", self._recorder.events)
         self._write("roles.json", self._observer.changes)

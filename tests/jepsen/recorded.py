@@ -83,6 +83,7 @@ def write_run(
     *,
     seen: dict[str, int] | None = None,
     troubles: Sequence[str] = (),
+    findings: Sequence[str] = (),
     has_packages: bool = False,
     workload: str = "register",
 ) -> Path:
@@ -96,6 +97,7 @@ def write_run(
         "seen": KILLED if seen is None else seen,
         "skipped": {},
         "troubles": list(troubles),
+        "findings": list(findings),
         "exits": [{"node": "n1", "code": -9, "is_ordered": True}],
         "inspected": {"n1": inspected, "n2": inspected},
         "final": None,

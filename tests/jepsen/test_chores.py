@@ -3,13 +3,38 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 from jepsen_lite.faults import chores
-from jepsen_lite.faults.chores import BackupBroken, Chores
+from jepsen_lite.faults.chores import Chores
+
+WORKS = (0, "")
+BROKEN_OFF = (1, "raftdoc: http://127.0.0.1:1 cannot be reached")
+
+
+def world_in(directory: Path) -> Any:
+    return cast("Any", SimpleNamespace(cluster=SimpleNamespace(directory=directory), findings=[]))
+
+
+def script(monkeypatch: pytest.MonkeyPatch, *endings: tuple[int, str]) -> list[str]:
+    """Let the commands end so, one after the other; return the list of their last arguments, and of the drops."""
+    left, happened = list(endings), []
+
+    async def command(_cluster: Any, arguments: Sequence[str], _timeout_s: float) -> tuple[int, str]:
+        happened.append(arguments[-1])
+        return left.pop(0)
+
+    async def ask(_world: Any, _method: str, path: str) -> tuple[int, str]:
+        happened.append(path.replace("/v1/dbs/", "drop "))
+        return 204, ""
+
+    monkeypatch.setattr(chores, "_command", command)
+    monkeypatch.setattr(chores, "_ask", ask)
+    return happened
 
 
 @pytest.mark.parametrize(
@@ -30,22 +55,19 @@ async def test_a_database_restored_as_of_a_moment_has_what_was_written_before_it
             return (200, json.dumps({"mark": restored})) if restored else (404, "{}")
         return 200, "{}"
 
-    async def command(_cluster: Any, *arguments: str) -> int:
-        assert arguments[-1] == "1970-01-01T00:00:02.000+00:00", arguments
-        return 0
+    async def command(_cluster: Any, arguments: Sequence[str], _timeout_s: float) -> tuple[int, str]:
+        assert arguments[arguments.index("--at") + 1] == "1970-01-01T00:00:02.000+00:00", arguments
+        return WORKS
 
     monkeypatch.setattr(chores, "_ask", ask)
     monkeypatch.setattr(chores, "_command", command)
-    world = cast("Any", SimpleNamespace(cluster=SimpleNamespace(directory=tmp_path)))
-    if is_broken:
-        with pytest.raises(BackupBroken):
-            await Chores("chores")._go_back(world)
-    else:
-        assert await Chores("chores")._go_back(world)
+    world = world_in(tmp_path)
+    assert await Chores("chores")._go_back(world)
+    assert len(world.findings) == is_broken
 
 
 async def test_a_restored_database_that_could_not_be_dropped_is_dropped_with_the_next_one(
-    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     databases: set[str] = set()
     is_up = False
@@ -56,17 +78,59 @@ async def test_a_restored_database_that_could_not_be_dropped_is_dropped_with_the
         databases.discard(path.removeprefix("/v1/dbs/"))
         return 204, ""
 
-    async def command(_cluster: Any, *arguments: str) -> int:
+    async def command(_cluster: Any, arguments: Sequence[str], _timeout_s: float) -> tuple[int, str]:
         databases.add(arguments[-1])
-        return 0
+        return WORKS
 
     monkeypatch.setattr(chores, "_ask", ask)
     monkeypatch.setattr(chores, "_command", command)
-    world, fault = cast("Any", SimpleNamespace(cluster=None)), Chores("chores")
-    async with fault._restored(world, "place"):
-        assert databases == {"copy0"}
-    async with fault._restored(world, "place"):
-        assert databases == {"copy0", "copy1"}
-        is_up = True
+    world, fault = world_in(tmp_path), Chores("chores")
+    await fault._copy(world)
+    assert databases == {"copy0"}
+    is_up = True
+    await fault._copy(world)
     assert not databases
     assert not fault.unwanted
+
+
+@pytest.mark.parametrize("again", [WORKS, (1, "raftdoc: there is a database copy0: choose another name")])
+async def test_a_command_that_was_broken_off_is_run_again_before_the_next_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, again: tuple[int, str]
+) -> None:
+    happened = script(monkeypatch, BROKEN_OFF, BROKEN_OFF, again, WORKS)
+    world, fault = world_in(tmp_path), Chores("chores")
+    assert [await fault._copy(world) for _ in range(3)] == [False, False, True]
+    assert happened[:6] == ["copy0", "copy0", "copy0", "drop copy0", "drop copy0.restoring", "copy2"]
+    await fault.seen(world)
+    assert not world.findings
+
+
+@pytest.mark.parametrize(("last", "finding_count"), [(WORKS, 0), (BROKEN_OFF, 1)])
+async def test_a_command_has_to_work_on_the_healed_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last: tuple[int, str], finding_count: int
+) -> None:
+    script(monkeypatch, BROKEN_OFF, last)
+    world, fault = world_in(tmp_path), Chores("chores")
+    await fault._copy(world)
+    assert not world.findings
+    await fault.seen(world)
+    assert len(world.findings) == finding_count
+
+
+@pytest.mark.parametrize(
+    "endings",
+    [
+        [(1, "Traceback (most recent call last):")],
+        [WORKS, (1, "raftdoc: a file is damaged")],
+        [WORKS, WORKS, (1, "raftdoc: copy0.restoring does not hold what it has to: lists differ")],
+    ],
+    ids=["crash", "damage", "checksums"],
+)
+async def test_a_second_attempt_does_not_excuse_a_wrong_first_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, endings: list[tuple[int, str]]
+) -> None:
+    script(monkeypatch, *endings, WORKS)
+    world, fault = world_in(tmp_path), Chores("chores")
+    assert not await fault._back_up(world)
+    await fault.seen(world)
+    assert [endings[-1][1] in finding for finding in world.findings] == [True]

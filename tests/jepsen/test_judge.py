@@ -109,6 +109,10 @@ def test_what_the_harness_raised_leaves_the_verdict_unknown(tmp_path: Path) -> N
     assert verdicts(write_run(tmp_path, healthy(), troubles=["the harness raised KeyError('v')"]))["run"] == "unknown"
 
 
+def test_what_a_fault_saw_the_product_do_wrong_is_illegal(tmp_path: Path) -> None:
+    assert verdicts(write_run(tmp_path, healthy(), findings=["a restore fails"]))["run"] == "illegal"
+
+
 def test_an_invocation_recorded_after_its_request_left_leaves_the_verdict_unknown(tmp_path: Path) -> None:
     run = healthy()
     run.exchanges[4][1] -= 1

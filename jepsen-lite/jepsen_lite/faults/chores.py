@@ -7,20 +7,25 @@ import json
 import os
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.exchange import DATABASE
 from jepsen_lite.faults.fault import Plain, World
+from raftdoc.errors import UpgradeUnfinished
 
 NAME = DATABASE.rpartition("/")[2]
 REST_S = 0.5
 COMMAND_TIMEOUT_S = 30.0
+LAST_TIMEOUT_S = 600.0
+"""For a command on the healed cluster."""
+NEVER_PRINTED = ("Traceback", "does not hold what it has to")
+"""No fault of a node excuses a crash of a command, or a copy with other checksums."""
 FIELDS = {"value": 1, "n": -1}
 MARK = f"{DATABASE}/collections/marks/docs/last"
 MARKS = 5
@@ -29,8 +34,17 @@ MOMENT_TRIES = 40
 RULE = {"schema": {"type": "object", "properties": {"_id": {"type": "string"}}}}
 
 
-class BackupBroken(AssertionError):
-    """A backup that was said to be complete cannot be verified, or brings back another moment."""
+class Job(NamedTuple):
+    """A command of `raftdoc`. It may fail while faults last, but it has to work when it is run again after them."""
+
+    arguments: tuple[str, ...]
+    copy: str | None = None
+    """The database that it makes."""
+    marks: tuple[int, ...] = ()
+    """That database must have one of these, if there are any."""
+
+    def __str__(self) -> str:
+        return f"`raftdoc {' '.join(self.arguments)}`"
 
 
 @dataclass(slots=True)
@@ -40,9 +54,12 @@ class Chores(Plain):
     task: asyncio.Task[None] | None = None
     done: Counter[str] = field(default_factory=Counter)
     begun_count: int = 0
-    backup_count: int = 0
+    copy_count: int = 0
     mark_count: int = 0
     is_over: bool = False
+    owed: Job | None = None
+    """The command that has failed."""
+    last_output: str = ""
     unwanted: list[str] = field(default_factory=list)
     """Restored databases that may still exist."""
 
@@ -62,6 +79,10 @@ class Chores(Plain):
         return dict(self.done)
 
     async def seen(self, world: World) -> int:
+        if self.owed is not None:
+            await self._attempt(world, self.owed, LAST_TIMEOUT_S)
+        if self.owed is not None:
+            world.findings.append(f"{self.owed} fails on the healed cluster: {self.last_output}")
         return self.done.total()
 
     async def _work(self, world: World) -> None:
@@ -72,6 +93,7 @@ class Chores(Plain):
             _parts,
             self._back_up,
             self._go_back,
+            self._copy,
         ]
         while not self.is_over:
             # The quick ones first: a short run has no time for others.
@@ -83,12 +105,15 @@ class Chores(Plain):
     async def _back_up(self, world: World) -> bool:
         """Write a backup, verify it, restore it under another name, and drop that again."""
         place = str(_folder(world.cluster) / "by-hand")
-        if await _command(world.cluster, "create", NAME, place):
+        if not await self._do(world, Job(("backup", "create", NAME, place))):
             return False
-        if await _command(world.cluster, "verify", place):
-            raise BackupBroken(place)
-        async with self._restored(world, place) as copy:
-            return copy is not None
+        if not await self._do(world, Job(("backup", "verify", place))):
+            return False
+        return await self._do(world, self._into_copy("backup", "restore", NAME, place, "--as"))
+
+    async def _copy(self, world: World) -> bool:
+        """Copy the database while it is written to. The command compares the checksums."""
+        return await self._do(world, self._into_copy("copy", NAME))
 
     async def _go_back(self, world: World) -> bool:
         """Restore the database as it was at a moment between two marks, from what the cluster itself backs up.
@@ -111,25 +136,37 @@ class Chores(Plain):
             moments.append(moment)
         # That backup was begun after the first mark was there, and ended before the third one was written.
         at = datetime.fromtimestamp(moments[2] / 1000, UTC).isoformat(timespec="milliseconds")
-        async with self._restored(world, str(place), "--at", at) as copy:
-            if copy is None:
-                return False
-            status, text = await _ask(world, "GET", MARK.replace(DATABASE, f"/v1/dbs/{copy}"))
-            if status == 404 or (status == 200 and json.loads(text)["mark"] not in marks[:3]):
-                raise BackupBroken(f"{copy}, restored as of {at}, has {text} and not one of the marks {marks[:3]}")
-            return status == 200
+        job = self._into_copy("backup", "restore", NAME, str(place), "--at", at, "--as")
+        return await self._do(world, job._replace(marks=tuple(marks[:3])))
 
-    @asynccontextmanager
-    async def _restored(self, world: World, place: str, *options: str) -> AsyncIterator[str | None]:
-        """Restore under another name, and drop that again. None: it did not work in time."""
-        copy = f"copy{self.backup_count}"
-        self.backup_count += 1
-        code = await _command(world.cluster, "restore", NAME, place, "--as", copy, *options)
-        try:
-            yield None if code else copy
-        finally:
-            self.unwanted += [copy, f"{copy}.restoring"]
+    def _into_copy(self, *arguments: str) -> Job:
+        """Return the job of a command whose last argument is the name of a new database."""
+        copy = f"copy{self.copy_count}"
+        self.copy_count += 1
+        return Job((*arguments, copy), copy)
+
+    async def _do(self, world: World, job: Job) -> bool:
+        """Run a command, unless an earlier one fails once more: an operator runs that one again until it works."""
+        if self.owed is not None and not await self._attempt(world, self.owed, COMMAND_TIMEOUT_S):
+            return False
+        return await self._attempt(world, job, COMMAND_TIMEOUT_S)
+
+    async def _attempt(self, world: World, job: Job, timeout_s: float) -> bool:
+        code, self.last_output = await _command(world.cluster, job.arguments, timeout_s)
+        # A second attempt may mend these, but the first one was wrong all the same.
+        if any(words in self.last_output for words in NEVER_PRINTED) or (code == 1 and "verify" in job.arguments):
+            world.findings.append(f"{job} printed: {self.last_output}")
+        # An attempt that ended early may have given the database its name.
+        is_done = code == 0 or (job == self.owed and f"there is a database {job.copy}:" in self.last_output)
+        self.owed = None if is_done or UpgradeUnfinished.code in self.last_output else job
+        if is_done and job.marks:
+            status, text = await _ask(world, "GET", MARK.replace(DATABASE, f"/v1/dbs/{job.copy}"))
+            if status == 404 or (status == 200 and json.loads(text)["mark"] not in job.marks):
+                world.findings.append(f"{job} brought back {text}, and not one of the marks {job.marks}")
+        if self.owed is None and job.copy is not None:
+            self.unwanted += [job.copy, f"{job.copy}.restoring"]
             await self._drop_unwanted(world)
+        return is_done
 
     async def _drop_unwanted(self, world: World) -> None:
         """Drop them, or remember them for the next time: else a long run would have more and more groups."""
@@ -203,21 +240,21 @@ async def _ask(world: World, method: str, path: str, body: Any = None) -> tuple[
     return await world.cluster.ask(world.random.choice(nodes), path, method=method, body=body)
 
 
-async def _command(cluster: Cluster, *arguments: str) -> int:
-    """Run `raftdoc backup`; return its exit code."""
+async def _command(cluster: Cluster, arguments: Sequence[str], timeout_s: float) -> tuple[int, str]:
+    """Run `raftdoc`, and kill it if it takes too long; return its exit code and what it printed."""
     urls = [cluster.nodes[node].url for node in cluster.founders]
     token = cluster.credentials.get("Authorization", "").removeprefix("Bearer ")
     environment = {**os.environ, "RAFTDOC_URL": ",".join(urls), "RAFTDOC_TOKEN": token}
-    command = (sys.executable, "-m", "raftdoc", "backup", *arguments)
-    log = cluster.directory / "backups.log"
-    with log.open("ab") as output:
-        process = await asyncio.create_subprocess_exec(*command, stdout=output, stderr=output, env=environment)
+    command = (sys.executable, "-m", "raftdoc", *arguments)
+    with (cluster.directory / "backups.log").open("a+b") as log:
+        start = log.tell()
+        process = await asyncio.create_subprocess_exec(*command, stdout=log, stderr=log, env=environment)
         try:
-            async with asyncio.timeout(COMMAND_TIMEOUT_S):
-                return await process.wait()
-        except TimeoutError:
-            return -1
+            with suppress(TimeoutError):
+                await asyncio.wait_for(process.wait(), timeout_s)
         finally:
             if process.returncode is None:
                 process.kill()
-                await process.wait()
+            code = await process.wait()
+        log.seek(start)
+        return code, log.read().decode(errors="replace").strip()

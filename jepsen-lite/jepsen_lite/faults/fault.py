@@ -31,6 +31,8 @@ class World:
     """The disk of each founder, if a fault needs the library before the disk."""
     hurt: set[str] = field(default_factory=set)
     """Nodes whose files a fault is changing. No other fault may start or damage them."""
+    findings: list[str] = field(default_factory=list)
+    """What a fault saw the product do wrong. The run goes on, so that the other judges have their say."""
 
     def pick(self, kinds: Sequence[str]) -> list[str]:
         """Return the nodes of a random kind of target."""
