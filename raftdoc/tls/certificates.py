@@ -47,7 +47,10 @@ def read_certificates(pem: bytes) -> tuple[Certificate, ...]:
     """
     from cryptography import x509
 
-    return tuple([_read(certificate) for certificate in x509.load_pem_x509_certificates(pem)])
+    try:
+        return tuple([_read(certificate) for certificate in x509.load_pem_x509_certificates(pem)])
+    except (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
+        raise ValueError(str(error)) from None
 
 
 def read_authorities(pem: bytes) -> tuple[Certificate, ...]:

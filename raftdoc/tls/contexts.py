@@ -77,6 +77,9 @@ def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
                 f"{key} must hold the key of the certificate in {certificate}, not another one"
             ) from None
         raise UnusableFile(f"{certificate} and {key} cannot be used: {error.reason or error}") from None
+    except OSError as error:
+        # OpenSSL opens the files again, and a renewal may have removed one since they were read.
+        raise UnusableFile(f"{certificate} or {key} cannot be read: {error.strerror}") from None
 
 
 def _trust(context: ssl.SSLContext, ca: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import signal
+import ssl
 import time
 from pathlib import Path
 
@@ -157,3 +158,35 @@ async def test_files_that_cannot_be_used_stop_the_start(place: Place) -> None:
     (place.directory / "http.key").unlink()
     with pytest.raises(InvalidSettings, match=r"http.key cannot be read"):
         place.open()
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong"),
+    [("a003020102", "a003020101"), ("0603551d0f", "0603551d13"), ("82026e31", "a3020500")],
+    ids=["version 2", "an extension twice", "an address of X.400"],
+)
+async def test_a_certificate_of_a_rare_form_is_refused_and_ends_no_node(place: Place, right: str, wrong: str) -> None:
+    certificates = place.open()
+    file = place.directory / "http.crt"
+    der = ssl.PEM_cert_to_DER_cert(file.read_text())
+    file.write_text(ssl.DER_cert_to_PEM_cert(der.replace(bytes.fromhex(right), bytes.fromhex(wrong), 1)))
+    assert not certificates.look()
+    assert certificates.refused_count == 1
+
+
+async def test_a_key_that_is_gone_while_it_is_loaded_ends_no_node(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A renewal may delete a file before it writes the new one."""
+
+    def read_and_lose(path: Path) -> bytes:
+        text = path.read_bytes()
+        if path.name == "http.key":
+            path.unlink()
+        return text
+
+    certificates = place.open()
+    place.put("http")
+    monkeypatch.setattr("raftdoc.tls.contexts.read_file", read_and_lose)
+    assert not certificates.look()
+    assert certificates.refused_count == 1
