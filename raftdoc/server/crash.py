@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from typing import NoReturn
 
 from raftdoc.errors import AddressUnusable, DiskFailed, Fatal, HistoryDiffers, InvalidSettings, LogCorrupt, StateCorrupt
 
@@ -35,8 +36,8 @@ def exit_code(error: BaseException) -> int:
     return EXIT_BUG
 
 
-def crash(error: BaseException) -> None:
-    """Log the error and end the process. Does not return."""
+def crash(error: BaseException) -> NoReturn:
+    """Log the error and end the process."""
     if isinstance(error, Fatal):
         log.critical("node stops code=%s detail=%s", error.code, error.detail)
     else:

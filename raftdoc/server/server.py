@@ -63,7 +63,7 @@ async def _serve(settings: Settings) -> int:
         # What is raised within `except*` becomes a group again in the Python 3.11.2 of Debian 12.
         fatal, _ = errors.split(Fatal)
         if fatal is None:
-            raise
+            crash(errors)
         raise _first(fatal) from None
     finally:
         await runtime.close()

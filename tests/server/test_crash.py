@@ -5,12 +5,14 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from raftdoc.errors import DiskFailed, DiskFull
+from raftdoc.server import server
 from raftdoc.server.config import load_settings
-from raftdoc.server.crash import EXIT_BUG, EXIT_DATA, crash
+from raftdoc.server.crash import EXIT_BUG, EXIT_DATA, crash, exit_code
 from raftdoc.server.runtime import Runtime
 
 THREAD = """
@@ -60,3 +62,27 @@ async def test_a_node_that_finds_a_full_disk_at_its_start_says_what_helps(
     settings = load_settings({"node": "n1", "cluster_id": "c", "data": str(tmp_path / "n1")})
     with pytest.raises(DiskFailed, match=r"no space left\. Make space on this volume, then start the node again"):
         Runtime.open(settings, on_fatal=crash)
+
+
+async def test_a_task_of_the_node_that_fails_ends_it_as_a_bug_and_nothing_is_flushed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    happened: list[object] = []
+
+    async def live(*_: object) -> None:
+        raise AssertionError("the state is not what it was")
+
+    async def close() -> None:
+        happened.append("closed")
+
+    def end(error: BaseException) -> None:
+        happened.append(exit_code(error))
+        raise InterruptedError
+
+    monkeypatch.setattr(Runtime, "open", lambda *_, **__: SimpleNamespace(close=close))
+    monkeypatch.setattr(server, "_live", live)
+    monkeypatch.setattr(server, "_watch_signals", lambda _: None)
+    monkeypatch.setattr(server, "crash", end)
+    with pytest.raises(InterruptedError):
+        await server._serve(load_settings({"node": "n1", "cluster_id": "c", "data": "d"}))
+    assert happened[0] == EXIT_BUG
