@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, Final
 
 import orjson
@@ -37,6 +37,8 @@ async def write_backups(
     try:
         async for line in process.stdout:
             await tell(Status(**orjson.loads(line)))
+        if feeding.done():
+            feeding.result()
         return await process.wait()
     finally:
         feeding.cancel()
@@ -45,7 +47,8 @@ async def write_backups(
 
 async def _feed(stream: asyncio.StreamWriter, news: AsyncIterator[dict[str, Any]]) -> None:
     """Write all news. A process that does not read them has ended."""
-    with suppress(ConnectionError):
+    # If the news fail, the process has to end: else its backups would keep the users and tokens that it was told last.
+    with closing(stream), suppress(ConnectionError):
         async for state in news:
             stream.write(orjson.dumps(state) + b"\n")
             await stream.drain()

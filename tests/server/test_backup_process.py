@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import signal
 from asyncio.subprocess import PIPE
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
-from raftdoc.server.backup_process import end_process
+from raftdoc.server.backup_process import end_process, write_backups
 
 
 async def test_a_cancelled_task_kills_a_process_that_does_not_end_in_time() -> None:
@@ -30,3 +33,32 @@ async def test_a_cancelled_task_kills_a_process_that_does_not_end_in_time() -> N
         if process.returncode is None:
             process.kill()
         await process.wait()
+
+
+class Attending:
+    """Stands for the process: it tells nothing, and ends with its input."""
+
+    def __init__(self) -> None:
+        self.stdout = asyncio.StreamReader()
+        self.stdin = SimpleNamespace(write=len, close=self.stdout.feed_eof)
+        self.returncode = 0
+
+    async def start(self, *_: object, **__: object) -> Attending:
+        return self
+
+    async def wait(self) -> int:
+        return self.returncode
+
+
+async def test_a_process_does_not_go_on_without_news_of_users(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its backups would keep the users and tokens that it was told last, and nobody would know."""
+
+    async def news() -> AsyncIterator[dict[str, Any]]:
+        yield {}["users"]
+
+    async def tell(_: object) -> None:
+        raise AssertionError
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", Attending().start)
+    with pytest.raises(KeyError, match="users"):
+        await asyncio.wait_for(write_backups({}, {}, tell, news), 5)
