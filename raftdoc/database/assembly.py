@@ -204,7 +204,7 @@ class Assembly:
         accounts = Accounts(node, directory, router, random, status.spread)
         road = Road(node, directory, router, places, leaders, is_connected, random, callers)
         home = Home(node, directory, router, places, road)
-        chores = Chores(node.clock.now_ns, platform.registry, platform.on_bug)
+        self.chores = chores = Chores(node.clock.now_ns, platform.registry, platform.on_bug)
         keeper = TransactionKeeper(node, directory, router, road, chores)
         self.diagnostics = Diagnostics(node, directory, road, status, chores, settings.node_groups_max)
         group_calls = GroupCalls(node, leaders, random)

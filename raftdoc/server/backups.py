@@ -15,8 +15,10 @@ import orjson
 
 from raftdoc.backup.schedule import Status, check_place
 from raftdoc.cluster.directory import Directory
+from raftdoc.database.chores import Chores
 from raftdoc.database.database import Database
 from raftdoc.errors import NOT_NOW, InvalidRequest, InvalidSettings, NotFound
+from raftdoc.ids import CATALOG_GROUP
 from raftdoc.limits import NS_PER_MS
 from raftdoc.server.backup_process import write_backups
 from raftdoc.server.backup_records import shown_records
@@ -38,10 +40,13 @@ NOTE_EVERY_MS: Final = 30_000
 
 
 class ScheduledBackups:
-    def __init__(self, settings: Settings, directory: Directory, database: Database, registry: Registry) -> None:
+    def __init__(
+        self, settings: Settings, directory: Directory, database: Database, registry: Registry, chores: Chores
+    ) -> None:
         self._settings = settings
         self._directory = directory
         self._database = database
+        self._chores = chores
         self._writers: dict[BackupSchedule, asyncio.Task[None]] = {}
         """By schedule, without its status."""
         self._until = registry.gauge_family(
@@ -65,7 +70,8 @@ class ScheduledBackups:
                     await self._end(list(self._writers.values()))
                     self._writers, proved_ms = {}, self._database.wall_ms()
                 schedules = self._directory.catalog.backups.values()
-                self._measure(schedules)
+                with self._chores.attempt("measuring backups", CATALOG_GROUP):
+                    self._measure(schedules)
                 led = {each._replace(status_json=NOTHING_YET) for each in schedules if self._leads(each)}
                 await self._end([task for schedule, task in self._writers.items() if schedule not in led])
                 self._writers = {schedule: self._writer(schedule) for schedule in led}
@@ -111,19 +117,23 @@ class ScheduledBackups:
 
     async def _write(self, schedule: BackupSchedule) -> None:
         """Have a process write the backups of a database, again and again if it ends."""
-        settings = self._settings
-        notes = _Notes(self._database, schedule, settings.node)
+        notes = _Notes(self._database, schedule, self._settings.node)
         while True:
-            try:
-                check_place(schedule.place, settings.backup_folder)
-                environment = environment_for_backups(settings.backup_credentials, settings.data)
-                code = await write_backups(self._task(schedule), environment, notes.take, self._news)
-                log.warning("the process that writes backups has ended database=%s code=%s", schedule.database, code)
-            except (InvalidRequest, InvalidSettings) as error:
-                await notes.take(self._known(schedule)._replace(fault=f"node {settings.node}: {error.detail}"))
-            except OSError as error:
-                log.warning("no process can write backups database=%s reason=%s", schedule.database, error)
+            with self._chores.attempt(f"writing backups of {schedule.database}", CATALOG_GROUP):
+                await self._run_process(schedule, notes)
             await asyncio.sleep(PAUSE_S)
+
+    async def _run_process(self, schedule: BackupSchedule, notes: _Notes) -> None:
+        settings = self._settings
+        try:
+            check_place(schedule.place, settings.backup_folder)
+            environment = environment_for_backups(settings.backup_credentials, settings.data)
+            code = await write_backups(self._task(schedule), environment, notes.take, self._news)
+            log.warning("the process that writes backups has ended database=%s code=%s", schedule.database, code)
+        except (InvalidRequest, InvalidSettings) as error:
+            await notes.take(self._known(schedule)._replace(fault=f"node {settings.node}: {error.detail}"))
+        except OSError as error:
+            log.warning("no process can write backups database=%s reason=%s", schedule.database, error)
 
     def _task(self, schedule: BackupSchedule) -> dict[str, Any]:
         settings = self._settings

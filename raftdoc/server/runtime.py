@@ -137,7 +137,9 @@ class Runtime:
         diagnostics.health.fault = self._transport.fault
         diagnostics.slow.begin(settings.slow_ms)
         self._mongo = None if settings.mongo is None else self._make_gateway(on_fatal)
-        self.backups = ScheduledBackups(settings, self._directory, self._assembly.database, self._registry)
+        self.backups = ScheduledBackups(
+            settings, self._directory, self._assembly.database, self._registry, self._assembly.chores
+        )
         self._assembly.host_groups()
 
     @classmethod

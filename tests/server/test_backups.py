@@ -1,0 +1,33 @@
+"""All nodes read the same schedules: a bug there stops none of them, and the health of the cluster tells it."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+from raftdoc.database.chores import Chores
+from raftdoc.server.backups import ScheduledBackups
+from raftdoc.server.config import load_settings
+from raftdoc.statemachine.backup_schedules import BackupSchedule
+from raftdoc.telemetry.metrics import Registry
+
+
+async def test_a_bug_in_the_work_for_a_schedule_ends_one_attempt() -> None:
+    schedule = BackupSchedule("shop", "/nowhere", b"{}", 0, status_json=b"[]")
+    node: Any = SimpleNamespace(
+        catalog=SimpleNamespace(backups={"shop": schedule}),
+        database=lambda _: SimpleNamespace(group=1),
+        replica_of=lambda _: SimpleNamespace(is_leader=True),
+        wall_ms=lambda: 0,
+    )
+    bugs: asyncio.Queue[Exception] = asyncio.Queue()
+    chores = Chores(lambda: 0, Registry(), bugs.put_nowait)
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d"})
+    running = asyncio.create_task(ScheduledBackups(settings, node, node, Registry(), chores).run())
+    async with asyncio.timeout(5):
+        for _ in range(2):
+            assert "'list' object has no attribute" in str(await bugs.get())
+    assert [work for _, work in chores.failing()] == ["measuring backups", "writing backups of shop"]
+    assert running.cancel()
+    await asyncio.wait([running])
