@@ -25,9 +25,6 @@ LEASE_MARGIN_MS: Final = 5
 SLOW_MS: Final = 100
 """From when on a request is slow."""
 
-DOUBLINGS_MAX: Final = 20
-"""Of a pause between attempts. Every pause has reached its bound by then, and no float holds 2**1024."""
-
 REQUEST_TIMEOUT_MS: Final = 10_000
 REQUEST_TIMEOUT_MS_MAX: Final = 600_000
 DRAIN_TIMEOUT_MS: Final = 10_000

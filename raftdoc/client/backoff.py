@@ -21,7 +21,7 @@ from raftdoc.client.errors import (
     Unreachable,
     Untrusted,
 )
-from raftdoc.limits import DOUBLINGS_MAX
+from raftdoc.pauses import doubled
 
 BACKOFF_S_MIN: Final = 0.02
 BACKOFF_S_MAX: Final = 1.0
@@ -79,7 +79,7 @@ def wait_s(attempt: int, error: RaftdocError, random: Random) -> float:
     if isinstance(error, Unreachable | Lost) and attempt == 0:
         # Another node is available at once.
         return 0.0
-    ceiling = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** min(attempt, DOUBLINGS_MAX))
+    ceiling = doubled(BACKOFF_S_MIN, attempt, bound=BACKOFF_S_MAX)
     return random.uniform(0, ceiling)
 
 

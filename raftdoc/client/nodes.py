@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.options import Balance
-from raftdoc.limits import DOUBLINGS_MAX
+from raftdoc.pauses import doubled
 
 BREAK_AFTER: Final = 2
 """Failures in a row that open the breaker: the node is asked last until it has rested."""
@@ -84,7 +84,7 @@ class NodeState:
     def _count_failure(self, now_s: float, failures: int) -> None:
         self.failures = failures
         if failures >= BREAK_AFTER:
-            rest_s = min(REST_S_MAX, REST_S_MIN * 2 ** min(failures - BREAK_AFTER, DOUBLINGS_MAX))
+            rest_s = doubled(REST_S_MIN, failures - BREAK_AFTER, bound=REST_S_MAX)
             self.resting_until_s = now_s + rest_s
 
 

@@ -30,10 +30,11 @@ from raftdoc.errors import (
     RaftdocError,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
-from raftdoc.limits import DOUBLINGS_MAX, NS_PER_S
+from raftdoc.limits import NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal, Waiter
 from raftdoc.node.replica import Replica
+from raftdoc.pauses import doubled
 from raftdoc.statemachine.outcome import Outcome
 
 BACKOFF_S_MIN = 0.01
@@ -342,7 +343,7 @@ class Router:
         Raises:
             DeadlineExceeded: the next attempt would come too late.
         """
-        delay_s_max = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** min(attempt, DOUBLINGS_MAX))
+        delay_s_max = doubled(BACKOFF_S_MIN, attempt, bound=BACKOFF_S_MAX)
         delay_s = self._random.uniform(BACKOFF_S_MIN, delay_s_max)
         if self._node.clock.now_ns() + int(delay_s * NS_PER_S) >= deadline_ns:
             outcome = "unknown" if is_unknown else last.outcome

@@ -32,6 +32,7 @@ from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.node.snapshot_metrics import SnapshotMetrics
 from raftdoc.node.snapshot_stream import Pace, StreamState
+from raftdoc.pauses import doubled
 from raftdoc.raft.snapshots import SnapshotMeta
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys
@@ -173,7 +174,7 @@ class SnapshotSender:
             if key in self.streams:
                 self._close(self.streams[key], "the leader asks for another snapshot")
             failures = self._failures.get(key, 0)
-            backoff_ms = min(SNAPSHOT_BACKOFF_MS_MAX, SNAPSHOT_BACKOFF_MS_MIN << min(failures, 16)) if failures else 0
+            backoff_ms = doubled(SNAPSHOT_BACKOFF_MS_MIN, failures, bound=SNAPSHOT_BACKOFF_MS_MAX) if failures else 0
             self._waiting[key] = now_ns + backoff_ms * NS_PER_MS
 
     def turn(self, now_ns: int) -> bool:

@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol
 
 from raftdoc.ids import NodeId
 from raftdoc.limits import PEER_QUEUE_RESERVE_FACTOR
+from raftdoc.pauses import doubled
 from raftdoc.telemetry.metrics import Counter
 from raftdoc.tls.failures import explain, is_plain
 from raftdoc.transport.encryption import PeerTls
@@ -347,7 +348,7 @@ class Sender:
     async def _back_off(self) -> None:
         """Wait before the next dial: twice as long after each failure, with jitter. After a kick, the minimum."""
         settings = self._settings
-        wait_ms = min(settings.backoff_ms_max, settings.backoff_ms_min << min(self._failure_count, 16))
+        wait_ms = doubled(settings.backoff_ms_min, self._failure_count, bound=settings.backoff_ms_max)
         self._failure_count += 1
         await asyncio.sleep(self._random.uniform(0.5, 1) * settings.backoff_ms_min / 1000)
         with contextlib.suppress(TimeoutError):

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from raftdoc.errors import LoginSlowed
 from raftdoc.limits import NS_PER_MS
+from raftdoc.pauses import doubled
 
 FREE_FAILURES: Final = 5
 """People mistype."""
@@ -46,7 +47,7 @@ class Slowdown:
         if known is None or now_ns - known.last_ns > FORGOTTEN_MS * NS_PER_MS:
             known = _Failures(0, now_ns, now_ns)
         count = known.times + 1
-        delay_ms = 0 if count < FREE_FAILURES else min(DELAY_MS_MAX, DELAY_MS_MIN * 2 ** min(20, count - FREE_FAILURES))
+        delay_ms = 0 if count < FREE_FAILURES else doubled(DELAY_MS_MIN, count - FREE_FAILURES, bound=DELAY_MS_MAX)
         self._failures[address, user] = _Failures(count, now_ns + delay_ms * NS_PER_MS, now_ns)
         if len(self._failures) > KEPT_MAX:
             self._failures.popitem(last=False)

@@ -20,8 +20,9 @@ from raftdoc.database.router import Router
 from raftdoc.database.together import check_answers, together
 from raftdoc.errors import DeadlineExceeded, NotLeader, RaftdocError, Unavailable
 from raftdoc.ids import GroupId
-from raftdoc.limits import DOUBLINGS_MAX, NS_PER_MS, NS_PER_S
+from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
+from raftdoc.pauses import doubled
 
 log = logging.getLogger("raftdoc.database")
 
@@ -199,7 +200,7 @@ class Cuts:
         keep_ms = (max(waiter.deadline_ns for waiter in sharing) - self._now_ns()) // NS_PER_MS
         name = self._name(home)
         try:
-            hold_ms = min(HOLD_MS_MAX, HOLD_MS * 2**line.failed_count)
+            hold_ms = doubled(HOLD_MS, line.failed_count, bound=HOLD_MS_MAX)
             groups = home, *record.parts
             if line.failed_count:
                 # Writes do not wait for a part that has no leader.
@@ -207,7 +208,7 @@ class Cuts:
             places = await self._cut(request, database, groups, name, len(sharing), keep_ms, hold_ms)
         except (Unavailable, DeadlineExceeded) as error:
             log.debug("no cut database=%s reason=%s", database, error)
-            line.failed_count = min(line.failed_count + 1, DOUBLINGS_MAX)
+            line.failed_count += 1
             line.reason = error.detail
             if isinstance(error, NotLeader) and error.group == home:
                 raise
@@ -219,7 +220,7 @@ class Cuts:
             # Some may have given up meanwhile, so the others stand elsewhere now.
             line.waiting = [waiter for waiter in line.waiting if waiter.cut is None]
         finally:
-            pause_s = min(PAUSE_S_MAX, PAUSE_S * 2**line.failed_count)
+            pause_s = doubled(PAUSE_S, line.failed_count, bound=PAUSE_S_MAX)
             line.free_ns = self._now_ns() + int(pause_s * NS_PER_S)
 
     def _name(self, home: GroupId) -> str:

@@ -36,7 +36,8 @@ from raftdoc.errors import (
     RaftdocError,
     Unavailable,
 )
-from raftdoc.limits import DOCUMENT_BYTES_MAX, DOUBLINGS_MAX, FILE_KEPT_MS, NS_PER_S
+from raftdoc.limits import DOCUMENT_BYTES_MAX, FILE_KEPT_MS, NS_PER_S
+from raftdoc.pauses import doubled
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.outcome import Idempotency, StoredDocument
@@ -299,7 +300,7 @@ class Turns:
         Raises:
             DeadlineExceeded: there is no time for one.
         """
-        delay_s = self._random.uniform(0, min(REST_S_MAX, 0.005 * 2 ** min(attempt, DOUBLINGS_MAX)))
+        delay_s = self._random.uniform(0, doubled(0.005, attempt, bound=REST_S_MAX))
         if self._store.now_ns() + int(delay_s * NS_PER_S) >= request.deadline_ns:
             raise DeadlineExceeded(f"the last attempt ended with: {cause.detail}", outcome=cause.outcome) from cause
         await asyncio.sleep(delay_s)

@@ -18,6 +18,7 @@ from raftdoc.database.together import check_answers, together
 from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S, TRANSACTION_MS
+from raftdoc.pauses import doubled
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Part
 from raftdoc.statemachine.locks import BUSY, LOCKED
@@ -244,7 +245,7 @@ class Coordinator:
         Raises:
             DeadlineExceeded: there is no time for another attempt.
         """
-        delay_s = self._random.uniform(WAIT_S_MIN, min(WAIT_S_MAX, WAIT_S_MIN * 2 ** min(attempt + 1, 10)))
+        delay_s = self._random.uniform(WAIT_S_MIN, doubled(WAIT_S_MIN, attempt + 1, bound=WAIT_S_MAX))
         if self._now_ns() + int(delay_s * NS_PER_S) >= deadline_ns:
             raise DeadlineExceeded(f"the deadline passed; the last attempt failed: {reason}", outcome="not_applied")
         await asyncio.sleep(delay_s)
