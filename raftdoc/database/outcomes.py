@@ -108,6 +108,16 @@ def applied() -> Iterator[None]:
         raise
 
 
+@contextmanager
+def not_applied() -> Iterator[None]:
+    """Mark errors that are raised inside: whatever became of this step, the write of the client was not done."""
+    try:
+        yield
+    except RaftdocError as error:
+        error.outcome = "not_applied"
+        raise
+
+
 def earlier_ms(one_ms: int, other_ms: int) -> int:
     """Return the earlier of the times of two commands; 0 stands for none. A key expires by the first of its request."""
     return min(one_ms or other_ms, other_ms or one_ms)

@@ -7,7 +7,8 @@ from typing import TypeVar
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.errors import NotFound, RaftdocError
+from raftdoc.database.outcomes import not_applied
+from raftdoc.errors import NotFound
 from raftdoc.gateway.command import Command
 
 T = TypeVar("T")
@@ -27,10 +28,6 @@ async def in_database(database: Database, command: Command, write: Callable[[], 
     caller = command.request.caller
     if caller is not None:
         caller.rights.require(Verb.SCHEMA, name or command.database)
-    try:
+    with not_applied():
         await database.create_database(command.step(), name or command.database, {})
-    except RaftdocError as error:
-        # Whatever became of the database, the client asks about its write.
-        error.outcome = "not_applied"
-        raise
     return await write()

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 
 from raftdoc.cluster.directory import Directory, database_machine
 from raftdoc.database.calls.values import COLLECTION, COLLECTIONS, REQUEST, UNSETTLED, Unsettled
-from raftdoc.database.outcomes import CLAIMED_EARLIER, result_of
+from raftdoc.database.outcomes import CLAIMED_EARLIER, not_applied, result_of
 from raftdoc.database.places import Places
 from raftdoc.database.request_fates import Fate, has_succeeded, is_done
 from raftdoc.database.requests import Request
@@ -356,11 +356,8 @@ class Home:
 
     async def _finish_drop(self, database: str, deadline_ns: int) -> None:
         """Have the parts follow the drop of another request: else reads would find documents after this answer."""
-        try:
+        with not_applied():
             await self.settle(database, deadline_ns)
-        except RaftdocError as error:
-            error.outcome = "not_applied"
-            raise
 
     async def _open(self, database: str, collection: str) -> None:
         """Have home take back that a collection is about to be dropped. Its steward tells the parts."""
