@@ -135,7 +135,8 @@ class FoundChanges:
             yield
         except (DeadlineExceeded, Cancelled, Unavailable) as error:
             if isinstance(error, Unavailable) and error.code != Unavailable.code:
-                # Only the refusal of a full node takes the place of a deadline.
+                # Only the refusal of a full node takes the place of a deadline. It may come from a peer, which sends
+                # just its code: so a class of its own would not tell it.
                 raise
             key, home = request.idempotency, self._places.home(database)
             if error.outcome == "not_applied" and key is not None and home is not None:
