@@ -1,6 +1,7 @@
 """Backups as files: what a database had at a moment, and what changed since. No cluster is needed to read them.
 
     target      where the files lie: a folder; whatever stores files by name will do
+    places      opens a target: a folder, or an object store (`stores`), perhaps encrypted (`sealed`)
     manifest    what a backup says of itself     writer    writes one
     chains      which backups join without a gap
     archive     the files of one database in a target, and which moments they can bring back
