@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftdoc.limits import S_PER_DAY
+from raftdoc.tls.contexts import ascii_of
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -63,7 +64,7 @@ def read_authorities(pem: bytes) -> tuple[Certificate, ...]:
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
-        context.load_verify_locations(cadata=pem.decode("ascii", "replace"))
+        context.load_verify_locations(cadata=ascii_of(pem))
     except ssl.SSLError as error:
         raise ValueError(str(error)) from None
     found = tuple([_read_shown(shown) for shown in context.get_ca_certs()])

@@ -86,9 +86,14 @@ def _trust(context: ssl.SSLContext, ca: Path) -> None:
     """Have the context accept certificates of these CAs."""
     text = read_file(ca)
     try:
-        context.load_verify_locations(cadata=text.decode("ascii", "replace"))
+        context.load_verify_locations(cadata=ascii_of(text))
     except (ssl.SSLError, ValueError):
         raise UnusableFile(f"{ca} must hold the certificates of CAs as PEM") from None
+
+
+def ascii_of(pem: bytes) -> str:
+    """Return PEM as `ssl` takes it. Other characters can only be in comments, or be a byte order mark."""
+    return pem.decode("ascii", "ignore")
 
 
 def read_file(path: Path) -> bytes:

@@ -90,6 +90,24 @@ async def test_a_new_ca_is_taken_like_a_new_certificate(place: Place) -> None:
     assert len(certificates.http.clients.get_ca_certs()) == 2
 
 
+async def test_a_file_of_cas_may_have_other_text_than_ascii_around_them(place: Place) -> None:
+    """Bundles of systems name their CAs in comments, and editors on Windows begin a file with a mark."""
+    certificates = place.open()
+    other = made.Certificates(place.directory / "other")
+    text = f"\ufeff{place.source.ca.read_text()}# Zürich\n{other.ca.read_text()}"
+    (place.directory / "ca.crt").write_bytes(text.encode())
+    assert certificates.look()
+    assert certificates.http.clients is not None
+    assert len(certificates.http.clients.get_ca_certs()) == 2
+
+
+@pytest.mark.parametrize("form", ["DER", "UTF-16"])
+async def test_a_ca_in_another_form_does_not_stop_the_node(place: Place, form: str) -> None:
+    certificates, pem = place.open(), place.source.ca.read_text()
+    (place.directory / "ca.crt").write_bytes(ssl.PEM_cert_to_DER_cert(pem) if form == "DER" else pem.encode(form))
+    assert (certificates.look(), certificates.refused_count) == (False, 2)
+
+
 async def test_files_that_cannot_be_used_are_refused_and_told_once(
     place: Place, caplog: pytest.LogCaptureFixture
 ) -> None:

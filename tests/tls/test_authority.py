@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ssl
+
 import pytest
 
 from raftdoc.tls.authority import Authority, Pair, make_authority
@@ -43,6 +45,18 @@ def test_a_file_without_a_certificate_is_refused(pem: bytes) -> None:
     for read in (read_certificates, read_authorities):
         with pytest.raises(ValueError):  # noqa: PT011  # the text is that of the library
             read(pem)
+
+
+@pytest.mark.parametrize(
+    ("part", "odd"),
+    [("a003020102", "a003020105"), ("0603551d0f", "0603551d13"), ("82026e31", "a3020500")],
+    ids=["version", "an extension twice", "an address of X.400"],
+)
+def test_a_certificate_that_the_library_does_not_take_is_refused(authority: Authority, part: str, odd: str) -> None:
+    """It has classes of its own for these, which a node that looks at new files would take for a bug."""
+    der = ssl.PEM_cert_to_DER_cert(authority.issue_for_node("n1", [], now_s=NOW_S).certificate.decode())
+    with pytest.raises(ValueError):  # noqa: PT011  # the text is that of the library
+        read_certificates(ssl.DER_cert_to_PEM_cert(der.replace(bytes.fromhex(part), bytes.fromhex(odd))).encode())
 
 
 def test_a_node_has_its_name_and_those_of_its_hosts(authority: Authority) -> None:

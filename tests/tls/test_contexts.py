@@ -53,6 +53,16 @@ def test_a_file_that_cannot_be_used_is_named(
         server_context(directory / certificate, directory / key_file, ca and directory / ca)
 
 
+def test_a_file_that_goes_before_openssl_opens_it_is_named(
+    certificates: Certificates, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Some programs delete a certificate before they write the new one."""
+    pair = certificates.directory / "n1"
+    monkeypatch.setattr("raftdoc.tls.contexts.read_file", lambda path: pair.with_suffix(path.suffix).read_bytes())
+    with pytest.raises(UnusableFile, match=r"gone\.crt and .* cannot be read: No such file"):
+        server_context(tmp_path / "gone.crt", key(pair))
+
+
 def test_one_file_may_hold_certificate_and_key(certificates: Certificates, tmp_path: Path) -> None:
     pair = certificates.directory / "n1"
     both = tmp_path / "both.pem"
