@@ -1,4 +1,8 @@
-"""One client's connection: messages are put together, and answered one after the other."""
+"""One client's connection: messages are put together, and answered one after the other.
+
+A client with `w=0` waits for no answers, and may go long before its writes are done. So all whole messages that it has
+sent are served, and the server counts the connection until then.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,8 @@ class Host(Protocol):
     def opened(self, connection: Connection) -> RaftdocError | None:
         """Return why the connection is refused, if it is."""
 
-    def lost(self, connection: Connection) -> None: ...
+    def lost(self, connection: Connection) -> None:
+        """Forget a connection. This may be called more than once."""
 
     def bytes_max(self, session: Session) -> int:
         """Return how long a message of a client may be."""
@@ -72,6 +77,8 @@ class Connection(asyncio.Protocol):
         self.session.server = f"{own[0]}:{own[1]}" if own else ""
         if transport.get_extra_info("ssl_object") is not None:
             self.session.certificate = common_name(transport.get_extra_info("peercert"))
+            # uvloop drops what it has not decrypted when the client closes. So it must not read ahead up to that end.
+            cast("Any", transport).set_read_buffer_limits(high=1, low=0)
         if takes_reserved(transport):
             # An answer would keep the descriptor for a while.
             self.is_closing = True
@@ -105,13 +112,23 @@ class Connection(asyncio.Protocol):
             return
         self._is_taking_up = True
         taken = 0
-        while not (self.is_busy or self._is_full or self.is_closing) and self._take_next():
-            taken += 1
-            if taken == TAKEN_AT_ONCE:
-                # Other connections want their turn as well.
-                asyncio.get_running_loop().call_soon(self._take_up)
-                break
+        try:
+            while not (self.is_busy or self._is_full or self.is_closing) and self._take_next():
+                taken += 1
+                if taken == TAKEN_AT_ONCE:
+                    # Other connections want their turn as well.
+                    asyncio.get_running_loop().call_soon(self._take_up)
+                    break
+        except BaseException:
+            # Nothing would serve the other messages, and the server would count the connection for ever.
+            self.abort()
+            raise
         self._is_taking_up = False
+        self._leave_if_done()
+
+    def _leave_if_done(self) -> None:
+        if self.session.is_gone and (self.is_closing or len(self._data) < self._wanted):
+            self._host.lost(self)
 
     def _take_next(self) -> bool:
         """Serve the next message; return False if it is not all here, or is none."""
@@ -141,6 +158,7 @@ class Connection(asyncio.Protocol):
         self.is_busy = False
         self.work = None
         if self._transport is None:
+            self._take_up()
             return
         if answer is not None:
             self._transport.write(answer)
@@ -174,15 +192,19 @@ class Connection(asyncio.Protocol):
             self._transport.close()
 
     def abort(self) -> None:
+        self.is_closing = True
         if self._transport is not None:
             self._transport.abort()
+        self._leave_if_done()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
-        self.is_closing = self.session.is_gone = True
+        self.session.is_gone = True
+        self._is_full = False
         if self.work is not None:
             self.work.cancel()
-        self._host.lost(self)
+        self._take_up()
+        self._leave_if_done()
 
     def _refuse_frame(self, error: BadFrame) -> None:
         """Say what the caller speaks instead, if that can be told."""
@@ -201,3 +223,4 @@ class Connection(asyncio.Protocol):
         self._host.refused(self.session.address, reason)
         if self._transport is not None:
             self._transport.close()
+        self._leave_if_done()

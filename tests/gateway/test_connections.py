@@ -9,11 +9,13 @@ from typing import Any
 
 import bson
 import pytest
+import uvloop
 from pymongo.errors import BulkWriteError, OperationFailure, WriteError
 from world import World
 
 from raftdoc.gateway.command import Session
-from raftdoc.gateway.connection import Connection
+from raftdoc.gateway.connection import AHEAD_BYTES_MAX, Connection
+from raftdoc.gateway.framing import BadFrame
 from raftdoc.gateway.server import NEEDS_TLS, STRANGER_BYTES_MAX, GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
@@ -22,7 +24,7 @@ from raftdoc.transport.entrance import ClientTls
 from tests.certificates import Certificates
 
 from .users import add_user
-from .wire import Wire, framed, op_msg, section
+from .wire import TIMEOUT_S, Wire, framed, op_msg, section
 
 HELLO_OF_TLS = bytes.fromhex("16030100f6010000f20303") + bytes(range(100))
 PING = {"ping": 1, "$db": "admin"}
@@ -143,10 +145,12 @@ class Served:
 
     def __init__(self) -> None:
         self.messages: list[bytes] = []
+        self.is_lost = False
 
     def opened(self, connection: Connection) -> None: ...
 
-    def lost(self, connection: Connection) -> None: ...
+    def lost(self, connection: Connection) -> None:
+        self.is_lost = True
 
     def refused(self, address: str, reason: str) -> None: ...
 
@@ -189,6 +193,71 @@ async def test_a_write_without_an_answer_is_done(gateway: GatewayServer, orders:
     await wire.send(op_msg(section({"insert": "orders", "documents": [{"_id": 1}], "$db": "shop"}), flags=2))
     assert (await wire.command(count="orders"))["n"] == 1
     await wire.close()
+
+
+def unanswered(id: int, text: str = "") -> bytes:
+    return op_msg(section({"insert": "orders", "documents": [{"_id": id, "text": text}], "$db": "shop"}), flags=2)
+
+
+async def test_writes_without_an_answer_are_done_after_their_client_has_gone(gateway: GatewayServer) -> None:
+    """A program with `w=0` ends long before them."""
+    other, wire = await Wire.open(gateway.port), await Wire.open(gateway.port)
+    await wire.send(b"".join(map(unanswered, range(5))) + unanswered(5)[:-1])
+    await wire.close()
+    count = 0
+    async with asyncio.timeout(TIMEOUT_S):
+        while count < 5:
+            count = (await other.command(count="orders"))["n"]
+    await other.close()
+
+
+@pytest.mark.parametrize("end", ["served", "aborted", "refused"])
+def test_a_connection_counts_as_long_as_its_messages_wait(end: str) -> None:
+    """Else clients could leave any number of them behind, and a node that stops would wait for ever."""
+    served = Served()
+    connection = Connection(served, 1)
+    connection.connection_made(Written())
+    connection.data_received(unanswered(1) + unanswered(2) + unanswered(3)[:-1])
+    connection.connection_lost(None)
+    connection.finished(None)
+    assert (len(served.messages), served.is_lost) == (2, False)
+    if end == "served":
+        connection.finished(None)
+    elif end == "aborted":
+        connection.abort()
+    else:
+        connection.refuse(BadFrame("it is damaged"))
+    assert (len(served.messages), served.is_lost) == (2, True)
+
+
+def test_tls_keeps_what_a_client_has_sent_far_ahead_of_its_end(certificates: Certificates) -> None:
+    """On uvloop, as nodes are: its TLS has a buffer of its own."""
+    served, sent = Served(), [unanswered(1), unanswered(2, "a" * AHEAD_BYTES_MAX), unanswered(3)]
+    connection = Connection(served, 1)
+
+    async def let_arrive() -> None:
+        for _ in range(20):
+            await asyncio.sleep(0)
+
+    async def run() -> None:
+        loop = asyncio.get_running_loop()
+        server = await loop.create_server(lambda: connection, "127.0.0.1", 0, ssl=certificates.server_tls())
+        async with server, asyncio.timeout(TIMEOUT_S):
+            client, _ = await loop.create_connection(
+                asyncio.Protocol, *server.sockets[0].getsockname(), ssl=certificates.client_tls()
+            )
+            for message in sent:
+                client.write(message)
+                await let_arrive()
+            # As drivers do: without the closing message of TLS.
+            client.abort()
+            await let_arrive()
+            while not served.is_lost:
+                connection.finished(None)
+                await asyncio.sleep(0)
+
+    uvloop.run(run())
+    assert served.messages == sent
 
 
 async def test_the_first_hello_says_what_is_there(gateway: GatewayServer) -> None:
