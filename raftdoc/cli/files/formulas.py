@@ -1,6 +1,6 @@
 """Cells of an .xlsx that its reader takes for empty ones: errors, and formulas that nobody has computed.
 
-Programs that write one mostly leave its formulas to Excel.
+Programs that write one mostly leave its formulas to Excel. The reader also loses the days of a negative date.
 """
 
 from __future__ import annotations
@@ -23,6 +23,10 @@ FORMULA: Final = re.compile(
 ERROR: Final = re.compile(
     rb'<(?:\w+:)?c\b([^>]*\bt="e"[^>]*)>\s*(?:<(?:\w+:)?f\b[^>]*?(?:/>|>[^<]*</(?:\w+:)?f>)\s*)?<(?:\w+:)?v>([^<]+)'
 )
+# A cell with a negative number: its column and its row. It may have a formula.
+NEGATIVE: Final = re.compile(
+    rb'<(?:\w+:)?c\b[^>]*\br="([A-Z]+)(\d+)"[^>]*>\s*(?:<(?:\w+:)?f\b[^>]*?(?:/>|>[^<]*</(?:\w+:)?f>)\s*)?<(?:\w+:)?v>-'
+)
 PLACE: Final = re.compile(rb'\br="(\w+)"')
 TEXT: Final = re.compile(rb'\bt="str"')
 
@@ -32,12 +36,14 @@ STRICTER: Final = (ElementTree.ParseError, zipfile.BadZipFile, zlib.error, EOFEr
 
 
 class Gaps(NamedTuple):
-    """The cells of a sheet that look empty, and are not."""
+    """The cells of a sheet that may not be what they look like."""
 
     without_result: str | None = None
     """The place of the first formula whose result is not in the file, such as B2."""
     errors: tuple[str, ...] = ()
     """Such as `#N/A in B2`."""
+    negative: tuple[tuple[bytes, bytes], ...] = ()
+    """The column and the row of each negative number, which may be shown as a date."""
 
 
 def gaps_in(workbook: bytes, sheet: str) -> Gaps:
@@ -62,7 +68,7 @@ def _gaps_in(workbook: bytes, sheet: str) -> Gaps:
         # A path begins with a slash, or in the folder of the book.
         paths = [target[1:] if target.startswith("/") else f"xl/{target}" for target in targets]
         cells = b"".join(archive.read(parts[path.lower()]) for path in paths if path.lower() in parts)
-    return Gaps(_first_without_result(book, cells), _errors(cells))
+    return Gaps(_first_without_result(book, cells), _errors(cells), tuple(NEGATIVE.findall(cells)))
 
 
 def _first_without_result(book: ElementTree.Element, cells: bytes) -> str | None:

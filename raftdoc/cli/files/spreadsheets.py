@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import datetime
 import io
+from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 from raftdoc.cli.commands import counted
@@ -31,11 +33,16 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
         name, rows = _chosen(book, sheet, notes)
     except python_calamine.CalamineError as error:
         raise BadFile(f"the spreadsheet cannot be read: {error}") from None
-    place, errors = gaps_in(data, name)
+    place, errors, negative = gaps_in(data, name)
     if place:
         raise BadFile(
             f"the formula in {place} of the sheet {name} has no result in the file: open it with a spreadsheet "
             "program, and save it there"
+        )
+    if lost := _first_time(rows, negative):
+        raise BadFile(
+            f"{lost} of the sheet {name} has a date before 1900, or a negative time, which would be read wrongly: "
+            "save the sheet as CSV UTF-8"
         )
     if errors:
         file_name = f" of {notes.file}" if notes.file else ""
@@ -43,6 +50,18 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
     # A table may begin further to the right.
     left = min((column for cells in rows for column, cell in enumerate(cells) if cell != ""), default=0)
     return name, [Row(number, [_value(cell) for cell in cells[left:]]) for number, cells in enumerate(rows, 1)]
+
+
+def _first_time(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes]]) -> str | None:
+    """Return the first of these cells that was read as a time of day. A place is a column and a row: B and 2."""
+    for letters, digits in places:
+        column = 0
+        for letter in letters:
+            column = 26 * column + letter - ord("A") + 1
+        with suppress(IndexError):
+            if isinstance(rows[int(digits) - 1][column - 1], datetime.time):
+                return (letters + digits).decode()
+    return None
 
 
 def _chosen(book: Any, sheet: str | None, notes: Notes) -> tuple[str, list[list[Any]]]:

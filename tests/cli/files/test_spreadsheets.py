@@ -155,6 +155,15 @@ def test_errors_become_null_and_are_told(tmp_path: Path, formula: str) -> None:
     assert noted(written(tmp_path, "b.xlsx", workbook(s=rows[:2]))).guesses == []
 
 
+@pytest.mark.parametrize("days", ["-3652", "-0.25"])
+def test_a_date_before_1900_is_not_taken_for_a_time_of_day(tmp_path: Path, days: str) -> None:
+    """LibreOffice writes it as a negative number, of which the library keeps only the fraction."""
+    rows = [["_id", "at"], ["#-1", "@0.5"], ["#-2", f"@{days}"]]
+    assert read(written(tmp_path, "good.xlsx", workbook(people=rows[:2]))) == [{"_id": -1, "at": "12:00:00"}]
+    with pytest.raises(BadFile, match="B3 of the sheet people has a date before 1900"):
+        read(written(tmp_path, "people.xlsx", workbook(people=rows)))
+
+
 def test_a_book_that_is_not_quite_xml_is_read(tmp_path: Path) -> None:
     with zipfile.ZipFile(io.BytesIO(workbook(orders=ORDERS))) as archive:
         parts = {name: archive.read(name) for name in archive.namelist()}
