@@ -44,7 +44,8 @@ class Sealed:
         nonce, sealed = data[len(MAGIC) :][:NONCE_BYTES], data[len(MAGIC) + NONCE_BYTES :]
         try:
             opened: bytes = self._cipher.decrypt(nonce, sealed, name.encode())
-        except InvalidTag:
+        except (InvalidTag, ValueError):
+            # The library raises ValueError if the file ends in its nonce.
             raise Undecrypted(f"{name} was encrypted with another key, or is damaged") from None
         return opened
 

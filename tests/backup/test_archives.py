@@ -311,6 +311,15 @@ def test_an_encrypted_file_that_is_damaged_is_not_taken_for_one_that_may_be_whol
     assert not isinstance(raised.value, Unread)
 
 
+def test_an_encrypted_manifest_that_ends_in_its_nonce_does_not_hide_the_others(tmp_path: Path) -> None:
+    archive = SmallArchive(Sealed(Folder(tmp_path), bytes(KEY_BYTES)))
+    cut, whole = archive.add(0, 5), archive.add(0, 9)
+    path = tmp_path / "shop" / cut.name / "manifest.json"
+    path.write_bytes(path.read_bytes()[:20])
+    found = archive.listing()
+    assert (found.backups, list(found.unusable)) == ([whole], [cut.name])
+
+
 def test_what_was_broken_off_long_ago_is_deleted(archive: SmallArchive) -> None:
     base = archive.add(0, 5)
     archive.target.write("shop/19700101T000000001Z-abc123-more/000001.ndjson.zst", b"x")
