@@ -173,7 +173,7 @@ def _decoded(content: bytes) -> tuple[list[Body], str | None]:
     try:
         documents = bson.decode_all(content, AS_SENT)
         return documents, find_loss(content, documents)
-    except (BSONError, ValueError, IndexError) as error:
+    except (BSONError, ValueError, IndexError, RecursionError) as error:
         return [{}], f"the BSON is damaged: {str(error)[:200]}"
 
 

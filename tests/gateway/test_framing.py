@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import sys
 from datetime import datetime
 from typing import Any
 
@@ -165,6 +166,15 @@ def test_a_text_that_is_not_utf_8_is_told(text: bytes) -> None:
     content = b"\x02a\0" + struct.pack("<i", len(text) + 1) + text + b"\0"
     message = parse_message(op_msg(b"\0" + struct.pack("<i", len(content) + 5) + content + b"\0"))
     assert "utf-8" in str(message.fault)
+
+
+def test_levels_that_the_codec_reads_but_does_not_write_are_refused() -> None:
+    """The comparison of what was sent writes them, within one more object."""
+    deep = b"\5\0\0\0\0"
+    for levels in range(sys.getrecursionlimit()):
+        deep = struct.pack("<i", len(deep) + 8) + b"\3a\0" + deep + b"\0"
+        if levels > sys.getrecursionlimit() - 200 and parse_message(op_msg(b"\0" + deep)).fault:
+            break
 
 
 def test_levels_without_end_are_refused() -> None:
