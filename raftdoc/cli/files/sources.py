@@ -145,9 +145,15 @@ class _Frames(io.RawIOBase):
         return b"".join(parts)
 
 
+def _zstandard(raw: io.BufferedReader) -> IO[bytes]:
+    return cast("IO[bytes]", _Frames(raw, zstandard.ZstdDecompressor().decompressobj))
+
+
 DECOMPRESSORS: Final[dict[bytes, Callable[[io.BufferedReader], IO[bytes]]]] = {
     b"\x1f\x8b": lambda raw: cast("IO[bytes]", gzip.GzipFile(fileobj=raw)),
-    b"\x28\xb5\x2f\xfd": lambda raw: cast("IO[bytes]", _Frames(raw, zstandard.ZstdDecompressor().decompressobj)),
+    b"\x28\xb5\x2f\xfd": _zstandard,
+    # `pzstd` begins with a frame that readers skip.
+    b"\x50\x2a\x4d\x18": _zstandard,
     b"BZh": lambda raw: cast("IO[bytes]", _Frames(raw, bz2.BZ2Decompressor)),
     b"\xfd7zXZ\x00": lambda raw: cast("IO[bytes]", _Frames(raw, lzma.LZMADecompressor)),
 }

@@ -31,7 +31,7 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
         data = file.read()
         book = python_calamine.load_workbook(io.BytesIO(data))
         name, rows = _chosen(book, sheet, notes)
-    except python_calamine.CalamineError as error:
+    except (python_calamine.CalamineError, OverflowError) as error:
         raise BadFile(f"the spreadsheet cannot be read: {error}") from None
     place, errors, negative = gaps_in(data, name)
     if place:

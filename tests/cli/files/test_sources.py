@@ -32,7 +32,12 @@ def test_compression_is_told_by_the_content_and_not_by_the_name(
     assert read(written(tmp_path, name, TEXT)) == CITIES
 
 
-@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress, zstandard.compress])
+def as_pzstd(data: bytes) -> bytes:
+    frame = zstandard.compress(data)
+    return bytes.fromhex("502a4d1804000000") + len(frame).to_bytes(4, "little") + frame
+
+
+@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress, zstandard.compress, as_pzstd])
 def test_a_compressed_file_that_is_cut_is_said(tmp_path: Path, compress: Callable[[bytes], bytes]) -> None:
     lines = "".join(f'{{"n":{n},"square":{n * n}}}\n' for n in range(5000))
     path = written(tmp_path, "a.ndjson", compress(lines.encode())[:-20])

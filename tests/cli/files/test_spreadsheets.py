@@ -164,6 +164,15 @@ def test_a_date_before_1900_is_not_taken_for_a_time_of_day(tmp_path: Path, days:
         read(written(tmp_path, "people.xlsx", workbook(people=rows)))
 
 
+def test_a_duration_that_python_cannot_hold_is_refused(tmp_path: Path) -> None:
+    path = tmp_path / "a.xlsx"
+    with zipfile.ZipFile(io.BytesIO(workbook(s=[["took"], ["@1e10"]]))) as book, zipfile.ZipFile(path, "w") as changed:
+        for name in book.namelist():
+            changed.writestr(name, book.read(name).replace(b'numFmtId="22"', b'numFmtId="46"'))
+    with pytest.raises(BadFile, match="the spreadsheet cannot be read"):
+        read(path)
+
+
 def test_a_book_that_is_not_quite_xml_is_read(tmp_path: Path) -> None:
     with zipfile.ZipFile(io.BytesIO(workbook(orders=ORDERS))) as archive:
         parts = {name: archive.read(name) for name in archive.namelist()}
