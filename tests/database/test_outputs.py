@@ -27,6 +27,7 @@ from raftdoc.errors import (
     KeyReused,
     OutcomeUnknown,
     RaftdocError,
+    SchemaViolation,
     UpdateRefused,
 )
 from raftdoc.ids import NodeId
@@ -175,7 +176,7 @@ def test_only_documents_that_are_made_of_themselves_can_be_merged_on_into_what_i
 
 @pytest.mark.parametrize(
     ("stage", "at", "is_refused"),
-    [("$out", 0, False), ("$out", 1, True), ("$out", 2, False), *[("$merge", at, False) for at in range(4)]],
+    [("$out", 0, False), ("$out", 4, True), ("$out", 5, False), *[("$merge", at, False) for at in range(4)]],
 )
 async def test_a_pipeline_that_writes_to_what_it_reads_changes_no_document_twice(
     world: World, monkeypatch: pytest.MonkeyPatch, stage: str, at: int, is_refused: bool
@@ -421,3 +422,84 @@ async def test_a_key_that_expires_while_it_is_looked_up_is_not_answered_as_a_new
         request, store = world.request(key="k", print_of=print_of), Shaky(world.database("n1"), 0, expire)
         with pytest.raises(KeyReused) if print_of else nullcontext():
             assert (await write(world, stage, [{"_id": "b"}], request=request, store=store)).replayed
+
+
+class Stalled(Shaky):
+    """The same at one write of any kind."""
+
+    async def write_bulk(self, *arguments: Any, **options: Any) -> Any:
+        self._left -= 1
+        if self._left == -1:
+            await self._before()
+        return await self._database.write_bulk(*arguments, **options)
+
+
+@pytest.mark.parametrize("at", range(3))
+async def test_an_out_in_several_steps_writes_nothing_after_its_retry_was_answered(
+    world: World, monkeypatch: pytest.MonkeyPatch, at: int
+) -> None:
+    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "MERGED_AT_ONCE"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 1)
+    stage, made = {"$out": "report"}, [{"_id": "b"}, {"_id": "c"}]
+    later = [{"_id": id, "is_later": True} for id in "abc"]
+
+    async def be_overtaken() -> None:
+        await write(world, stage, made, key="k")
+        assert await report(world) == made
+        for document in later:
+            await put(world, document)
+
+    await write(world, stage, made, key="k", store=Stalled(world.database("n1"), at, be_overtaken))
+    assert await report(world) == later
+
+
+@pytest.mark.parametrize("name", ["$out", "$merge"])
+async def test_a_retry_that_has_nothing_to_write_ends_the_first_attempt(world: World, name: str) -> None:
+    async def be_overtaken() -> None:
+        await write(world, {name: "empty"}, [], key="k")
+
+    await write(world, {name: "empty"}, [{"_id": "a"}], key="k", store=Shaky(world.database("n1"), 0, be_overtaken))
+    assert await get(world.database("n1"), world.request(), "shop", "empty", "a") is None
+
+
+async def test_a_refused_step_of_an_out_is_not_written_in_another_way_after_the_retry_was_answered(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both attempts have the key of the step, so the first one is told the refusal that its retry has met."""
+    database, stage = world.database("n1"), {"$out": "ranks"}
+    await database.create_collection(world.request(), "shop", "ranks", {"whole": True})
+    await database.create_index(world.request(), "shop", "ranks", {"fields": {"sku": 1}, "unique": True})
+    await write(world, stage, [{"_id": "a", "sku": 1}])
+    monkeypatch.setattr("raftdoc.database.outputs.outputs.ATOMIC_STEPS_MAX", 1)
+
+    async def be_overtaken() -> None:
+        await write(world, stage, [{"_id": "b", "sku": 1}], key="k")
+        await database.delete_document(world.request(), "shop", "ranks", "b", if_match=None)
+
+    await write(world, stage, [{"_id": "b", "sku": 1}], key="k", store=Stalled(database, 0, be_overtaken))
+    assert await find(database, world.request(), "shop", "ranks", {}) == ([], False)
+
+
+async def test_an_out_goes_on_if_another_attempt_was_refused_under_the_key_of_its_step(world: World) -> None:
+    database, stage = world.database("n1"), {"$out": "report"}
+    await database.set_collection(world.request(), "shop", "report", {"schema": {"properties": {"n": {"minimum": 0}}}})
+
+    async def be_overtaken() -> None:
+        with pytest.raises(SchemaViolation):
+            await write(world, stage, [{"_id": "b", "n": -1}], key="k")
+
+    await write(world, stage, [], key="k", store=Shaky(database, 0, be_overtaken))
+    assert await report(world) == []
+
+
+async def test_a_step_of_an_out_that_is_too_large_is_divided(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("outputs.outputs", "writes.bulk"):
+        monkeypatch.setattr(f"raftdoc.database.{module}.ATOMIC_BATCH_BYTES_MAX", 20)
+    made = [{"_id": id} for id in "abc"]
+
+    async def be_overtaken() -> None:
+        await write(world, {"$out": "report"}, made, key="k")
+        await put(world, {"_id": "a", "n": 1})
+
+    await write(world, {"$out": "report"}, made, key="k", store=Stalled(world.database("n1"), 1, be_overtaken))
+    assert await report(world) == [{"_id": "a", "n": 1}, *made[1:]]

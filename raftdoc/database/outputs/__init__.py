@@ -8,4 +8,6 @@
 3. **Each step has a key made from the caller's**, and remembers up to where it came. All attempts go through the
    documents in the same order, so a retry goes on behind the last step, also if the pipeline returns other documents by
    then. When all is done, that is remembered under the caller's key itself.
+4. **All attempts take the keys of their steps from one row**, whose last step says that all is done. So an attempt that
+   is late finds its next key used, and writes nothing.
 """

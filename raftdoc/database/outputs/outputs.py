@@ -25,7 +25,7 @@ from raftdoc.database.store import Store
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
-from raftdoc.errors import DuplicateKey, NotFound, PreconditionFailed, RaftdocError
+from raftdoc.errors import DuplicateKey, InvalidRequest, NotFound, PreconditionFailed, RaftdocError, TooLarge
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, KIB, LIST_LIMIT_MAX, MIB
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
@@ -35,7 +35,7 @@ from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, MISSING, Mode
 T = TypeVar("T")
 
 MERGED_AT_ONCE: Final = 1000
-"""Documents in one step of a merge: with more, other writes of the database would wait, and conflicts cost more."""
+"""Documents in one of several steps: with more, other writes of the database would wait, and conflicts cost more."""
 MERGED_BYTES_AT_ONCE: Final = MIB
 SLICE_BYTES: Final = 64 * KIB
 """Of documents that are parsed before others have their turn: some milliseconds."""
@@ -157,8 +157,6 @@ class Outputs:
                 if output.is_fed_back:
                     await progress.note(BEGUN)
                 await self._replace_slowly(progress, output, put, gone, again, bytes_max)
-                if output.is_fed_back and progress.place != ALL:
-                    await progress.note(ALL)
                 return
             try:
                 await progress.commit([TransactionWrite(output.collection, item) for item in steps], ALL)
@@ -182,10 +180,10 @@ class Outputs:
     ) -> None:
         """Write the new documents before the others are deleted. To do it again does no harm, except where the pipeline
         reads them."""
-        taken = await self._bulk(progress, output, put, DuplicateKey.code, bytes_max)
-        await self._bulk(progress, output, gone, MISSING, bytes_max)
+        taken = await self._steps(progress, output, put, DuplicateKey.code, bytes_max)
+        await self._steps(progress, output, gone, MISSING, bytes_max)
         # An old document had the same value under a unique index.
-        taken = await self._bulk(progress, output, taken, DuplicateKey.code, bytes_max)
+        taken = await self._steps(progress, output, taken, DuplicateKey.code, bytes_max)
         if not taken:
             return
         # These have values of each other: they are written at once, when their old ones are gone.
@@ -193,11 +191,34 @@ class Outputs:
         steps = [*[item for item in again if id_key(item.id) in keys], *taken]
         byte_count = sum(item.byte_count for item in taken)
         if len(steps) > ATOMIC_STEPS_MAX or byte_count > ATOMIC_BATCH_BYTES_MAX:
-            await self._bulk(progress, output, taken, "", bytes_max)
+            await self._steps(progress, output, taken, "", bytes_max)
             return
         # The key of the step may be answered as that of an earlier step, which has not written these.
         while progress.place != ALL:
             await progress.commit([TransactionWrite(output.collection, item) for item in steps], ALL)
+
+    async def _steps(
+        self, progress: Progress, output: Output, items: list[BulkItem], passed: str, bytes_max: int
+    ) -> list[BulkItem]:
+        """Do the writes of `_bulk` in steps, so that none of them comes after another attempt was answered."""
+        if not progress.has_key:
+            return await self._bulk(progress, output, items, passed, bytes_max)
+        left, start, count = list[BulkItem](), 0, MERGED_AT_ONCE
+        while progress.place != ALL and (some := items[start : start + count]):
+            try:
+                if not await progress.commit([TransactionWrite(output.collection, item) for item in some], BEGUN):
+                    continue
+            except (DuplicateKey, InvalidRequest, NotFound) as error:
+                # Safety: not every refusal uses up its key, and other attempts look no further than a free one.
+                await progress.find_again()
+                if isinstance(error, TooLarge) and len(some) > 1:
+                    count = len(some) // 2
+                    continue
+                if progress.place != ALL:
+                    # A transaction names only the first write that is refused.
+                    left += await self._bulk(progress, output, some, passed, bytes_max)
+            start += len(some)
+        return left
 
     async def _bulk(
         self, progress: Progress, output: Output, items: list[BulkItem], passed: str, bytes_max: int

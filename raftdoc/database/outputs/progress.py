@@ -16,7 +16,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, fate_of
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.document import encode_json
-from raftdoc.errors import KeyReused, OutcomeUnknown
+from raftdoc.errors import KeyReused, OutcomeUnknown, RaftdocError
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.requests import PART_MARK
 
@@ -49,6 +49,11 @@ class Progress:
         """All documents up to this place are done."""
         self.written = 0
         """How many writes are done."""
+
+    @property
+    def has_key(self) -> bool:
+        """Whether there can be another attempt."""
+        return self._request.idempotency is not None
 
     def step(self) -> Request:
         """Return the request of one step."""
@@ -109,11 +114,14 @@ class Progress:
 
     async def note(self, place: bytes) -> None:
         """Note how far this is, for another attempt that comes meanwhile or later."""
-        if self._request.idempotency is not None:
-            await self.commit([], place)
+        is_noted = not self.has_key
+        while not is_noted and self.place != ALL:
+            is_noted = await self.commit([], place)
 
-    async def commit(self, writes: Sequence[TransactionWrite], place: bytes) -> None:
-        """Do the writes for all documents up to a place. Somebody with the same key may have come further: see `place`.
+    async def commit(self, writes: Sequence[TransactionWrite], place: bytes) -> bool:
+        """Do the writes for all documents up to a place.
+
+        Return False if the key of the step was used before: then `place` says how far all attempts have come.
 
         Raises:
             Cancelled: this is not wanted any more.
@@ -126,22 +134,35 @@ class Progress:
         # Even if the client has made the key for this one request: another attempt may write in other parts.
         asked = replace(self.step(), idempotency=key)
         answer = encode_json({"place": place.hex(), "written": written, "attempt": self._attempt})
-        done = await self._store.commit_transaction(
-            asked, self._output.database, [], writes, bytes_max=self._bytes_max, answer=None if key is None else answer
-        )
-        self._request.take_in(asked)
-        if done.replayed:
-            # The same request was here at the same time, and was quicker.
-            self._number -= 1
-            await self.find()
+        try:
+            done = await self._store.commit_transaction(
+                asked, self._output.database, [], writes, bytes_max=self._bytes_max, answer=answer if key else None
+            )
+        except RaftdocError as error:
+            if not error.replayed:
+                raise
+            # It may be the refusal of other writes.
         else:
-            self.place, self.written = place, written
+            self._request.take_in(asked)
+            if not done.replayed:
+                self.place, self.written = place, written
+                return True
+        # The same request was here at the same time, and was quicker.
+        await self.find_again()
+        return False
+
+    async def find_again(self) -> None:
+        """Learn what has become of the key of the last step, and of those behind it. See `find`."""
+        self._number -= 1
+        await self.find()
 
     async def finish(self) -> Written:
         """Note that all is done."""
         key = self._request.idempotency
         if key is None:
             return Written()
+        # Safety: this takes the key of the next step, which another attempt may have on its way.
+        await self.note(ALL)
         with applied():
             return await self._commit_nothing(key)
 

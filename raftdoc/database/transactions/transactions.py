@@ -139,7 +139,8 @@ def _refusal(
         first = f"check {failed[0][0] + 1}: {failed[0][1]}"
         more = f", and {len(failed) - 1} more checks do not hold" if len(failed) > 1 else ""
         error = TransactionConflict(f"{first}{more}; nothing was done", failed=failed)
-    elif "position" in data:
+    elif data.get("position", len(writes)) < len(writes):
+        # Under the key of a step of `outputs`, another attempt may have had more writes.
         position = data["position"]
         collection, item = writes[position]
         names = {"database": database, "collection": collection, "document": id_text(item.id)}
