@@ -25,6 +25,7 @@ from raftdoc.database.files.turns import Turns, Written
 from raftdoc.database.files.upload import SENT_MAX
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
+from raftdoc.database.store import find
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk_writes import BulkResult
@@ -645,3 +646,49 @@ async def test_an_upload_that_has_only_made_its_collections_is_not_applied(
         with pytest.raises(DeadlineExceeded) as failed:
             await put(world, "a.png", content)
         assert failed.value.outcome == "not_applied"
+
+
+@pytest.mark.parametrize("old", [b"old", b""])
+@pytest.mark.parametrize("is_meanwhile", [False, True])
+async def test_the_keeper_leaves_the_chunks_that_a_driver_is_storing_under_the_id_of_a_deleted_file(
+    monkeypatch: pytest.MonkeyPatch, old: bytes, is_meanwhile: bool
+) -> None:
+    """A driver writes the document of a file last, so nothing shows that its upload is under way."""
+    async with World(1) as world:
+        await world.create("shop")
+        database, everything = world.database("n1"), Wanted(filter={}, is_delete=True, multi=True)
+        await put(world, "other", SMALL)
+        await store_as_driver(world, old)
+        await database.files.delete(world.request(), "shop", "logo")
+        change = database.change_documents
+
+        async def begin_upload() -> None:
+            await change(world.request(), "shop", CHUNKS, everything)
+            await database.create_document(world.request(), "shop", CHUNKS, "new", b'{"_id":"new","files_id":"logo"}')
+
+        async def change_late(*arguments: Any) -> Any:
+            monkeypatch.undo()
+            await begin_upload()
+            return await change(*arguments)
+
+        if is_meanwhile and old:
+            monkeypatch.setattr(type(database), "change_documents", lambda _, *arguments: change_late(*arguments))
+        else:
+            await begin_upload()
+        await make_due(world)
+        assert [chunk["_id"] for chunk in await documents(world, CHUNKS)] == ["new"]
+        assert not await notes(world)
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_the_chunks_of_a_deleted_file_go_in_several_steps(
+    monkeypatch: pytest.MonkeyPatch, options: dict[str, object]
+) -> None:
+    monkeypatch.setattr("raftdoc.database.files.keeper.CHUNKS_AT_ONCE", 2)
+    monkeypatch.setattr("raftdoc.database.files.turns.FILE_KEPT_MS", -1000)
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), "shop", options)
+        await store_as_driver(world, b"chunks")
+        await world.database("n1").files.delete(world.request(), "shop", "logo")
+        await world.processes[world.ids[0]].file_keeper.tidy("shop")
+        assert await find(world.database("n1"), world.request(), "shop", CHUNKS, {}) == ([], False)

@@ -2,6 +2,9 @@
 
 `fs.upkeep` says which, and from when on. A note is renewed before its chunks are deleted: so nobody else does that at
 the same time, and an upload that is still alive sees that it was given up.
+
+A driver may use the id of a deleted file again, after it has deleted the chunks. Nothing shows that its upload is under
+way. So the note of such a file names one of the old chunks, and counts only while that one is there.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final
 
 import orjson
@@ -17,10 +21,11 @@ from raftdoc.cluster.directory import Directory
 from raftdoc.database.callers import Callers
 from raftdoc.database.chores import Chores
 from raftdoc.database.files.layout import CHUNKS, FILES, UPKEEP
-from raftdoc.database.files.turns import delete, note_of
+from raftdoc.database.files.turns import delete, note_of, some_chunks
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, find, get
 from raftdoc.database.updates.plan import Wanted
+from raftdoc.document import DocumentId, check_id
 from raftdoc.errors import Conflict, InvalidRequest, NotFound, PreconditionFailed
 from raftdoc.limits import DOCUMENT_BYTES_MAX, NS_PER_MS
 from raftdoc.node.node import Node
@@ -34,6 +39,7 @@ ROUND_INTERVAL_S: Final = 10
 FILE_MS: Final = 60 * 1000
 """What one round may take for one file. A large one takes several."""
 NOTES_AT_ONCE: Final = 100
+CHUNKS_AT_ONCE: Final = 256
 FIRST_OBJECT_ID: Final = {"$oid": "0" * 24}
 
 
@@ -98,14 +104,16 @@ class FileKeeper:
         stored = await get(self._store, self._request(), database, UPKEEP, id)
         if stored is None or orjson.loads(stored.body) != note:
             return
-        renewed = note_of(id, file, self._store.wall_ms() + 2 * FILE_MS)
+        chunk = check_id(note["chunk"]) if "chunk" in note else None
+        renewed = note_of(id, file, self._store.wall_ms() + 2 * FILE_MS, chunk)
         mine = await self._store.put_document(
             self._request(), database, UPKEEP, id, renewed, if_match=stored.revision, if_none_match=False
         )
         if await get(self._store, self._request(), database, FILES, file) is None:
-            gone = Wanted(filter={"files_id": {"$eq": file}}, is_delete=True, multi=True)
-            with suppress(NotFound):
-                await self._store.change_documents(self._request(), database, CHUNKS, gone)
+            if chunk is None:
+                await self._delete_chunks(self._request(), database, {"files_id": {"$eq": file}})
+            else:
+                await self._delete_old_chunks(database, file, chunk)
         await self._store.commit_transaction(
             self._request(),
             database,
@@ -114,6 +122,26 @@ class FileKeeper:
             bytes_max=DOCUMENT_BYTES_MAX,
             answer=None,
         )
+
+    async def _delete_old_chunks(self, database: str, file: DocumentId, last: DocumentId) -> None:
+        """Delete the chunks of a file as long as one of them is there, and that one at the end."""
+        request = self._request()
+        while True:
+            found = await some_chunks(self._store, replace(request), database, file, CHUNKS_AT_ONCE)
+            # Safety: if this is still there after the search, the search has found no chunk of a new upload.
+            if await get(self._store, replace(request), database, CHUNKS, last) is None:
+                return
+            others = [id for id in found if id != last]
+            gone = {"_id": {"$in": others or [last]}, "files_id": {"$eq": file}}
+            await self._delete_chunks(replace(request), database, gone)
+            if not others:
+                return
+
+    async def _delete_chunks(self, request: Request, database: str, filter: Any) -> None:
+        with suppress(NotFound):
+            await self._store.change_documents(
+                request, database, CHUNKS, Wanted(filter=filter, is_delete=True, multi=True)
+            )
 
     def _request(self) -> Request:
         """Return a request of the node itself, which other nodes accept in a locked cluster too."""

@@ -9,7 +9,7 @@ theirs: those are found by `files_id` and `n`, and their files may lack a name, 
 A third collection is raftdoc's own:
 
     fs.upkeep   {_id: turn, last}                          see `turns`
-                {_id, files_id, delete_after}              the chunks of this file are to be deleted, see `keeper`
+                {_id, files_id, delete_after, chunk}       the chunks of this file are to be deleted, see `keeper`
 """
 
 from __future__ import annotations

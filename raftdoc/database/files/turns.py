@@ -75,9 +75,17 @@ def delete(collection: str, id: DocumentId, *, revision: int | None = None) -> T
     return TransactionWrite(collection, BulkItem(id, update_steps.delete(id_key(id), expected=revision), None, 0))
 
 
-def note_of(id: DocumentId, file: DocumentId, delete_after_ms: int) -> bytes:
-    """Return the document by which the chunks of a file are deleted after a time."""
-    return encode_json({"_id": id, "files_id": file, "delete_after": tagged_date(delete_after_ms, "")})
+def note_of(id: DocumentId, file: DocumentId, delete_after_ms: int, chunk: DocumentId | None = None) -> bytes:
+    """Return the document by which the chunks of a file are deleted after a time, if `chunk` is still one of them."""
+    note = {"_id": id, "files_id": file, "delete_after": tagged_date(delete_after_ms, "")}
+    return encode_json(note if chunk is None else {**note, "chunk": chunk})
+
+
+async def some_chunks(store: Store, request: Request, database: str, file: DocumentId, limit: int) -> list[DocumentId]:
+    """Return the ids of chunks that name a file."""
+    body = {"filter": {"files_id": {"$eq": file}}, "projection": {"_id": 1}, "limit": limit}
+    chunks, _ = await find(store, request, database, CHUNKS, body)
+    return [chunk["_id"] for chunk in chunks]
 
 
 class Turns:
@@ -185,8 +193,10 @@ class Turns:
             condition(present[0] if present else None)
         if len(present) > VERSIONS_MAX:
             raise LimitReached(f"a driver has written more than {VERSIONS_MAX} versions of {name}: delete some by it")
-        ended = [(old.id, await self._revision_of(request, database, old)) for old in present]
-        writes = [self._take_turn(number, turn), *(await own() if own else ()), *self._replace(ended, file)]
+        ended = [write for old in present for write in await self._end(request, database, old)]
+        writes = [self._take_turn(number, turn), *(await own() if own else ()), *ended]
+        if file is not None:
+            writes.append(insert(FILES, file.id, file.document()))
         answer = OWN_ANSWER + b'{"is_new":%b,"file":%b}' % (
             b"false" if present else b"true",
             b"null" if file is None else file.document(),
@@ -227,18 +237,17 @@ class Turns:
         step = update_steps.replace(id_key(number), document, expected=expected, upsert=True)
         return TransactionWrite(UPKEEP, BulkItem(number, step, None, len(document)))
 
-    def _replace(self, ended: Sequence[tuple[DocumentId, int]], file: StoredFile | None) -> list[TransactionWrite]:
-        """Return the writes that put a version, or none, in the place of others. The chunks of these go later.
+    async def _end(self, request: Request, database: str, old: StoredFile) -> list[TransactionWrite]:
+        """Return the writes that end a version. Its chunks go later.
 
-        `ended` has the id and the revision of each.
+        Raises:
+            _Overtaken: see `_revision_of`.
         """
-        writes = []
-        delete_after_ms = self._store.wall_ms() + FILE_KEPT_MS
-        for old, revision in ended:
+        writes = [delete(FILES, old.id, revision=await self._revision_of(request, database, old))]
+        # The caller may write chunks, but need not be allowed to read them.
+        for chunk in await some_chunks(self._store, self._store.own_request(request.deadline_ns), database, old.id, 1):
             id = self.new_id()
-            writes += [delete(FILES, old, revision=revision), insert(UPKEEP, id, note_of(id, old, delete_after_ms))]
-        if file is not None:
-            writes.append(insert(FILES, file.id, file.document()))
+            writes.append(insert(UPKEEP, id, note_of(id, old.id, self._store.wall_ms() + FILE_KEPT_MS, chunk)))
         return writes
 
     async def make_collections(self, request: Request, database: str) -> None:
