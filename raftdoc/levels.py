@@ -97,6 +97,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "updates: a change whose result is the stored document keeps its revision",
                 "updates: a merge patch replaces dates, decimals and their like as a whole",
                 "peers: calls by which nodes tell about themselves",
+                "peers: the digest of a database with very many indexes has one name for those of a collection",
                 "databases: parts, each with a group of its own, and the commands for them",
                 "databases: the calls for one moment over all parts",
                 "catalog: the command KEEP_LEADER, so that a group stays with the leader that an operator has chosen",

@@ -6,6 +6,7 @@ differ show the damage:
 
     <collection>           its documents, with their number and bytes
     <collection>#<index>   the entries of an index, with their number
+    <collection>#          those of all its indexes, in a database with very many (`folded`)
     $requests              idempotency records, their answers and the order in which they are forgotten
     $changes               the change log, while it is on
     $meta                  collections' descriptors, the catalog's records, counters, open transactions
@@ -16,6 +17,8 @@ Dropped data is not part of the digest: nobody can read it, and it is being remo
 """
 
 from __future__ import annotations
+
+from xxhash import xxh3_128_intdigest
 
 from raftdoc.statemachine.change_log import CHANGES_NAME, ChangeLog, parse_log
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, documents_digest, parse_descriptor
@@ -28,16 +31,33 @@ from raftdoc.storage.keyspace import COLLECTION_ID_BYTES, HEAD_BYTES, GroupKeys,
 REQUESTS = "$requests"
 CHANGES = "$changes"
 META = "$meta"
+NAMES_MAX = 20_000
+"""A digest is sent in one frame, and a name with its text can have 300 bytes. A database can have 640,000 indexes."""
+FOLDING_LEVEL = 2
 
 
 def machine_digest(progress: Progress, keys: GroupKeys, collections: dict[str, str]) -> dict[str, str]:
     """Return the whole digest of a machine from the numbers that it keeps."""
     state = digest_of(keys.meta(STATE_NAME), encode_progress(progress))
+    if len(collections) > NAMES_MAX and progress.feature_level >= FOLDING_LEVEL:
+        collections = folded(collections)
     return {
         **collections,
         REQUESTS: _with_count(progress.request_digest, progress.request_count),
         META: f"{(progress.meta_digest + state) & DIGEST_MASK:032x}",
     }
+
+
+def folded(digest: dict[str, str]) -> dict[str, str]:
+    """Return a digest with one name for all indexes of a collection."""
+    kept, sums = dict[str, str](), dict[str, int]()
+    for name, text in digest.items():
+        collection, _, index = name.partition("#")
+        if collection and index:
+            sums[collection] = sums.get(collection, 0) + xxh3_128_intdigest(f"{index}={text}".encode())
+        else:
+            kept[name] = text
+    return kept | {index_digest_name(name, ""): f"{total & DIGEST_MASK:032x}" for name, total in sums.items()}
 
 
 def changes_digest(digest: int) -> str:
@@ -59,7 +79,9 @@ def index_digest_name(collection: str, index: str) -> str:
 
 
 def differing(left: dict[str, str], right: dict[str, str]) -> list[str]:
-    """Return the names under which two digests differ, sorted."""
+    """Return the names under which two digests differ, sorted. One of them may be `folded`."""
+    if any(name.endswith("#") for name in (*left, *right)):
+        left, right = folded(left), folded(right)
     return sorted(name for name in left.keys() | right.keys() if left.get(name) != right.get(name))
 
 

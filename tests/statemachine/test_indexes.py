@@ -21,7 +21,7 @@ from raftdoc.statemachine.index_maintenance import LEFT_OUT_MAX
 from raftdoc.statemachine.index_reads import after
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.reader import CollectionReader
-from raftdoc.storage.keyspace import KeyKind
+from raftdoc.storage.keyspace import HEAD_BYTES, KeyKind
 from raftdoc.storage.memory import MemoryEngine
 
 from .histories import KEYS, Runner, contents
@@ -516,3 +516,16 @@ def test_entry_of_no_index_is_found_and_named_by_number() -> None:
     runner.run(put("x", {"a": 1}))
     runner.engine.write({KEYS.index_prefix(1, 9) + b"\x10": b"\x00\x01"})
     assert differing(runner.machine.digest(), recompute_digest(runner.engine, KEYS)) == ["#1#9"]
+
+
+def test_the_digest_of_very_many_indexes_has_one_name_for_those_of_a_collection(monkeypatch) -> None:
+    """With a name for each, the digest of a database within the limits did not fit the last frame of a snapshot."""
+    monkeypatch.setattr("raftdoc.statemachine.digest.NAMES_MAX", 2)
+    runner = Runner()
+    runner.run(index({"a": 1}), index({"b": 1}, name="j"), put("x", {"a": 1, "b": 2}))
+    finish_builds(runner.machine)
+    assert sorted(runner.machine.digest()) == ["$meta", "$requests", "c", "c#"]
+    assert is_sound(runner)
+    entry = next(key for key, _ in runner.engine.scan(*KEYS.range()) if key[HEAD_BYTES - 1] == KeyKind.INDEX)
+    runner.engine.write({entry: None})
+    assert differing(recompute_digest(runner.engine, KEYS), runner.machine.digest()) == ["c#"]
