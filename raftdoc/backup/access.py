@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from raftdoc.backup.manifest import ArchiveFault, Damaged, encode_checked, parse_checked, shown_time
 from raftdoc.backup.target import Target
+from raftdoc.backup.writer import NAME as BACKUP_NAME
 from raftdoc.backup.writer import moment_name, time_in
 
 FOLDER: Final = "$access/"
@@ -33,6 +34,26 @@ def store_access(target: Target, state: dict[str, Any], now_ms: int) -> None:
         now_ms = max(now_ms, _time_of(names[-1]) + 1)
     data = encode_checked({"time_ms": now_ms, **state})
     target.write(f"{FOLDER}{moment_name(now_ms)}-{secrets.token_hex(3)}{ENDING}", data)
+
+
+def prune_access(target: Target, since_ms: int) -> None:
+    """Delete the copies that no moment needs: none since a time, and none of a backup of any database in the place.
+
+    Raises:
+        OSError: a copy cannot be deleted.
+    """
+    try:
+        names = [name for name in _copies(target) if _time_of(name) <= since_ms]
+        if len(names) > 1:
+            first = min((found[0] for name in target.files("") if (found := BACKUP_NAME.search(name))), default="")
+            names = [name for name in names if name < FOLDER + first]
+        if len(names) > 1:
+            read_access(target, names[-1])
+    except (OSError, ArchiveFault):
+        # Safety: what cannot be listed may need them, and an older copy is better than a damaged one.
+        return
+    for name in names[:-1]:
+        target.delete(name)
 
 
 def _copies(target: Target) -> list[str]:

@@ -129,7 +129,8 @@ class Folder:
 
 def _pass_over_missing(error: OSError) -> None:
     """Raise what keeps a folder from being listed. One that was deleted meanwhile has no files."""
-    if not isinstance(error, FileNotFoundError):
+    # A file system has this folder at its top, and only root can read it.
+    if not isinstance(error, FileNotFoundError) and Path(error.filename or "").name != "lost+found":
         raise error
 
 

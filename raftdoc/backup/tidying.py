@@ -10,6 +10,7 @@ from collections.abc import Collection
 from itertools import groupby
 from typing import Final
 
+from raftdoc.backup.access import prune_access
 from raftdoc.backup.archive import Archive, Listing
 from raftdoc.backup.chains import Chain, dispensable, newest
 from raftdoc.backup.manifest import MANIFEST, Cut, Manifest
@@ -123,6 +124,7 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int) -> int:
         broken = [name for name in listing.broken if name < moment_name(since_ms)]
     _delete_folders(archive, listing, broken)
     _delete_unfinished(archive, listing, now_ms)
+    prune_access(archive.target, since_ms)
     return len(old) + len(broken)
 
 

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import errno
+import os
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from random import Random
 
 import pytest
 
+from raftdoc.backup.access import FOLDER, read_access, store_access
 from raftdoc.backup.chains import Chain
 from raftdoc.backup.manifest import MANIFEST, SEALED, ArchiveFault, Manifest, Unread
 from raftdoc.backup.sealed import KEY_BYTES, Sealed
 from raftdoc.backup.target import Folder
 from raftdoc.backup.tidying import HOUR_MS, SPARE_MS, merge, mergeable, prune
 from raftdoc.backup.verify import verify
+from raftdoc.backup.writer import moment_name
 
 from .archives import Failing, SmallArchive
 
@@ -425,3 +429,51 @@ def test_the_backups_of_a_place_within_another_one_do_not_count_there(archive: S
     assert (chain.until_ms, faults) == (5, [])
     inner.target.write(f"shop/{empty.name}/{MANIFEST}", SEALED)
     assert archive.to_go_on()[0] == chain
+
+
+def _users(archive: SmallArchive) -> list[int]:
+    return [read_access(archive.target, name)["time_ms"] for name in archive.target.files(FOLDER)]
+
+
+@pytest.mark.parametrize(
+    ("other_ms", "keep_ms", "left"), [(50, 1, [15, 25]), (12, 1, [10, 15, 25]), (50, 88, [10, 15, 25])]
+)
+def test_users_are_kept_from_the_oldest_backup_of_any_database_on(
+    archive: SmallArchive, other_ms: int, keep_ms: int, left: list[int]
+) -> None:
+    for time_ms in (2, 10, 15, 25):
+        store_access(archive.target, {"users": [time_ms]}, time_ms)
+    archive.add(0, 5)
+    archive.add(0, 20)
+    archive.target.write(f"other/{moment_name(other_ms)}-abcdef-base/{MANIFEST}", b"")
+    prune(archive, archive.listing(), 100, keep_ms)
+    assert _users(archive) == left
+
+
+def test_older_users_stay_while_those_that_are_needed_cannot_be_read(archive: SmallArchive) -> None:
+    for time_ms in (2, 10):
+        store_access(archive.target, {"users": [time_ms]}, time_ms)
+    archive.add(0, 20)
+    names = [*archive.target.files(FOLDER)]
+    archive.target.write(names[-1], b"{}")
+    prune(archive, archive.listing(), 100, 1)
+    assert [*archive.target.files(FOLDER)] == names
+
+
+@pytest.mark.parametrize(("folder", "left"), [("other", [2, 10]), ("lost+found", [10])])
+def test_users_stay_if_a_folder_that_may_have_backups_cannot_be_listed(
+    archive: SmallArchive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str, left: list[int]
+) -> None:
+    def refusing(path: str, scan: Callable[[str], object] = os.scandir) -> object:
+        if Path(path).name == folder:
+            raise PermissionError(errno.EACCES, "Permission denied", path)
+        return scan(path)
+
+    for time_ms in (2, 10):
+        store_access(archive.target, {"users": [time_ms]}, time_ms)
+    archive.add(0, 20)
+    (tmp_path / folder).mkdir()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", refusing)
+        prune(archive, archive.listing(), 100, 1)
+    assert _users(archive) == left
