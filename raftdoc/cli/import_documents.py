@@ -195,6 +195,10 @@ def _create(arguments: argparse.Namespace, source: Reading, notes: Notes) -> int
     except KeyboardInterrupt:
         complain(f"interrupted after {tally.done} documents: {again}")
         raise
+    finally:
+        # Also of an import that breaks off: the one that goes on is not told of them again.
+        if tally.violating:
+            complain(tally.warning())
     if tally.faults:
         complain(*tally.faults)
     if tally.refused:

@@ -37,6 +37,8 @@ UNDECIDED_S_MAX: Final = 120.0
 KEY_REUSED: Final = "key_reused"
 DUPLICATE_KEY: Final = "duplicate_key"
 ID_NAME: Final = re.compile(r"(?:^|[\W_])(?:id|nr|no|number|key|sku|uuid)\W*$|nr$|(?-i:[a-z]I[dD])$", re.IGNORECASE)
+VIOLATIONS: Final = re.compile(r"(.*?)(?:; (\d+) documents break rules)?")
+"""The header `Raftdoc-Violation`."""
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 5.0
 DIFFERING: Final = (
@@ -65,6 +67,10 @@ class Tally:
     earlier: int = 0
     """Done by the run when it was begun, or by another process that is at it."""
     refused: int = 0
+    violating: int = 0
+    """Written although they break the schema. An answer that is repeated under its key does not tell them."""
+    violation: str = ""
+    """What one of them breaks."""
     is_alone: bool = False
     """The collection has no other documents: it can be dropped, and imported again in another way."""
     has_rules: bool = False
@@ -78,6 +84,16 @@ class Tally:
     @property
     def done(self) -> int:
         return self.created + self.replaced + self.earlier + self.refused
+
+    def note_violations(self, header: str | None) -> None:
+        if header is not None and (told := VIOLATIONS.fullmatch(header)):
+            self.violating += int(told[2] or 1)
+            self.violation = self.violation or told[1]
+
+    def warning(self) -> str:
+        """Return what is told of documents that a schema has only warned of."""
+        count = "1 document was" if self.violating == 1 else f"{self.violating} documents were"
+        return f"{count} written against the schema, for example: {self.violation}"
 
     def summary(self) -> str:
         """Return the closing line."""
@@ -230,7 +246,7 @@ class Import:
     async def _send(self, run: Run, position: int, number: int, batch: list[Record]) -> None:
         """Create the documents of a batch, with as many attempts as needed, and count them."""
         from raftdoc.client.errors import Unavailable
-        from raftdoc.client.exchange import results_of
+        from raftdoc.client.exchange import results_of, violation_of
 
         lines = [self._line(record, run.id_of(number + place)) for place, record in enumerate(batch)]
         batch = [*batch]
@@ -246,6 +262,7 @@ class Import:
                 del lines[error.position], batch[error.position]
                 continue
             results = () if answer is None else results_of(answer)
+            self._tally.note_violations(None if answer is None else violation_of(answer))
             if answer is None or any((result.error or {}).get("code") == KEY_REUSED for result in results):
                 self._check_keeps(batch)
                 # Some of them may be new: what is there already stays as it is.

@@ -99,6 +99,30 @@ def test_the_advice_to_drop_says_that_indexes_and_schema_go_too(
     assert f"most callers want this command instead{warning}:" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("flags", [[], ["--upsert"]])
+@pytest.mark.parametrize(("rows", "told"), [("ink,\npen,4\n", "1 document was"), ("ink,\npen,\n", "2 documents were")])
+def test_documents_that_break_a_schema_which_only_warns_are_told(
+    raftdoc_cluster: LocalCluster,
+    client: Client,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    flags: list[str],
+    rows: str,
+    told: str,
+) -> None:
+    options = {"schema": {"properties": {"price": {"type": "number"}}}, "on_violation": "warn"}
+    warned = client.database(DATABASE).create_collection("warned", options)
+    path = tmp_path / "a.csv"
+    path.write_text(f"name,price\n{rows}")
+    command = ["import", "--url", raftdoc_cluster.urls[0], DATABASE, warned.name, str(path), "--type", "price:number"]
+    assert main([*command, *flags]) == 0
+    warned.drop()
+    said = capsys.readouterr()
+    assert said.out == "2 created\n"
+    assert f"{told} written against the schema, for example: " in said.err
+    assert "break rules" not in said.err
+
+
 def test_a_mended_file_goes_on_where_its_bad_line_was(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
