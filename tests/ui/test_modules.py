@@ -142,6 +142,28 @@ def test_two_changes_of_one_document_become_one_where_they_do_not_meet(run: Any)
     assert who == ["a mine", "b.c theirs", "b.d mine", "f both", "mine mine", "e mine", "theirs theirs"]
 
 
+@pytest.mark.parametrize(
+    "values",
+    [
+        ("[1,2,3,4,5,6,7]", "[1,2,3,4,5,6,8]", "[1,2,3,4,5,6,9]"),
+        tuple(f'"{"long " * 50}{end}"' for end in "abc"),
+        ("5", '"5"', '{"$numberDecimal":"5"}'),
+    ],
+    ids=["list", "text", "type"],
+)
+def test_a_conflict_shows_in_what_the_values_differ(run: Any, values: tuple[str, ...]) -> None:
+    shown = """async (m, before, theirs, mine) => {
+        const {parse} = await import("/ui/core/json.js");
+        const answer = m.askAboutConflict(...[before, mine, theirs].map((text) => parse(`{"a":${text}}`)));
+        const cells = [...document.querySelectorAll("dialog[open] .differences td")].map((cell) => cell.innerText);
+        document.querySelector("dialog[open]").close();
+        await answer;
+        return cells;
+    }"""
+    cells = run("pages/data/conflict.js", shown, *values)
+    assert ["".join(cell.split()) for cell in cells] == ["".join(value.split()) for value in values]
+
+
 def test_a_table_of_text_becomes_documents(run: Any) -> None:
     read = """async (m, text) => {
         const {write} = await import("/ui/core/json.js");

@@ -1,9 +1,12 @@
 /** The dialog for a document that somebody else changed while it was edited here. */
 
-import { brief } from "../../core/cells.js";
 import { h } from "../../core/dom.js";
+import { dense } from "../../core/json.js";
 import { merge } from "../../core/merge.js";
 import { openDialog } from "../../widgets/dialog.js";
+
+/** Three values stand side by side. */
+const VALUE_WIDTH_CH = 32;
 
 /**
  * Ask what to do; null: go on editing.
@@ -99,7 +102,7 @@ function deletedContent(mine, choose) {
   );
 }
 
-/** @param {any} value */
+/** Show all of a value: in a short form, values that differ can look the same. @param {any} value */
 function shown(value) {
-  return value === undefined ? h("span", { class: "muted" }, "not there") : brief(value);
+  return value === undefined ? h("span", { class: "muted" }, "not there") : h("div", { class: "json", tabindex: "0" }, dense(value, VALUE_WIDTH_CH));
 }
