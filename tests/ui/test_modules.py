@@ -164,6 +164,17 @@ def test_a_conflict_shows_in_what_the_values_differ(run: Any, values: tuple[str,
     assert ["".join(cell.split()) for cell in cells] == ["".join(value.split()) for value in values]
 
 
+def test_an_order_of_members_that_only_the_other_one_changed_is_kept(run: Any) -> None:
+    merge = """async (m, ...texts) => {
+        const {parse, write} = await import("/ui/core/json.js");
+        return write(m.merge(...texts.map((text) => parse(text))).merged);
+    }"""
+    before, turned = '{"a":{"x":1,"y":2},"b":1}', '{"a":{"y":2,"x":1},"b":1}'
+    changed, both = '{"a":{"x":1,"y":2},"b":2,"c":3}', '{"a":{"y":2,"x":1},"b":2,"c":3}'
+    assert run("core/merge.js", merge, before, changed, turned) == both
+    assert run("core/merge.js", merge, before, turned, changed) == both
+
+
 def test_a_table_of_text_becomes_documents(run: Any) -> None:
     read = """async (m, text) => {
         const {write} = await import("/ui/core/json.js");

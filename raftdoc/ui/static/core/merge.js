@@ -49,11 +49,19 @@ function joined(before, mine, theirs, path, differences) {
  */
 function members(before, mine, theirs, path, differences) {
   const merged = new Map();
-  for (const name of new Set([...mine.keys(), ...theirs.keys(), ...before.keys()])) {
+  // Objects with another order are not equal in a filter or an index, so a new order is a change to keep.
+  const [first, second] = isReordered(before, theirs) && !isReordered(before, mine) ? [theirs, mine] : [mine, theirs];
+  for (const name of new Set([...first.keys(), ...second.keys(), ...before.keys()])) {
     const value = joined(before.get(name), mine.get(name), theirs.get(name), path ? `${path}.${name}` : name, differences);
     if (value !== undefined) merged.set(name, value);
   }
   return merged;
+}
+
+/** @param {Map<string, any>} before @param {Map<string, any>} after */
+function isReordered(before, after) {
+  const kept = [...before.keys()].filter((name) => after.has(name));
+  return [...after.keys()].filter((name) => before.has(name)).some((name, index) => name !== kept[index]);
 }
 
 /** @param {any} value */
