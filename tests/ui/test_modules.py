@@ -175,6 +175,17 @@ def test_an_order_of_members_that_only_the_other_one_changed_is_kept(run: Any) -
     assert run("core/merge.js", merge, before, turned, changed) == both
 
 
+def test_a_uuid_is_shown_and_found_as_programs_write_it(run: Any) -> None:
+    text = "691efcaa-0086-4f90-b1aa-116a685b38ff"
+    stored = '{"$binary":{"base64":"aR78qgCGT5CxqhFqaFs4/w==","subType":"04"}}'
+    shown = "async (m, text) => m.brief((await import('/ui/core/json.js')).parse(text))"
+    found = "async (m, text, type) => (await import('/ui/core/json.js')).write(m.readFilter(text, () => type))"
+    assert run("core/cells.js", shown, stored) == text
+    assert run("core/cells.js", shown, stored.replace('"04"', '"00"')) == "binary"
+    assert run("core/filter.js", found, text, "$binary") == f'{{"_id":{stored}}}'
+    assert run("core/filter.js", found, text, "string") == f'{{"_id":"{text}"}}'
+
+
 def test_a_table_of_text_becomes_documents(run: Any) -> None:
     read = """async (m, text) => {
         const {write} = await import("/ui/core/json.js");

@@ -3,6 +3,7 @@
 import { h } from "./dom.js";
 import { typeOf } from "./fields.js";
 import { tagOf, write } from "./json.js";
+import { uuidText } from "./uuid.js";
 
 const SHOWN_MAX = 200;
 
@@ -16,7 +17,7 @@ export function brief(value) {
   if (typeof value === "string") return value.slice(0, SHOWN_MAX).replace(/\s+/g, " ");
   const tag = tagOf(value);
   if (tag === "$date") return dateText(value.get(tag));
-  if (tag === "$binary") return "binary";
+  if (tag === "$binary") return uuidText(value.get(tag)) ?? "binary";
   if (tag) return String(value.get(tag));
   if (Array.isArray(value)) return `[${value.length}] ${value.slice(0, 6).map(brief).join(", ")}`.slice(0, SHOWN_MAX);
   if (value instanceof Map) return [...value].slice(0, 8).map(([name, each]) => `${name}: ${brief(each)}`).join(", ").slice(0, SHOWN_MAX);

@@ -11,6 +11,7 @@
  */
 
 import { parse, tagOf } from "./json.js";
+import { storedUuid } from "./uuid.js";
 
 /** @typedef {(path: string) => import("./fields.js").Type | null} TypeAt */
 
@@ -151,6 +152,7 @@ class Reader {
     if (text === "null") return null;
     if ((text === "true" || text === "false") && type !== "string") return text === "true";
     if (type === "$oid" && /^[0-9a-fA-F]{24}$/.test(text)) return new Map([["$oid", text]]);
+    if (type === "$binary") return storedUuid(text) ?? text;
     if (type === "string") return text;
     if (NUMBER.test(text)) return type === "$numberDecimal" ? new Map([["$numberDecimal", text]]) : parse(text);
     if (DATE.test(text)) return new Map([["$date", wholeDate(text)]]);
