@@ -473,6 +473,14 @@ def test_an_index_is_created_and_deleted(look: Look, raftdoc_database: Any, good
     expect(page.get_by_text("No index yet")).to_be_visible()
 
 
+def test_a_field_that_only_a_later_page_has_gets_a_head(look: Look, raftdoc_database: Any) -> None:
+    raftdoc_database.collection("orders").insert_many([*({"_id": n} for n in range(200)), {"_id": 200, "refund": 7}])
+    page = look.at(f"data/{raftdoc_database.name}/orders")
+    scrolled = "area => { area.scrollTop = area.scrollHeight; return area.querySelector('[data-id=\"200\"]') }"
+    page.wait_for_function(scrolled, arg=page.locator(".endless").element_handle())
+    assert page.locator(".endless thead th").all_inner_texts() == ["_id", "refund"]
+
+
 def test_a_long_collection_scrolls_by_cursor_with_few_elements(look: Look, raftdoc_database: Any) -> None:
     numbers = raftdoc_database.collection("numbers")
     numbers.insert_many([{"_id": n, "square": n * n} for n in range(3000)])

@@ -191,8 +191,14 @@ class DocumentList {
   loadDocuments = async (cursor, limit, signal) => {
     const answer = await this.page(cursor, limit, signal);
     const rows = /** @type {JsonObject[]} */ (answer.get("documents"));
+    const columnCount = this.shownColumns().length;
     if (cursor === null || this.fields.documentCount < LEARNT_MAX) this.fields.learn(rows);
     if (cursor === null) this.drawHead();
+    else if (this.shownColumns().length > columnCount && !signal.aborted) {
+      // The rows get a cell for each new field, so the head needs its name.
+      this.drawHead();
+      this.grid.redraw();
+    }
     return { rows, cursor: answer.get("cursor") };
   };
 
