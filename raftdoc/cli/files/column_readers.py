@@ -27,7 +27,7 @@ from raftdoc.cli.files.shapes import (
     shape_of,
 )
 from raftdoc.cli.files.written_dates import MOMENT, SHORT_YEAR, of_serial
-from raftdoc.cli.files.written_numbers import CODE, COMMA, SPACED
+from raftdoc.cli.files.written_numbers import CODE, COMMA, SPACED, as_typed, number_of
 
 ALWAYS: Final = frozenset({BLANK, NULL, BOOLEAN, JSON, MOMENT})
 """What has one meaning, whatever else is in the column."""
@@ -130,6 +130,7 @@ def _hints(columns: Collection[Column], *, is_inferring: bool) -> list[Hint]:
     ]
     if is_inferring:
         hints.append(_hint(columns, _code, "number", "text, as numbers would lose something", "makes numbers of it"))
+        hints.append(_hint(columns, _long, "decimal", "text, as numbers would lose digits", "makes decimals of it"))
     elif names := [column.name for column in columns if _could_be_more(column)]:
         found = f"text that may be numbers, dates, true or false, in {_listed(names)}"
         hints.append(Hint(found, ("--infer",), "reads it", is_better=True))
@@ -178,7 +179,13 @@ def _date(column: Column) -> Place | None:
 
 
 def _code(column: Column) -> Place | None:
-    return column.find((CODE, MARKS)) if column.shapes & NUMBERS else None
+    return column.find((CODE, MARKS)) if column.shapes & NUMBERS and not _long(column) else None
+
+
+def _long(column: Column) -> Place | None:
+    """Return a cell that the type `number` refuses, because it has too many digits."""
+    place = column.seen.get(CODE) if column.shapes & NUMBERS else None
+    return place if place and all(number_of(as_typed(place.text), mark) is None for mark in ".,") else None
 
 
 def _word(column: Column) -> Place | None:

@@ -183,6 +183,11 @@ def test_semicolons_separate_where_commas_would_cut_numbers(tmp_path: Path) -> N
             "zip\n01234\n80331\n",
             "text, as numbers would lose something: '01234' in zip (line 2): --type zip:number makes numbers of it",
         ),
+        (
+            "sum\n1234567890123456.7891\n0.10\n",
+            "text, as numbers would lose digits: '1234567890123456.7891' in sum (line 2): "
+            "--type sum:decimal makes decimals of it",
+        ),
     ],
 )
 def test_what_may_be_meant_in_another_way_is_told_with_the_option(tmp_path: Path, text: str, hint: str) -> None:
