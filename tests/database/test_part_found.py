@@ -204,6 +204,23 @@ async def test_a_repeat_in_a_whole_collection_has_the_first_answer_from_nodes_th
     assert replace(again, replayed=False) == first
 
 
+async def test_upserts_at_once_all_count_on_nodes_that_do_not_know_yet_that_the_collection_is_whole(
+    world: World,
+) -> None:
+    database = world.database("n1")
+    await database.drop_collection(world.request(), "work", "jobs")
+    await database.create_collection(world.request(), "work", "jobs", {"whole": True})
+    await database.create_index(world.request(), "work", "jobs", {"fields": {"n": 1}, "unique": True})
+    while True:
+        (index,) = await database.list_indexes(world.request(), "work", "jobs")
+        if index.info.definition.state == "ready":
+            break
+        await asyncio.sleep(0.01)
+    wanted: Any = {"filter": {"n": 77}, "update": {"$inc": {"hits": 1}}, "upsert": True, "answer": Answer.AFTER}
+    changes = await asyncio.gather(*(change(world, f"n{n % 2 + 2}", f"k{n}", new_id=n, **wanted) for n in range(4)))
+    assert sorted(orjson.loads(changed.document or b"")["hits"] for changed in changes) == [1, 2, 3, 4]
+
+
 async def test_a_document_that_is_due_only_since_the_request_began_is_taken(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

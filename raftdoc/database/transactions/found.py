@@ -158,6 +158,10 @@ class FoundChanges:
         kept: dict[str, JsonValue] = {}
         if found is None:
             await self._check_free(request, database, collection, plan, id)
+            if len(self._places.all(database, collection)) < 2:
+                # This node has just learned that the collection is whole, so it may have a unique index. A transaction
+                # would take it for a refusal if another upsert has been quicker to create the document.
+                return Outcome(PreconditionFailed.code)
             kept["id"] = id
         if wanted.answer is not Answer.NONE:
             before = NOTHING if found is None else encode_json(found.document)
