@@ -17,6 +17,7 @@ from raftdoc.cli.commands import first_fault
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Hint, Notes
 from raftdoc.cli.files.reading import Reading
+from raftdoc.cli.import_ids import check_id_types
 from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
 from raftdoc.cli.progress import Progress
 from raftdoc.document import id_key, with_id
@@ -156,6 +157,9 @@ class Import:
             await self._create_database()
             if self._is_drop:
                 await self._drop()
+            elif source.are_ids_guessed:
+                collection = self._client.database(self._database)[self._collection]
+                await check_id_types(collection, [record.id for record in first if record.id is not None])
             known_by = source_of(self._collection, place or new_key(), [record.text for record in first])
             run = await self._runs.begin(known_by, self._policy)
             if first[0].id is None and (name := _name_of_ids(first)):

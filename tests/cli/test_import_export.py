@@ -284,6 +284,42 @@ def test_documents_that_exist_are_named_and_the_others_created(
     assert imported(raftdoc_cluster, "partly", path, "--format", "ndjson", "--upsert") == (0, "2 created")
 
 
+OBJECT_ID = {"$oid": "0123456789abcdef01234567"}
+
+
+@pytest.mark.parametrize(
+    ("id", "name", "flags", "right"),
+    [
+        ("7", "a.csv", ["--infer"], ["--infer", "--type", "_id:text"]),
+        (7, "a.csv", [], ["--type", "_id:number"]),
+        (OBJECT_ID, "a.csv", [], ["--infer"]),
+        (OBJECT_ID, "a.parquet", [], None),
+        ({"$date": "2024-03-05T00:00:00Z"}, "a.csv", [], ["--infer"]),
+    ],
+)
+def test_a_table_that_is_imported_where_it_came_from_doubles_nothing(
+    raftdoc_cluster: LocalCluster,
+    client: Client,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    id: object,
+    name: str,
+    flags: list[str],
+    right: list[str] | None,
+) -> None:
+    docs: Collection[dict[str, object]] = client.database(DATABASE).collection("back")
+    docs.insert_one({"_id": id, "name": "ink"})
+    place = ["--url", raftdoc_cluster.urls[0], DATABASE, docs.name, str(tmp_path / name)]
+    assert main(["export", *place]) == 0
+    assert main(["import", *place, "--upsert", *flags]) == 2
+    assert "which the file has with another type" in capsys.readouterr().err
+    if right is not None:
+        assert main(["import", *place, "--upsert", *right]) == 0
+    assert docs.count_documents() == 1
+    assert main(["import", *place, "--upsert", "--id", "_id"]) == 0
+    docs.drop()
+
+
 def test_documents_that_a_unique_index_refuses_are_named(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:

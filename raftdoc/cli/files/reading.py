@@ -67,6 +67,8 @@ class Reading(NamedTuple):
     records: Iterator[Record]
     share: Callable[[], float | None]
     """How much has been read, from 0 to 1; None: the size is not known."""
+    are_ids_guessed: bool = False
+    """Neither the format nor the caller says which type the ids have."""
 
 
 @contextmanager
@@ -104,7 +106,8 @@ def _opened(
     files = _Files(paths, options, notes, is_folder=is_folder)
     files.look_over(look)
     with closing(files.records()) as records:
-        yield Reading(with_ids_of(records, options.id), files.share)
+        is_said = options.id is not None or "_id" in options.table.types
+        yield Reading(with_ids_of(records, options.id), files.share, files.has_table() and not is_said)
 
 
 def with_ids_of(records: Iterator[Record], name: str | None) -> Iterator[Record]:
@@ -172,6 +175,9 @@ class _Files:
     def share(self) -> float | None:
         inner = self._source.share() if self._source is not None else 0
         return None if inner is None else (self._done + inner) / len(self._paths)
+
+    def has_table(self) -> bool:
+        return any(plan.kind in TABLES or plan.kind == "parquet" for plan in self._plans)
 
     def look_over(self, look: Look) -> None:
         """Find out how each file is read.
