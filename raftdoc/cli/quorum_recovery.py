@@ -85,6 +85,9 @@ def plans(node: StoppedNode, survivors: Sequence[NodeId]) -> Iterator[GroupPlan]
             # The group was moving here: this node has a beginning of its log, or nothing yet, and no vote.
             left = (me,)
         has_majority = bool(voters) and has_quorum(configuration, survivors)
+        if report.group == CATALOG_GROUP and voters and not has_majority:
+            # Every node has the catalog. One without a vote may have the only copy that is left, or the newest one.
+            left = tuple(sorted(survivors))
         # The catalog has to be corrected also where it could go on by itself.
         is_rewritten = me in left and (not has_majority or (report.group == CATALOG_GROUP and bool(lost)))
         begins_anew, payload = bool(left) and not voters, b""

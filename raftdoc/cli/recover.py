@@ -138,7 +138,7 @@ def _describe(todo: list[GroupPlan]) -> str:
         name = plan.database or ("(catalog)" if plan.group == 0 else "-")
         if plan.begins_anew:
             what = f"LOST: begins anew, empty, with {', '.join(plan.survivors)}"
-        elif plan.survivors and not set(plan.survivors) & set(plan.voters):
+        elif plan.group != CATALOG_GROUP and plan.survivors and not set(plan.survivors) & set(plan.voters):
             what = f"continues with {', '.join(plan.survivors)}, whose copy of it was not complete yet"
         elif plan.is_rewritten:
             what = f"continues with {', '.join(plan.survivors)}"

@@ -279,3 +279,15 @@ def test_a_group_that_was_moving_goes_on_with_the_only_survivor_though_it_had_no
     node.catalog = elsewhere.catalog
     (plan,) = plans(node, SURVIVORS)
     assert not plan.is_rewritten
+
+
+@pytest.mark.parametrize("voters", [("n2", "n4", "n5"), ("n2", "n3", "n4")])
+def test_the_catalog_goes_on_with_survivors_that_had_no_vote_in_it(voters: tuple[NodeId, ...]) -> None:
+    """Of four nodes, one has none. Its copy may be the only one that is left, or the newest."""
+    node = stopped_node({})
+    members = Configuration(voters, learners=tuple(each for each in LOST.voters if each not in voters))
+    node.groups = lambda: [SimpleNamespace(group=CATALOG_GROUP, database=None)]
+    node.log.groups[CATALOG_GROUP] = SimpleNamespace(configuration=members, has_left=False)
+    node.entries = lambda *_: iter(())
+    (plan,) = plans(node, SURVIVORS)
+    assert (plan.survivors, plan.is_rewritten, plan.begins_anew) == (tuple(SURVIVORS), True, False)
