@@ -291,3 +291,12 @@ def test_the_catalog_goes_on_with_survivors_that_had_no_vote_in_it(voters: tuple
     node.entries = lambda *_: iter(())
     (plan,) = plans(node, SURVIVORS)
     assert (plan.survivors, plan.is_rewritten, plan.begins_anew) == (tuple(SURVIVORS), True, False)
+
+
+def test_inspect_shows_the_voters_that_are_in_force(tmp_path: Path) -> None:
+    """Not those at the beginning of the log: an operator judges by them which nodes he needs."""
+    make(tmp_path, NodeId("n1"), term=7, last=5)
+    RocksEngine(tmp_path / "state").close()
+    recovered(tmp_path)
+    with open_stopped(tmp_path) as node:
+        assert [group.voters for group in node.groups()] == [tuple(SURVIVORS)]
