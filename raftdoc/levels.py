@@ -102,6 +102,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "databases: the calls for one moment over all parts",
                 "catalog: the command KEEP_LEADER, so that a group stays with the leader that an operator has chosen",
                 "peers: nodes tell each other the size and the load of their replicas, and the space on their disk",
+                "peers: with that, they tell which groups they lead",
                 "peers: nodes tell each other for how long they refuse votes after they have heard a leader",
             ),
         ),

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from raftdoc.ids import GroupId, NodeId
+from raftdoc.node.loads import INTERVAL_NS
 from raftdoc.node.node import Node
+
+HEARD_NS: Final = 2 * INTERVAL_NS
+"""How long an answer shows who leads. By then the leader has told it itself."""
 
 
 class Leaders:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._heard: dict[GroupId, NodeId] = {}
+        self._heard_ns: dict[GroupId, int] = {}
 
     def of(self, group: GroupId) -> NodeId | None:
         """Return the leader that this node's own replica knows, else the last one that was reported, else None."""
@@ -19,11 +25,23 @@ class Leaders:
         leader = None if replica is None else replica.core.leader
         return leader or self._heard.get(group) or self._node.staleness.leader(group)
 
+    def shown(self, group: GroupId) -> NodeId | None:
+        """Return the leader to show to users, or None. `of` is only a guess: no answer may have corrected it for
+        days."""
+        node = self._node
+        replica = node.replicas.get(group)
+        leader = None if replica is None else replica.core.leader
+        is_recent = group in self._heard and node.clock.now_ns() - self._heard_ns[group] < HEARD_NS
+        heard = self._heard[group] if is_recent else None
+        return leader or node.staleness.leader(group) or heard or node.loads.leader(group)
+
     def learn(self, group: GroupId, leader: NodeId) -> None:
         self._heard[group] = leader
+        self._heard_ns[group] = self._node.clock.now_ns()
 
     def forget(self, group: GroupId) -> None:
         self._heard.pop(group, None)
+        self._heard_ns.pop(group, None)
 
     def candidates(self, group: GroupId, hosts: Iterable[NodeId]) -> list[NodeId]:
         """Return the nodes to ask, each once: the leader if it is known, this node if it has a replica, then the

@@ -195,7 +195,7 @@ class Catalog:
         groups, loads = self._directory.catalog.groups, self._node.loads
         parts = tuple(
             [
-                PartInfo(part, groups[part].placement, self._leaders.of(part), load=loads.of(part))
+                PartInfo(part, groups[part].placement, self._leaders.shown(part), load=loads.of(part))
                 for part in record.parts
             ]
         )

@@ -47,7 +47,8 @@ class Loads:
         self._means = {replica.group: self._mean(replica, elapsed_ns) for replica in replicas}
         sizes = {replica.group: replica.machine.document_bytes for replica in replicas}
         rows = [(group, sizes[group], mean.applying, mean.serving) for group, mean in self._means.items()]
-        told = ReplicaLoads(free_bytes, tuple(rows))
+        leads = [replica.group for replica in replicas if replica.is_leader]
+        told = ReplicaLoads(free_bytes, tuple(rows), tuple(leads))
         self.heard(node, told)
         return told
 
@@ -70,6 +71,10 @@ class Loads:
         """Return the free space on the disk of a node, or None if it has not told."""
         told = self._told.get(node)
         return None if told is None else told.free_bytes
+
+    def leader(self, group: GroupId) -> NodeId | None:
+        """Return a node that led a group when it last told its loads, or None."""
+        return next((node for node, told in self._told.items() if group in told.leads), None)
 
     def _mean(self, replica: Replica, elapsed_ns: int) -> _Mean:
         before = self._means.get(replica.group)

@@ -181,6 +181,8 @@ class ReplicaLoads(NamedTuple):
     """On the disk."""
     replicas: tuple[tuple[GroupId, int, int, int], ...]
     """(group, bytes of documents, millionths of a core to apply entries, the same to serve clients)"""
+    leads: tuple[GroupId, ...] = ()
+    """The groups that the sender leads. A Pong names only those with a lease, and a node may use none."""
 
 
 class GroupCall(NamedTuple):

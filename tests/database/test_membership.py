@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from world import CLUSTER, World
 
+from raftdoc.cluster import leaders
 from raftdoc.database.members import conductor
 from raftdoc.database.requests import JoiningNode
 from raftdoc.errors import (
@@ -341,3 +342,26 @@ def voters(world: World) -> set[str]:
         if replica.is_leader:
             return set(replica.core.configuration.all_voters())
     return set()
+
+
+@pytest.mark.parametrize("leases", [True, False])
+async def test_a_node_without_a_replica_shows_the_leader_of_now_and_not_one_that_has_once_answered(
+    monkeypatch: pytest.MonkeyPatch, *, leases: bool
+) -> None:
+    monkeypatch.setattr(leaders, "HEARD_NS", 0, raising=False)
+    async with World(4, leases=leases) as world:
+        created = (await world.database("n1").create_database(world.request(), DB, {}))[-1]
+        (outsider,) = set(world.ids) - set(created.replicas)
+        leader = world.node(created.replicas[0]).replicas[created.group].core.leader
+        assert leader is not None
+
+        def shown() -> list[NodeId | None]:
+            return [group.leader for group in world.database(outsider).cluster_status().groups if group.database]
+
+        world.processes[outsider].leaders.forget(created.group)
+        world.node(leader).tell_loads([outsider])
+        await world.until("the leader is shown", lambda: shown() == [leader], timeout_s=5)
+        world.processes[outsider].leaders.learn(created.group, leader)
+        for node in created.replicas:
+            await world.kill(node)
+        await world.until("no leader is shown", lambda: shown() == [None], timeout_s=5)

@@ -191,7 +191,7 @@ class Status:
 
     def _group_elsewhere(self, record: GroupRecord) -> GroupStatus:
         """Return the known facts about a group without a replica here; its term and commit index are not known."""
-        leader = self._leaders.of(record.group)
+        leader = self._leaders.shown(record.group)
         replicas = tuple(
             ReplicaStatus(
                 node, "leader" if node == leader else "follower", self._node.staleness.applied_index(node, record.group)
