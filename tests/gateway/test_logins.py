@@ -65,6 +65,19 @@ async def test_a_connection_goes_on_after_the_time_of_grace_where_leaders_have_n
     assert await client.shop.orders.find_one({}) == {"_id": 1}
 
 
+async def test_a_node_that_can_let_nobody_in_tells_drivers_to_leave_it_out(
+    world: World, gateway: GatewayServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its disk is full, or it has lost the others. A driver does not send a write again if its login fails."""
+    await add_user(world, "ada", "root")
+    wire = await Wire.open(gateway.port)
+    assert (await wire.command("admin", hello=1))["ok"]
+    monkeypatch.setattr(world.database("n1").access, "_grace_ms", -1)
+    refused = await wire.command("admin", hello=1)
+    await wire.close()
+    assert not refused["ok"]
+
+
 @pytest.mark.parametrize(("user", "password"), [("ada", "wrong horse"), ("eve", PASSWORD)])
 async def test_nobody_else_gets_in(world: World, connect: Connect, user: str, password: str) -> None:
     await add_user(world, "ada", "root")

@@ -61,6 +61,7 @@ class Greetings:
         self._settings = settings
         self._set = ReplicaSet(database, settings) if settings.replica_set else None
         self._logins = logins
+        self._gate = database.access
         self._wall_ms = database.wall_ms
 
     def rows(self) -> Mapping[str, Row]:
@@ -92,6 +93,10 @@ class Greetings:
         return {"ok": 1.0}
 
     async def hello(self, command: Command) -> Body:
+        if not self._gate.is_open:
+            # A node that can let nobody in must not seem well: drivers would choose it again and again, and they do
+            # not send a write to another node after a login has failed.
+            await self._gate.inform(command.request.deadline_ns)
         role = ROUTER if self._set is None else self._set.role()
         answer: Body = {
             # Clients believe either name: only one is given.
