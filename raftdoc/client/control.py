@@ -116,6 +116,15 @@ def _lower(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
     return {name.lower(): value for name, value in headers}
 
 
+def _is_unavailable(answer: Answer) -> bool:
+    """Return whether a node has done nothing, for a reason that another node may not have."""
+    return (
+        answer.status == http.HTTPStatus.SERVICE_UNAVAILABLE
+        and answer.headers.get("content-type") == PROBLEM_JSON
+        and answer.json().get("outcome") == "not_applied"
+    )
+
+
 class Control:
     """Calls to the nodes of one cluster, all with the same credentials."""
 
@@ -150,14 +159,24 @@ class Control:
         return self._trust.context() if url.startswith("https:") else None
 
     def ask(self, method: str, path: str, body: dict[str, Any] | None = None) -> Answer:
-        """Return the answer of the first node that answers, whatever its status; raises as `call` does."""
+        """Return the answer of the first node that answers, whatever its status; raises as `call` does.
+
+        If a node has done nothing because it is not available, the next one is asked.
+        """
         failure: NodeUnreachable | None = None
+        refusal: Answer | None = None
         data = None if body is None else json.dumps(body).encode()
         for url in self.urls:
             try:
-                return self.call(method, url + path, data, content_type="application/json")
+                answer = self.call(method, url + path, data, content_type="application/json")
             except NodeUnreachable as error:
                 failure = error
+            else:
+                if not _is_unavailable(answer):
+                    return answer
+                refusal = refusal or answer
+        if refusal is not None:
+            return refusal
         assert failure is not None, "parse_nodes takes no empty list"
         raise failure
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftdoc.cli.main import main
-from tests.client.scripted import ScriptedServer, echo, problem, running
+from tests.client.scripted import ScriptedServer, answer, echo, problem, running
 
 
 @pytest.mark.parametrize("command", [["status"], ["add", "n9", "--wait", "0"]])
@@ -20,3 +20,12 @@ async def test_a_cluster_without_a_majority_is_not_taken_for_one_that_does_not_k
     output, errors = capsys.readouterr()
     assert "deadline_exceeded" in errors
     assert "not known" not in output
+
+
+async def test_a_node_that_is_not_available_does_not_keep_a_command_from_the_next_one() -> None:
+    """A node of a locked cluster lets nobody in if its disk is full."""
+    full = ScriptedServer(echo, refuse=lambda request: problem(503, "unavailable"))
+    well = ScriptedServer(echo, refuse=lambda request: answer(200, b'{"members": []}'))
+    async with running(full, well) as (first, second):
+        assert await asyncio.to_thread(main, ["cluster", "status", "--url", first, "--url", second]) == 0
+        assert await asyncio.to_thread(main, ["cluster", "status", "--url", first]) == 1
