@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -192,6 +193,9 @@ def _pause(deadline: float, is_over: Callable[[], bool]) -> bool:
 
 
 def _replace(arguments: argparse.Namespace) -> int:
+    if arguments.old == arguments.node:
+        # It is a member, so it would be removed at once, and nothing would take its place.
+        arguments.command_parser.error(f"{arguments.old} cannot replace itself: NEW needs a name that no node ever had")
     code = _until_member(arguments, arguments.node)
     return code or _change(arguments, "DELETE", f"{MEMBERS}/{quote(arguments.old, safe='')}")
 
@@ -258,6 +262,8 @@ def _refused(answer: Answer) -> int:
 
 
 def _follow(arguments: argparse.Namespace, operation: str) -> int:
+    from raftdoc.client.control import NodeUnreachable
+
     deadline = time.monotonic() + arguments.wait
     shown: list[str] = []
 
@@ -270,8 +276,16 @@ def _follow(arguments: argparse.Namespace, operation: str) -> int:
             shown.append(text)
         return answer.status < BAD_STATUS and progress["state"] == "done"
 
-    if _pause(deadline, is_over):
-        return 0
+    try:
+        if _pause(deadline, is_over):
+            return 0
+    except NodeUnreachable as error:
+        complain(
+            str(error),
+            "the change was begun, and does not need this command. A node stops when it is removed. To see the end, "
+            "run the command again with the --url of another node",
+        )
+        return os.EX_UNAVAILABLE
     complain(f"not finished within {arguments.wait} s; it continues: GET /v1/operations/{operation}")
     return EXIT_BAD_NEWS
 

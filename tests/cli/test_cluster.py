@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftdoc.cli.main import main
-from tests.client.scripted import ScriptedServer, answer, echo, problem, running
+from tests.client.scripted import Received, ScriptedServer, answer, echo, problem, running
 
 
 @pytest.mark.parametrize("command", [["status"], ["add", "n9", "--wait", "0"]])
@@ -29,3 +29,28 @@ async def test_a_node_that_is_not_available_does_not_keep_a_command_from_the_nex
     async with running(full, well) as (first, second):
         assert await asyncio.to_thread(main, ["cluster", "status", "--url", first, "--url", second]) == 0
         assert await asyncio.to_thread(main, ["cluster", "status", "--url", first]) == 1
+
+
+async def test_a_node_is_not_removed_in_favour_of_itself(capsys: pytest.CaptureFixture[str]) -> None:
+    node = ScriptedServer(echo)
+    async with running(node) as (url,):
+        with pytest.raises(SystemExit):
+            await asyncio.to_thread(main, ["cluster", "replace", "n2", "n2", "--url", url])
+    assert not node.received
+    assert "cannot replace itself" in capsys.readouterr().err
+
+
+async def test_a_removal_of_the_node_that_is_asked_does_not_look_like_a_lost_cluster(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async def leave(request: Received, writer: asyncio.StreamWriter) -> None:
+        if request.method == "DELETE":
+            writer.write(answer(202, b'{"operation": "remove-n1"}'))
+        else:
+            writer.transport.abort()
+
+    async with running(ScriptedServer(leave)) as (url,):
+        assert await asyncio.to_thread(main, ["cluster", "remove", "n1", "--url", url]) == 69
+    errors = capsys.readouterr().err
+    assert "the change was begun" in errors
+    assert "is the cluster running" not in errors
