@@ -133,7 +133,7 @@ def damaged_databases(catalog: CatalogMachine, survivors: Iterable[NodeId]) -> l
 
 def correction(catalog: CatalogMachine, survivors: Sequence[NodeId]) -> bytes:
     """Return the payload of the entry that takes lost databases out of the catalog, and says where lost groups begin
-    anew. Empty: none was lost.
+    anew. Empty: none was lost. A database that has lost groups is not backed up any more.
 
     Nobody could do that later: a group has to agree to its end, and to each move. And no node could be removed that a
     lost group still lies on.
@@ -143,6 +143,9 @@ def correction(catalog: CatalogMachine, survivors: Sequence[NodeId]) -> bytes:
         steps += commands.drop_database(database.name), commands.forget_database(database.name, database.group)
     lost = set(lost_groups(catalog, survivors))
     for database in damaged_databases(catalog, survivors):
+        if database.name in catalog.backups:
+            # Safety: else the newest backup is soon one without the lost parts, and a restore takes that one.
+            steps.append(commands.set_backup(database.name, None))
         for group in sorted(lost.intersection((database.group, *database.parts))):
             record = catalog.groups[group]
             steps.append(commands.place_group(group, record.generation, _founders(record, survivors)))

@@ -82,7 +82,7 @@ def _recover(path: Path, survivors: tuple[NodeId, ...], *, is_accepted: bool) ->
     for record in damaged:
         print(
             f"\n{record.name} loses whole parts, which begin anew, empty. Restore it from a backup under another name, "
-            "and delete this one."
+            "and delete this one. If it has a schedule of backups, that ends."
         )
     changed = [plan for plan in todo if plan.is_rewritten]
     if not changed:

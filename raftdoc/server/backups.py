@@ -80,6 +80,9 @@ class ScheduledBackups:
             await self._end(list(self._writers.values()))
 
     def _leads(self, schedule: BackupSchedule) -> bool:
+        if not self._directory.is_current:
+            # Safety: `raftdoc cluster recover` may have ended the schedule, and the catalog has not applied that yet.
+            return False
         record = self._directory.database(schedule.database)
         replica = None if record is None else self._directory.replica_of(record.group)
         return replica is not None and replica.is_leader

@@ -208,7 +208,8 @@ def stopped_node(databases: dict[str, list[tuple[str, ...]]]) -> Any:
 def corrected(node: Any) -> CatalogMachine:
     """Return the catalog after the recovery."""
     payload = correction(node.catalog, SURVIVORS)
-    (outcomes,) = node.catalog.apply([Entry(Index(2), Term(2), EntryKind.COMMANDS, 2, payload)])
+    entry = Entry(Index(node.catalog.applied_index + 1), Term(2), EntryKind.COMMANDS, 2, payload)
+    (outcomes,) = node.catalog.apply([entry])
     assert all(outcome.is_ok for outcome in outcomes), outcomes
     assert not correction(node.catalog, SURVIVORS), "there is nothing left to correct"
     return cast(CatalogMachine, node.catalog)
@@ -247,6 +248,16 @@ def test_a_lost_part_of_a_database_begins_anew_so_that_the_database_can_be_delet
     machine.apply(logs[0])
     assert machine.service is not None
     assert machine.service.span == spans(2)[0]
+
+
+def test_a_database_that_has_lost_a_part_is_not_backed_up_any_more() -> None:
+    """It is to be restored, from its newest backup."""
+    node = stopped_node({"shop": [("n1", "n2", "n4"), ("n2", "n4", "n5")], "kept": [("n1", "n2", "n4")]})
+    steps = [commands.raise_level(2), commands.open_database("shop", GroupId(1))]
+    steps += [commands.set_backup(name, "/backups") for name in ("shop", "kept")]
+    node.catalog.apply([Entry(Index(2), Term(1), EntryKind.COMMANDS, 1, commands.batch(steps, 2))])
+    assert sorted(node.catalog.backups) == ["kept", "shop"]
+    assert list(corrected(node).backups) == ["kept"]
 
 
 def test_parts_of_a_restored_database_follow_a_home_that_begins_anew() -> None:
