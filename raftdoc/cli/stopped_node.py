@@ -234,4 +234,7 @@ def _describe_field(op: int, position: int, field: Any) -> str:
     if isinstance(field, list):
         return f"[{len(field)} items]"
     text = field.decode(errors="replace") if isinstance(field, bytes) else str(field)
+    if isinstance(field, bytes) and (not text.isprintable() or "\N{REPLACEMENT CHARACTER}" in text):
+        # Such as the id of a transaction. Its bytes would break the line, or be commands to the terminal.
+        text = field.hex()
     return text if len(text) <= SHOWN_CHARS_MAX else f"{text[:SHOWN_CHARS_MAX]}... ({len(text)} characters)"

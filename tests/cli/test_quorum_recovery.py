@@ -20,7 +20,7 @@ from raftdoc.cli.quorum_recovery import (
     plans,
     rewrite,
 )
-from raftdoc.cli.stopped_node import open_stopped
+from raftdoc.cli.stopped_node import describe_entry, open_stopped
 from raftdoc.document.place import spans
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Incarnation, Index, NodeId, StoreId, Term, revision
 from raftdoc.raft import Configuration
@@ -311,3 +311,9 @@ def test_inspect_shows_the_voters_that_are_in_force(tmp_path: Path) -> None:
     recovered(tmp_path)
     with open_stopped(tmp_path) as node:
         assert [group.voters for group in node.groups()] == [tuple(SURVIVORS)]
+
+
+def test_inspect_shows_the_id_of_a_transaction_in_hexadecimal() -> None:
+    payload = commands.batch([commands.finish(b"\x01\n\x1b\xff", is_committed=True)])
+    lines = describe_entry(Entry(Index(1), Term(1), EntryKind.COMMANDS, 1, payload)).splitlines()
+    assert lines[1:] == ["    finish 010a1bff, True"]
