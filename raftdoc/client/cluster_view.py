@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.nodes import NodeState, parse_node
+from raftdoc.ids import CATALOG_GROUP
 
 
 class ClusterView(NamedTuple):
@@ -19,6 +20,15 @@ class ClusterView(NamedTuple):
     """Databases of which this node has a replica, and knows no leader."""
     level: int = 0
     """Of the cluster, which says what its nodes know; 0: the node does not say."""
+    is_catalog_leaderless: bool = False
+    """Whether this node knows no leader of the catalog."""
+
+    def can_answer(self, database: str | None) -> bool:
+        """Return whether the node knows the leader that a call needs. None: the call is about the cluster itself."""
+        if database in self.leaderless:
+            return False
+        # The catalog has the databases, the users and the nodes. It also tells of a database that is new to the node.
+        return database in self.leaders or not self.is_catalog_leaderless
 
 
 def view_of(body: Mapping[str, Any]) -> ClusterView | None:
@@ -32,7 +42,12 @@ def view_of(body: Mapping[str, Any]) -> ClusterView | None:
     leaders = {group["database"]: group["leader"] for group in groups if isinstance(group.get("leader"), str)}
     leaderless = frozenset(group["database"] for group in groups if group.get("leader", "") is None)
     level = body.get("level")
-    return ClusterView(cluster_id, members, leaders, leaderless, level if type(level) is int else 0)
+    is_catalog_leaderless = any(
+        group.get("id") == CATALOG_GROUP and group.get("leader", "") is None for group in _dicts(body, "groups")
+    )
+    return ClusterView(
+        cluster_id, members, leaders, leaderless, level if type(level) is int else 0, is_catalog_leaderless
+    )
 
 
 def _node_of(member: Mapping[str, Any]) -> NodeState | None:

@@ -12,7 +12,7 @@ import http
 from typing import Final, TypeAlias
 
 from raftdoc.client.call import Answer, Call, make_call
-from raftdoc.client.cluster_view import view_of
+from raftdoc.client.cluster_view import ClusterView, view_of
 from raftdoc.client.errors import RaftdocError
 from raftdoc.client.lease import Lease
 from raftdoc.client.options import CallOptions
@@ -22,8 +22,8 @@ QUESTION_TIMEOUT_S: Final = 2.0
 FRESH_S: Final = 0.2
 """For how long an answer holds for the next call that waits."""
 
-Health: TypeAlias = frozenset[str] | None
-"""The databases for which a node cannot answer, because it knows no leader; None: it does not say."""
+Health: TypeAlias = ClusterView | bool
+"""The leaders that a node knows, if it is not ready. True: it is ready. False: it does not say."""
 
 
 class Pulse:
@@ -37,21 +37,21 @@ class Pulse:
 
     async def is_felt(self, pool: Pool, database: str | None, patience_s: float) -> bool:
         """Return whether the node says within this time that it can answer for a database, or has just said so."""
-        told_s, health = self._told.get(pool, (float("-inf"), None))
+        told_s, health = self._told.get(pool, (float("-inf"), False))
         if self._loop.time() - told_s < FRESH_S:
-            return health is not None and database not in health
+            return _can_answer(health, database)
         question = self._questions.get(pool)
         if question is None:
             question = self._questions[pool] = self._loop.create_task(self._ask(pool))
         done, _ = await asyncio.wait([question], timeout=patience_s)
-        health = question.result() if done and not question.cancelled() else None
-        return health is not None and database not in health
+        health = question.result() if done and not question.cancelled() else False
+        return _can_answer(health, database)
 
     async def _ask(self, pool: Pool) -> Health:
         try:
             health = await _health_of(pool)
         except RaftdocError:
-            health = None  # whatever the reason, it does not say that it can answer
+            health = False  # whatever the reason, it does not say that it can answer
         finally:
             del self._questions[pool]
         self._told[pool] = self._loop.time(), health
@@ -68,9 +68,13 @@ class Pulse:
 async def _health_of(pool: Pool) -> Health:
     options = CallOptions(timeout_s=QUESTION_TIMEOUT_S)
     if (await probe(pool, make_call("GET", "/readyz", options))).status == http.HTTPStatus.OK:
-        return frozenset()
+        return True
     view = view_of((await probe(pool, make_call("GET", "/v1/cluster", options))).object())
-    return None if view is None else view.leaderless
+    return False if view is None else view
+
+
+def _can_answer(health: Health, database: str | None) -> bool:
+    return health if isinstance(health, bool) else health.can_answer(database)
 
 
 async def probe(pool: Pool, call: Call) -> Answer:

@@ -98,6 +98,26 @@ def test_a_node_that_cannot_answer_is_passed_over_after_two_short_waits(health: 
     assert len(cluster.done) == 2
 
 
+@pytest.mark.parametrize("database", [None, "new"])
+@pytest.mark.parametrize(("health", "asked_count"), [("cut off", 2), ("busy", 1)])
+def test_a_call_that_needs_the_catalog_waits_only_at_a_node_that_knows_its_leader(
+    health: Health, asked_count: int, database: str | None
+) -> None:
+    """A node asks the catalog for what is in no database, and for a database that it has not heard of."""
+    cluster = Cluster()
+
+    async def use(client: AsyncClient) -> None:
+        await warm(client)
+        for node in cluster.nodes:
+            node.asked.clear()
+        cluster.nodes[0].health, cluster.nodes[0].work_s = health, 5.0
+        await client.call("DELETE", "/v1/any", CallOptions(), is_write=True, database=database, node="n1")
+        await check_at_rest(client)
+
+    cluster.run(use)
+    assert sum(len(node.asked) for node in cluster.nodes) == asked_count
+
+
 HEALTHS = st.sampled_from(["well", "hangs", "cut off", "gone"])
 
 

@@ -142,6 +142,7 @@ class Cluster:
     def description(self, node: Node) -> bytes:
         members = [{"id": other.id, "http": other.url} for other in self.nodes]
         groups = [
+            {"id": 0, "database": None, "leader": None if node.health == "cut off" else "n1"},
             {"id": 1, "database": "d", "leader": None if node.health == "cut off" else "n1"},
             {"id": 2, "database": "e", "leader": "n1" if node.health == "well" else None},
         ]
