@@ -74,7 +74,8 @@ class Call(NamedTuple):
         head = f"{self.method} {self.path} HTTP/1.1\r\nHost: {authority}\r\n{authorization}{self.fields}"
         head += f"Raftdoc-Timeout: {timeout_ms}ms\r\n"
         session = self.options.session
-        if session is not None and (token := session.token_for(self.database)):
+        # A write follows all that was answered before it, and nodes refuse it with this header.
+        if session is not None and not self.is_write and (token := session.token_for(self.database)):
             head += f"Raftdoc-Min-Index: {token}\r\n"
         if accepts_packed:
             head += ACCEPT_ENCODING

@@ -157,7 +157,7 @@ class AsyncClient(NamesElsewhere):
 
     async def cluster(self) -> dict[str, Any]:
         """Return members, groups and limits, as one node sees them."""
-        return (await self.call("GET", "/v1/cluster", self._options)).object()
+        return (await self.call("GET", "/v1/cluster", self._options_of_node())).object()
 
     async def request_outcome(self, key: str, *, database: str | None = None) -> dict[str, Any] | None:
         """Return the outcome of the write with this idempotency key, or None if no such write has been decided yet.
@@ -257,7 +257,7 @@ class AsyncClient(NamesElsewhere):
 
     async def whoami(self) -> dict[str, Any]:
         """Return the user of this client, and what he may do. `locked` is False if the cluster has no users."""
-        return (await self.call("GET", "/v1/me", self._options)).object()
+        return (await self.call("GET", "/v1/me", self._options_of_node())).object()
 
     async def users(self) -> list[dict[str, Any]]:
         return (await self.call("GET", path_of("users"), self._options)).member("users", list)
@@ -381,6 +381,10 @@ class AsyncClient(NamesElsewhere):
         if self._topology.level < FIRST_LEVEL or (is_write and not self._client_options.idempotency):
             return None
         return self._lanes.lane(database, options, is_write=is_write)
+
+    def _options_of_node(self) -> CallOptions:
+        """Return the options for what a node answers by itself: it refuses the headers that choose a state."""
+        return self._options.changed({"consistency": "linearizable", "max_staleness_ms": None, "session": None})
 
     async def _change(
         self, method: str, path: str, settings: Mapping[str, Any] | None = None, *, is_repeatable: bool = True

@@ -228,6 +228,33 @@ async def test_calls_of_one_session_ask_for_what_it_has_seen() -> None:
     assert [request.fields.get("raftdoc-consistency") for request in server.received] == [None, "stale", "stale"]
 
 
+async def test_a_write_of_a_session_does_not_ask_for_a_state() -> None:
+    """Nodes refuse a write that has the header."""
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(answer(200, b'{"_id":"a","etag":"1"}', fields=f"Raftdoc-Index: 7:{len(server.received)}\r\n"))
+
+    server = ScriptedServer(act)
+    async with running(server) as urls, AsyncClient(urls) as client:
+        docs = client.database("d").collection("c").with_options(session=client.session())
+        await docs.get("a")
+        await docs.put("a", {})
+        await docs.get("a")
+    assert [request.fields.get("raftdoc-min-index") for request in server.received] == [None, None, "7:2"]
+
+
+async def test_what_a_node_answers_by_itself_is_asked_without_the_consistency_and_the_session_of_the_client() -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(answer(200, b"{}"))
+
+    server, options = ScriptedServer(act), CallOptions(consistency="stale", session=Session())
+    assert options.session is not None
+    options.session.note("7:1")
+    async with running(server) as urls, AsyncClient(urls, call_options=options) as client:
+        await client.whoami()
+    assert not server.received[0].fields.keys() & {"raftdoc-min-index", "raftdoc-consistency"}
+
+
 async def test_a_session_over_very_many_databases_sends_what_concerns_the_call() -> None:
     """A header has no room for all."""
     session = Session()
