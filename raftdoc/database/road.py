@@ -90,6 +90,21 @@ class Road:
             OutcomeUnknown: a write was sent, and its answer is lost: it is not sent again.
             RaftdocError: whatever the operation raises, wherever it was done.
         """
+        known = None if request.part is not None or request.is_sent_on else self._directory.database(database)
+        try:
+            return await self._do_in_database(kind, request, database, arguments)
+        except NotFound as error:
+            if known is None or error.what != "database" or error.outcome != "not_applied":
+                raise
+            # This node may have been away while the database was deleted and created again.
+            newer = await self._places.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
+            if newer.group == known.group:
+                raise
+        return await self._do_in_database(kind, request, database, arguments)
+
+    async def _do_in_database(
+        self, kind: Kind[Result], request: Request, database: str, arguments: tuple[Any, ...]
+    ) -> Result:
         if request.part is None and not request.is_sent_on and self._directory.replica(database) is None:
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
             if record.parts:

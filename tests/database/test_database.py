@@ -390,6 +390,25 @@ async def test_a_database_that_is_made_anew_is_there_on_every_node_at_once(optio
                 assert (await put(world, node, node, 1)).created
 
 
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_a_read_on_a_node_that_has_missed_that_its_database_was_made_anew_finds_the_new_one(
+    options: dict[str, object],
+) -> None:
+    """A MongoDB client takes a missing database for an empty one."""
+    async with World() as world:
+        await world.database("n1").create_database(world.request(), DB, options)
+        await world.until("n3 knows it", lambda: world.processes[NodeId("n3")].directory.database(DB))
+        for other in world.ids[:2]:
+            world.hub.cut(NodeId("n3"), other)
+        await world.database("n1").drop_database(world.request(key="drop"), DB)
+        await world.database("n1").create_database(world.request(key="create"), DB, options)
+        await world.database("n1").create_collection(world.request(key="new"), DB, "new", {})
+        reading = asyncio.ensure_future(world.database("n3").collections(world.request(), DB))
+        await asyncio.sleep(0)
+        world.hub.heal()
+        assert [info.name for info in await reading] == ["new"]
+
+
 async def test_a_drop_that_is_not_finished_in_time_says_that_it_took_effect() -> None:
     async with World(count=5) as world:
         hosts = await create_among_five(world)
