@@ -99,6 +99,18 @@ async def test_a_leader_that_has_lost_the_others_still_lets_in_whom_it_knew(lock
     assert (await locked("GET", "/v1/cluster", on=leader, by="ada", Raftdoc_Timeout="300ms")).status == 200
 
 
+async def test_a_node_that_has_lost_the_others_does_not_call_a_new_token_invalid(locked: Ask, world: World) -> None:
+    alone = follower(world)
+    other = next(node for node in world.ids if node != alone)
+    assert (await locked("GET", "/v1/me", on=alone, by="ada")).status == 200
+    for node in world.ids:
+        if node != alone:
+            world.hub.cut(NodeId(alone), node)
+    token = (await locked("PUT", "/v1/tokens/web", {}, on=other, by="ada")).json()["token"]
+    await world.until("it knows no leader", lambda: world.database(alone).catalog_leader()[0] is None)
+    assert (await locked("GET", "/v1/me", on=alone, by=token)).status == 503
+
+
 @pytest.mark.parametrize("leases", [False])
 async def test_nodes_whose_leaders_have_no_leases_ask_again_when_their_time_of_grace_is_over(
     locked: Ask, world: World, monkeypatch: pytest.MonkeyPatch

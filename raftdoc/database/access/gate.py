@@ -249,6 +249,9 @@ class Gate:
 
     def _by_token(self, access: AccessState, secret: str) -> Identity | None:
         name = self._tokens.get(token_hash(secret))
+        if name is None and self._node.replicas[CATALOG_GROUP].core.leader is None:
+            # The token may be new. After a refusal, its client would not ask a node that knows it.
+            raise NoLeader("this node does not know the token, but has lost the others: ask another one")
         if name is None:
             return None
         token = access.tokens[name]
