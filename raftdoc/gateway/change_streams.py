@@ -128,6 +128,9 @@ class ChangeStream:
         return Batch(documents, is_last, more={"postBatchResumeToken": self._token})
 
     async def _follow(self, command: Command, wait_ms: int) -> None:
+        # A node that has lost the leader says so, and the driver resumes the stream on any node. The first command
+        # waits for a leader instead: after its error, the stream would end.
+        command.request.asks_once = command.name == "getMore"
         try:
             told = await self._database.follow(command.request, self._name, self._scope, self._since, wait_ms=wait_ms)
         except (Compacted, DatabaseReplaced) as error:

@@ -14,12 +14,15 @@ from world import World
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.database import Database
 from raftdoc.database.feeds.batches import Event
+from raftdoc.database.feeds.feeds import Feeds
 from raftdoc.database.feeds.token import Reached
 from raftdoc.errors import NoLeader
 from raftdoc.gateway import change_streams
 from raftdoc.gateway.change_streams import cluster_time
 from raftdoc.gateway.differences import difference
+from raftdoc.gateway.server import GatewayServer
 from raftdoc.ids import REVISION_ORDINAL_BITS, NodeId
+from tests.gateway.wire import Wire
 
 from .users import PASSWORD, add_user
 
@@ -238,3 +241,20 @@ def test_an_object_is_told_as_a_whole_if_paths_would_make_another_one(old: Any, 
 
 def test_a_name_with_a_dot_that_has_not_changed_leaves_the_paths_as_they_are() -> None:
     assert difference({"a": {"x.y": 1, "n": 1}}, {"a": {"x.y": 1, "n": 2}}) == ({"a.n": 2}, [])
+
+
+async def test_a_stream_on_a_node_that_has_lost_the_leader_is_told_to_resume(
+    gateway: GatewayServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else its reader would hear nothing for ten minutes, while other nodes have changes."""
+
+    def lose(*_: object) -> None:
+        raise NoLeader("this node has lost the leader")
+
+    wire = await Wire.open(gateway.port)
+    opened = await wire.command(aggregate="orders", pipeline=[{"$changeStream": {}}], cursor={})
+    monkeypatch.setattr(Feeds, "_check_contact", lose)
+    asking = wire.command(getMore=bson.Int64(opened["cursor"]["id"]), collection="orders", maxTimeMS=1)
+    answer = await asyncio.wait_for(asking, 10)
+    assert (answer["codeName"], answer["errorLabels"]) == ("HostUnreachable", ["ResumableChangeStreamError"])
+    await wire.close()
