@@ -5,7 +5,7 @@ A facade over the parts that do the work; nothing is decided here.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from functools import partial
 from random import Random
 from typing import TypeVar
@@ -67,7 +67,7 @@ from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk import Bulk
-from raftdoc.database.writes.bulk_writes import BulkWrites
+from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, BulkWrites
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
 from raftdoc.errors import InvalidRequest, NoLeader, RaftdocError, Unfinished
@@ -81,6 +81,7 @@ from raftdoc.query.rules.rules import check_options, new_options
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import NodeRecord
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
+from raftdoc.statemachine.update_steps import Mode
 
 Found = TypeVar("Found")
 
@@ -138,7 +139,8 @@ class Database:
         bulk, bulk_writes = Bulk(directory, router, places), BulkWrites(self._writes)
         bulks = PartBulks(places, home, bulk, bulk_writes, JoinedBulks(over_groups, router))
         self.create_documents = bulks.create
-        self.write_bulk = bulks.write
+        self._bulks = bulks
+        self._places = places
         self.commit_transaction = Transactions(self._writes, places, over_groups).commit
         self.get_document = self._reads.get
         self.put_document = self._writes.put
@@ -191,12 +193,20 @@ class Database:
     async def create_document(
         self, request: Request, database: str, collection: str, id: DocumentId, document: bytes
     ) -> Outcome:
-        return await self._writes.create(request, database, collection, id, document)
+        create = partial(self._writes.create, request, database, collection, id, document)
+        return await self._places.in_newest(request, database, create)
+
+    async def write_bulk(
+        self, request: Request, database: str, collection: str, items: Sequence[BulkItem], *, mode: Mode, bytes_max: int
+    ) -> BulkResult:
+        write = partial(self._bulks.write, request, database, collection, items, mode=mode, bytes_max=bytes_max)
+        return await self._places.in_newest(request, database, write)
 
     async def delete_document(
         self, request: Request, database: str, collection: str, id: DocumentId, *, if_match: int | None
     ) -> Outcome:
-        return await self._writes.delete(request, database, collection, id, if_match=if_match)
+        delete = partial(self._writes.delete, request, database, collection, id, if_match=if_match)
+        return await self._places.in_newest(request, database, delete)
 
     async def list_documents(
         self, request: Request, database: str, collection: str, *, after: bytes | None, limit: int

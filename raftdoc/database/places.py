@@ -9,7 +9,8 @@ not have (`Moved`); a collection of which it has learned nothing is an ordinary 
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple, TypeVar
 
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.requests import Request
@@ -23,6 +24,8 @@ from raftdoc.statemachine.catalog_machine import DatabaseRecord
 from raftdoc.statemachine.service import PLAIN, Spread
 
 LEARNED_MAX: Final = 10_000
+
+T = TypeVar("T")
 
 
 class Place(NamedTuple):
@@ -124,6 +127,22 @@ class Places:
         if record is None:
             raise NotFound("database", database)
         return record
+
+    async def in_newest(self, request: Request, database: str, act: Callable[[], Awaitable[T]]) -> T:
+        """Do an operation. Do it again if its database is gone, and another one has the name.
+
+        This node may have been away while the database was deleted and created again.
+        """
+        known = None if request.part is not None or request.is_sent_on else self._directory.database(database)
+        try:
+            return await act()
+        except NotFound as error:
+            if known is None or error.what != "database" or error.outcome != "not_applied":
+                raise
+            newer = await self.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
+            if newer.group == known.group:
+                raise
+        return await act()
 
     async def has_parts(self, database: str, deadline_ns: int) -> bool:
         """Return whether a database has several groups. Raises NotFound as `find` does."""

@@ -15,6 +15,7 @@ This loop repeats what certainly did not happen, as that of `router` does for co
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -90,17 +91,8 @@ class Road:
             OutcomeUnknown: a write was sent, and its answer is lost: it is not sent again.
             RaftdocError: whatever the operation raises, wherever it was done.
         """
-        known = None if request.part is not None or request.is_sent_on else self._directory.database(database)
-        try:
-            return await self._do_in_database(kind, request, database, arguments)
-        except NotFound as error:
-            if known is None or error.what != "database" or error.outcome != "not_applied":
-                raise
-            # This node may have been away while the database was deleted and created again.
-            newer = await self._places.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
-            if newer.group == known.group:
-                raise
-        return await self._do_in_database(kind, request, database, arguments)
+        act = partial(self._do_in_database, kind, request, database, arguments)
+        return await self._places.in_newest(request, database, act)
 
     async def _do_in_database(
         self, kind: Kind[Result], request: Request, database: str, arguments: tuple[Any, ...]

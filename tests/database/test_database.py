@@ -10,6 +10,7 @@ from world import World
 from raftdoc.cluster.view import ClusterView
 from raftdoc.database.catalog import Catalog
 from raftdoc.database.requests import Request
+from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import (
     DeadlineExceeded,
     DuplicateKey,
@@ -25,6 +26,7 @@ from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
+from raftdoc.statemachine.update_steps import Mode, insert
 
 DB, COLLECTION = "shop", "orders"
 TURNS = 50
@@ -391,7 +393,7 @@ async def test_a_database_that_is_made_anew_is_there_on_every_node_at_once(optio
 
 
 @pytest.mark.parametrize("options", [{}, {"parts": 2}])
-async def test_a_read_on_a_node_that_has_missed_that_its_database_was_made_anew_finds_the_new_one(
+async def test_a_request_on_a_node_that_has_missed_that_its_database_was_made_anew_finds_the_new_one(
     options: dict[str, object],
 ) -> None:
     """A MongoDB client takes a missing database for an empty one."""
@@ -404,9 +406,16 @@ async def test_a_read_on_a_node_that_has_missed_that_its_database_was_made_anew_
         await world.database("n1").create_database(world.request(key="create"), DB, options)
         await world.database("n1").create_collection(world.request(key="new"), DB, "new", {})
         reading = asyncio.ensure_future(world.database("n3").collections(world.request(), DB))
+        item = BulkItem("a", insert("a", b'{"_id":"a"}'), None, 11)
+        writing = asyncio.gather(
+            world.database("n3").write_bulk(world.request(), DB, "new", [item], mode=Mode.ORDERED, bytes_max=100),
+            world.database("n3").create_document(world.request(), DB, "new", "b", b'{"_id":"b"}'),
+        )
         await asyncio.sleep(0)
         world.hub.heal()
         assert [info.name for info in await reading] == ["new"]
+        await writing
+        assert (await world.database("n1").collection_info(world.request(), DB, "new")).document_count == 2
 
 
 async def test_a_drop_that_is_not_finished_in_time_says_that_it_took_effect() -> None:
