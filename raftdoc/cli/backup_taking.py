@@ -393,17 +393,6 @@ class Taking:
         indexes = [each.partition(":") for each in answer.fields["Raftdoc-Index"].split(",")]
         return {self._places[group]: ((int(index) + 1) << REVISION_ORDINAL_BITS) - 1 for group, _, index in indexes}
 
-    async def has_told(self, end: End) -> bool:
-        """Return whether the feed has told everything up to a state.
-
-        Over parts, its position is that of home only: what a part has may still be to come.
-        """
-        if HOME not in end.positions:
-            return True
-        rest = Taking(self._client, self._database, token=self.token)
-        async with aclosing(rest.records(until=end.state)) as records:
-            return (await anext(records)).operation == "end"
-
     async def cluster_id(self) -> str:
         return (await self._client.call("GET", "/v1/cluster", self._options)).member("cluster_id", str)
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftdoc.cli.commands import (
@@ -34,31 +36,28 @@ DESCRIPTION = """\
   raftdoc copy shop shop --url http://10.0.0.1:8101 --to http://10.1.0.1:8101 --follow
 
 The new database has documents, options and indexes as of one moment. It gets its name when it was read back and
-compared. With --follow the copy goes on with what changes, until Ctrl-C. So an application can move to another cluster
-with a pause of seconds: stop its writes, wait until the copy is `up to date` as of a later moment, end the copy, and
-start it there.
+compared. If the command is broken off, run it again: it goes on.
+
+With --follow the copy goes on with what changes. Ctrl-C or SIGTERM ends that: the copy gets the last changes, is
+compared again, and only then gets its name. So an application can move to another cluster with a short pause: stop its
+writes, press Ctrl-C, wait for exit code 0, and start the application there.
 
 If the cluster of --to is locked, run `raftdoc login --url URL` for it first: --user and RAFTDOC_TOKEN are only for the
-cluster that the database comes from. A login ends after twelve hours, and a copy that follows cannot go on after that.
-For a longer one, use tokens: `raftdoc login --help` says where that of the other cluster goes.
+cluster that the database comes from. A login ends after twelve hours: then log in and run the command again. To follow
+for longer, use tokens: `raftdoc login --help` says where that of the other cluster goes.
 
 Exit code 0: it is copied. 1: a cluster refused, or the copy differs.
 """
 BATCH_RECORDS: Final = 4000
 BATCH_BYTES: Final = 4 << 20
-PATIENCE_S: Final = 0.2
-"""A feed that says nothing for so long is asked whether there is more."""
-HOLD_S: Final = 1.0
-"""How long a copy that follows collects changes while they come without a pause."""
+ROUND_S: Final = 1.0
+"""How long a copy that follows waits before it asks for the next changes."""
 NOTE_S: Final = 5.0
 """How long one has to wait at least between two notes of how far a copy has come."""
-NEAR_S: Final = 60.0
-"""A copy that follows gets its name when it is so near to its database."""
-LOOK_S: Final = 5.0
-"""How often a copy that follows looks up the indexes and the options of the collections."""
 RENAME: Final = "rename"
 REMAKING: Final = frozenset({"drop", RENAME})
 """Another collection has the name then, in the copy without what it has to have."""
+ENDING: Final = (signal.SIGINT, signal.SIGTERM)
 GONE: Final = frozenset({"compacted", "database_replaced", "invalid_cursor"})
 """What follows the last note cannot be had."""
 
@@ -120,6 +119,10 @@ class Batch(list["Record"]):
     def is_full(self) -> bool:
         return len(self) >= BATCH_RECORDS or self.byte_count >= BATCH_BYTES
 
+    @property
+    def ends_with_rename(self) -> bool:
+        return bool(self) and self[-1].operation == RENAME
+
 
 async def _copy(arguments: argparse.Namespace, progress: Progress) -> None:
     from raftdoc.cli.new_database import NewDatabase
@@ -132,15 +135,11 @@ async def _copy(arguments: argparse.Namespace, progress: Progress) -> None:
         AsyncClient(urls_of(there), options_of(there)) as target,
     ):
         await _check_login(target, there)
-        new = NewDatabase(target, arguments.name)
+        new, until = NewDatabase(target, arguments.name), _until_signal if arguments.follow else None
         try:
-            taking, count = await fill(
-                source, arguments.database, new, progress, arguments.parts, is_followed=arguments.follow
-            )
+            count = await fill(source, arguments.database, new, progress, arguments.parts, follow_until=until)
             progress.say("")
             tell(f"{arguments.name}: {counted(count, 'document')}, as {arguments.database} was a moment ago")
-            if arguments.follow:
-                await follow(taking, new, progress)
         except LoginRequired:
             # The login of either cluster may have ended meanwhile.
             await _check_login(target, there)
@@ -157,6 +156,20 @@ async def _check_login(client: AsyncClient, arguments: argparse.Namespace) -> No
         raise CannotRun(refusal(arguments, error)) from None
 
 
+def _until_signal() -> asyncio.Event:
+    """Return an event that the next SIGINT or SIGTERM sets. One more breaks the command off."""
+    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+
+    def end() -> None:
+        ended.set()
+        for number in ENDING:
+            loop.remove_signal_handler(number)
+
+    for number in ENDING:
+        loop.add_signal_handler(number, end)
+    return ended
+
+
 async def fill(
     client: AsyncClient,
     database: str,
@@ -164,18 +177,44 @@ async def fill(
     progress: Progress,
     parts: int | None = None,
     *,
-    is_followed: bool = False,
-) -> tuple[Taking, int]:
-    """Copy a database as of one moment; return what reads it, and the number of its documents.
+    follow_until: Callable[[], asyncio.Event] | None = None,
+) -> int:
+    """Copy a database as of one moment, and give the copy its name; return the number of its documents.
 
-    With `is_followed`, the copy also gets what has changed since then, because it is to go on with that.
-
-    An attempt that was broken off goes on, if the changes since then are still kept. One into parts begins anew when a
-    collection is renamed.
+    `follow_until` is called when the copy has all documents. The copy then follows until that event is set.
 
     Raises:
         ArchiveFault: the new database does not hold what was sent.
         RaftdocError: of either cluster.
+    """
+    copy = await _first_copy(client, database, new, progress, parts)
+    if follow_until is not None:
+        ended = follow_until()
+        progress.say("")
+        tell(f"{new.stored_name}: {counted(copy.document_count, 'document')}. Ctrl-C makes it {new.name}")
+        try:
+            await follow(copy, ended)
+            progress.say("")
+            tell("the copy gets the last changes and is compared. Another Ctrl-C breaks that off")
+            await copy.make_equal()
+        except BaseException:
+            progress.say("")
+            complain(f"the copy is still {new.stored_name}: if you run the command again, it goes on")
+            raise
+    await new.keep_changes(copy.changes)
+    # Safety: from now on nodes delete what is due. Earlier, they would go by dates and indexes that the database has
+    # changed since, and the feed does not tell those documents again.
+    await new.publish()
+    return copy.document_count
+
+
+async def _first_copy(
+    client: AsyncClient, database: str, new: NewDatabase, progress: Progress, parts: int | None
+) -> Copy:
+    """Return a copy that is equal to a state of the database.
+
+    An attempt that was broken off goes on, if the changes since then are still kept. One into parts begins anew when a
+    collection is renamed.
     """
     from raftdoc.cli.backup_taking import Taking
     from raftdoc.cli.new_database import CannotFollow
@@ -193,14 +232,14 @@ async def fill(
             count = max(1, len(end.positions) - 1) if parts is None else parts
             highest = max(end.positions.values())
             await new.create(highest >> REVISION_ORDINAL_BITS, state._asdict(), end.collections, count)
+        elif left.last:
+            # What was stored behind it may have been deleted since: the feed only tells what is there now.
+            await new.cut_back(*left.last)
+        copy = Copy(client, left or state, new, progress)
         try:
             async with new:
-                taking, count = await _fill(client, left or state, new, progress)
-                if is_followed:
-                    await _catch_up(taking, new, progress)
-                    await new.postpone_uploads()
-                await new.publish()
-                return taking, count
+                await copy.make_equal()
+            return copy
         except CannotFollow as error:
             reason = str(error)
         except RaftdocError as error:
@@ -211,60 +250,103 @@ async def fill(
         left = None
 
 
-async def _fill(client: AsyncClient, state: State, new: NewDatabase, progress: Progress) -> tuple[Taking, int]:
-    from raftdoc.backup.manifest import WHOLE
-    from raftdoc.cli.backup_taking import End, Taking, read_checksums
-    from raftdoc.statemachine.checksum import SEPARATOR
+class Copy:
+    """Does in a new database what a feed tells, and notes how far that has come."""
 
-    taking = Taking(client, state.database, token=state.token)
-    new.options_of = taking.options_of
-    checksums: dict[str, str] = {}
+    def __init__(self, client: AsyncClient, state: State, new: NewDatabase, progress: Progress) -> None:
+        self._client = client
+        self._state = state
+        self.new = new
+        self.progress = progress
+        self._noted = state
+        self._noted_s = time.monotonic()
+        self.taking = self._read_anew()
+        self.record_count = 0
+        self.document_count = 0
+        """Of the moment that was compared last."""
+        self.changes: dict[str, Any] | None = None
+        """The settings of the change log then."""
 
-    async def find_end() -> End:
-        nonlocal checksums
-        end = await taking.end()
-        answer = await read_checksums(client, state.database, is_live=True)
-        checksums = answer.member("checksums", dict)
-        return end._replace(state=answer.fields["Raftdoc-Index"])
+    def _read_anew(self) -> Taking:
+        from raftdoc.cli.backup_taking import Taking
 
-    if state.last:
-        # What was stored behind it may have been deleted since: the feed only tells what is there now.
-        await new.cut_back(*state.last)
-    end = await find_end() if state.has_all else None
-    batch = Batch()
-    count, noted_s = 0, time.monotonic()
-    async for record in taking.records_until(end, find_end):
-        # Everything else may be done twice. So there is a note before a rename, and one behind it.
-        is_at_rename = RENAME in (getattr(record, "operation", ""), batch[-1].operation if batch else "")
-        if isinstance(record, End) or batch.is_full or is_at_rename:
-            await new.take(batch)
-            count += len(batch)
-            progress.show(count)
-            told = [each for each in batch if each.is_of_snapshot]
-            last = (told[-1].collection, told[-1].id) if told else state.last
-            # The token is that of the record before this one.
-            state = state._replace(token=taking.token, last=last if end is None else None, has_all=end is not None)
-            # The documents of several parts come side by side: nobody could tell which ones are behind a note.
-            is_in_order = end is not None or (bool(batch) and batch[-1].place == WHOLE)
-            if is_at_rename or (is_in_order and time.monotonic() - noted_s >= NOTE_S):
-                await new.note(state._asdict())
-                noted_s = time.monotonic()
-            batch = Batch()
-        if isinstance(record, End):
-            end = record
-        else:
-            batch.append(record)
-            if end is not None and record.operation in REMAKING:
-                end = _remade(end, record)
-    await new.take(batch)
-    assert end is not None, "a feed ended"
-    progress.say("comparing")
-    await new.check(checksums)
-    # The feed does not tell of a collection that went before it had come to its documents.
-    await new.drop_others(checksums.keys())
-    await new.complete(end.collections, progress)
-    await new.keep_changes(end.changes)
-    return taking, sum(int(checksum.split(SEPARATOR)[1]) for checksum in checksums.values())
+        taking = Taking(self._client, self._state.database, token=self._state.token)
+        self.new.options_of = taking.options_of
+        return taking
+
+    async def make_equal(self) -> None:
+        """Bring the copy to the state that the database has now, and compare the documents of both.
+
+        Raises:
+            ArchiveFault: they differ.
+        """
+        from raftdoc.cli.backup_taking import read_checksums
+        from raftdoc.statemachine.checksum import SEPARATOR
+
+        checksums: dict[str, str] = {}
+        # It asks only once for the settings of the change log.
+        self.taking = self._read_anew()
+
+        async def find_end() -> End:
+            nonlocal checksums
+            end = await self.taking.end()
+            answer = await read_checksums(self._client, self._state.database, is_live=True)
+            checksums = answer.member("checksums", dict)
+            return end._replace(state=answer.fields["Raftdoc-Index"])
+
+        end = await self.take_until(await find_end() if self._state.has_all else None, find_end)
+        self.progress.say("comparing")
+        await self.new.check(checksums)
+        # The feed does not tell of a collection that went before it had come to its documents.
+        await self.new.drop_others(checksums.keys())
+        # The next attempt must not send old documents again: the rules that come now may refuse them.
+        await self._note()
+        await self.new.complete(end.collections, self.progress)
+        self.document_count = sum(int(checksum.split(SEPARATOR)[1]) for checksum in checksums.values())
+        self.changes = end.changes
+
+    async def take_until(self, end: End | None, find_end: Callable[[], Awaitable[End]] | None = None) -> End:
+        """Do what the feed tells up to an end, and return that: see `Taking.records_until`."""
+        from raftdoc.cli.backup_taking import End
+
+        batch = Batch()
+        async for record in self.taking.records_until(end, find_end):
+            # Everything else may be done twice. So there is a note before a rename, and one behind it.
+            is_rename = not isinstance(record, End) and record.operation == RENAME
+            if isinstance(record, End) or batch.is_full or is_rename or batch.ends_with_rename:
+                # The token is that of the record before this one.
+                await self._take(batch, has_all=end is not None, is_before_rename=is_rename)
+                batch = Batch()
+            if isinstance(record, End):
+                end = record
+            else:
+                batch.append(record)
+                if end is not None and record.operation in REMAKING:
+                    end = _remade(end, record)
+        assert end is not None, "a feed ended"
+        await self._take(batch, has_all=True)
+        return end
+
+    async def _take(self, batch: Batch, *, has_all: bool, is_before_rename: bool = False) -> None:
+        from raftdoc.backup.manifest import WHOLE
+
+        await self.new.take(batch)
+        if batch:
+            self.record_count += len(batch)
+            self.progress.show(self.record_count)
+        told = [each for each in batch if each.is_of_snapshot]
+        last = (told[-1].collection, told[-1].id) if told else self._state.last
+        self._state = self._state._replace(token=self.taking.token, last=None if has_all else last, has_all=has_all)
+        # The documents of several parts come side by side: nobody could tell which ones are behind a note.
+        is_in_order = has_all or (bool(batch) and batch[-1].place == WHOLE)
+        if is_before_rename or batch.ends_with_rename or (is_in_order and time.monotonic() - self._noted_s >= NOTE_S):
+            await self._note()
+
+    async def _note(self) -> None:
+        # Each note is a write to the catalog, and a database may be quiet for days.
+        if self._state != self._noted:
+            await self.new.note(self._state._asdict())
+            self._noted, self._noted_s = self._state, time.monotonic()
 
 
 def _remade(end: End, record: Record) -> End:
@@ -281,104 +363,38 @@ def _remade(end: End, record: Record) -> End:
     return end._replace(collections=tuple(named.values()))
 
 
-async def _catch_up(taking: Taking, new: NewDatabase, progress: Progress) -> None:
-    """Do what has changed since the moment that was copied, until little is left.
+async def follow(copy: Copy, ended: asyncio.Event) -> None:
+    """Bring a copy from one state of its database to the next, until `ended` is set.
 
-    Comparing and indexing may take hours, and the copy must not have its name yet. With a name, it deletes what is due
-    by its old documents and indexes.
+    The feed tells nothing of indexes and rules. They are looked up with each state, and follow behind its documents.
     """
-    from raftdoc.backup.records import Record
+    from raftdoc.backup.manifest import shown_time
 
-    progress.say("catching up")
-    took_s = NEAR_S
-    while took_s >= NEAR_S:
-        began_s = time.monotonic()
-        batch, end = Batch(), await taking.end()
-        async for record in taking.records_until(end):
-            assert isinstance(record, Record), record
-            if record.operation == RENAME:
-                # An attempt that goes on from the last note would do it twice: the next one has to begin anew.
-                await new.note({"token": ""})
-            batch.append(record)
-            if batch.is_full:
-                await _send(new, batch)
-                batch = Batch()
-        await _send(new, batch)
-        await new.align(end.collections)
-        took_s = time.monotonic() - began_s
-
-
-async def follow(taking: Taking, new: NewDatabase, progress: Progress) -> None:
-    """Do in the copy what changes in the database, for ever.
-
-    The feed tells nothing of indexes and rules. They are looked up, and follow when the feed has come as far. That must
-    not wait for a pause of the writes: an index that the database has dropped may delete documents in the copy.
-    """
-    from raftdoc.backup.manifest import HOME, shown_time
-
-    batch = Batch()
-    began_s = 0.0
-    is_told, is_built = False, True
-    written_ms = told_ms = 0
     known: End | None = None
-    """What the copy is like."""
-    ahead: End | None = None
-    """What it has to be like."""
-    looked_s, is_of_pause = time.monotonic(), False
-    async for record in taking.records(patience_s=PATIENCE_S):
-        is_pause = record.operation == "token"
-        if not is_pause:
-            began_s = began_s if batch else time.monotonic()
-            batch.append(record)
-            is_told, written_ms = False, max(written_ms, record.time_ms)
-            if not batch.is_full and time.monotonic() - began_s < HOLD_S:
-                continue
-        if await _send(new, batch):
-            known = ahead = None
-        batch = Batch()
-        if ahead is None:
-            if (is_pause and not is_told) or time.monotonic() - looked_s >= LOOK_S:
-                ahead, looked_s, is_of_pause = await taking.end(known), time.monotonic(), is_pause
-        elif (HOME in ahead.positions or record.position >= ahead.position) and await taking.has_told(ahead):
-            is_other = known is None or _forms(known) != _forms(ahead)
-            known, ahead = ahead, None
-            if not (is_pause and is_of_pause):
-                # The changes must not wait for the build of an index, and the user waits for a later moment.
-                if is_other:
-                    await new.align(known.collections)
-                    is_built = False
-                continue
-            if is_other or not is_built:
-                await new.complete(known.collections, progress)
+    is_built, is_told = True, False
+    while not ended.is_set():
+        count = copy.record_count
+        end = await copy.take_until(await copy.taking.end(known))
+        if known is None or _forms(known) != _forms(end) or copy.new.has_lifted:
+            await copy.new.align(end.collections)
+            is_built = False
+        # Moments are shown in whole seconds, so the one that is told has to be a round behind the last change.
+        if copy.record_count > count:
+            copy.progress.say(f"following, as of {shown_time(end.time_ms)}")
+            is_told = False
+        else:
+            # Changes must not wait for the build of an index.
+            if not is_built:
+                await copy.new.complete(end.collections, copy.progress)
                 is_built = True
-            news = f"up to date as of {shown_time(known.time_ms)}"
-            # Only a terminal shows the progress. A log needs a line with a moment after the last write too.
-            if is_told and told_ms > written_ms:
-                progress.say(news)
-            else:
-                progress.say("")
+            news = f"up to date as of {shown_time(end.time_ms)}"
+            copy.progress.say(news if is_told else "")
+            if not is_told:
                 tell(news)
-                is_told, told_ms = True, known.time_ms
-
-
-async def _send(new: NewDatabase, batch: Sequence[Record]) -> bool:
-    """Do what records say; return whether indexes or rules have to be looked up anew."""
-    from raftdoc.cli.new_database import Refused, Rule, postponed
-
-    left: Sequence[Record] = list(map(postponed, batch))
-    lifted: set[Rule] = set()
-    while True:
-        try:
-            await new.send(left)
-            return bool(lifted) or any(record.operation in REMAKING for record in batch)
-        except Refused as refusal:
-            if refusal.rule is None or refusal.rule in lifted:
-                raise
-            # The database took them, so it did not have this rule then. Its rules of now must wait for the feed: they
-            # may refuse the documents too, or belong to another collection that has got the name.
-            await new.lift(refusal.rule)
-            lifted.add(refusal.rule)
-            left = refusal.records
+                is_told = True
+        known = end
+        with suppress(TimeoutError):
+            await asyncio.wait_for(ended.wait(), ROUND_S)
 
 
 def _forms(end: End) -> list[tuple[object, ...]]:

@@ -1,7 +1,7 @@
 """A database that is being filled with the documents of an earlier one, or of one elsewhere.
 
-It has its name only when it holds all that it has to. Until then it is called NAME.restoring, and nobody else uses it.
-The cluster has a note of how far it has come, so that another attempt goes on there.
+It has its name only when it holds all that it has to. Until then it is called NAME.restoring, nobody else uses it,
+and nothing expires in it. The cluster has a note of how far it has come, so that another attempt goes on there.
 """
 
 from __future__ import annotations
@@ -25,11 +25,9 @@ from raftdoc.cli.backup_taking import RESTORING, definition_of, read_checksums
 from raftdoc.cli.commands import complain, first_fault
 from raftdoc.cli.progress import Progress
 from raftdoc.client.options import CallOptions
-from raftdoc.database.files.layout import UPKEEP
 from raftdoc.document import check_id, id_key
 from raftdoc.errors import TooLarge
-from raftdoc.limits import NAME_LENGTH_MAX, NS_PER_MS
-from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.query.rules.rules import SPREADING
 from raftdoc.statemachine.checksum import Checksum
 
@@ -48,8 +46,6 @@ VIOLATION: Final = "schema_violation"
 PASSING: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT})
 """Of a line of a bulk that has met a change of the leader, or a busy node: nothing is wrong with its document."""
 ONE_PART_ONLY: Final = "one_part_only"
-UPLOAD_KEPT_MS: Final = 30 * 24 * 3600 * 1000
-"""How long a copy that follows keeps the chunks of an upload of which it hears nothing more."""
 
 
 class CannotFollow(ArchiveFault):
@@ -102,6 +98,8 @@ class NewDatabase:
         """
         self._made: set[str] = set()
         """The collections that are known to be there."""
+        self.has_lifted = False
+        """A schema or an index was taken away since the last `align`."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -243,8 +241,23 @@ class NewDatabase:
     async def take(self, records: Sequence[Record]) -> None:
         """Do what a feed tells, in its order."""
         for is_of_snapshot, run in groupby(records, key=attrgetter("is_of_snapshot")):
-            store = self.add if is_of_snapshot else self.send
+            store = self.add if is_of_snapshot else self._send_lifting
             await store(list(run))
+
+    async def _send_lifting(self, batch: Sequence[Record]) -> None:
+        """Do what records say, and take away the rules that refuse them."""
+        lifted: set[Rule] = set()
+        while True:
+            try:
+                return await self.send(batch)
+            except Refused as refusal:
+                if refusal.rule is None or refusal.rule in lifted:
+                    raise
+                # The database took them, so it did not have this rule then. Its rules of now must wait for the feed:
+                # they may refuse the documents too, or belong to another collection that has got the name.
+                await self._lift(refusal.rule)
+                lifted.add(refusal.rule)
+                batch = refusal.records
 
     async def send(self, batch: Sequence[Record]) -> None:
         """Do what records say: for each document only the last one, so their order no longer matters.
@@ -437,16 +450,15 @@ class NewDatabase:
             )
             if ruling != known:
                 await self._send_call("PATCH", path, orjson.dumps({"schema": None} | ruling))
-            indexes = {index["name"]: index for index in await self._indexes(collection.name)}
             left = {
                 # One that could not be built may be possible now.
-                name: None if index["state"] == "failed" else orjson.dumps(definition_of(index))
-                for name, index in indexes.items()
+                index["name"]: None if index["state"] == "failed" else orjson.dumps(definition_of(index))
+                for index in await self._indexes(collection.name)
             }
             # As JSON, because the order of the fields counts.
             missing = [index for index in collection.indexes if left.pop(index["name"], None) != orjson.dumps(index)]
             for name in [*left, *(index["name"] for index in missing)]:
-                await self._drop_index(collection.name, name, indexes.get(name, {}))
+                await self._delete(f"{path}/indexes/{name}")
             try:
                 for index in missing:
                     await self._send_call("POST", f"{path}/indexes", orjson.dumps(index))
@@ -455,41 +467,21 @@ class NewDatabase:
                     raise
                 detail = f"{collection.name} has got a unique index, which a copy with several parts cannot have"
                 raise CannotFollow(detail) from None
+        self.has_lifted = False
         return differing
 
-    async def lift(self, rule: Rule) -> None:
+    async def _lift(self, rule: Rule) -> None:
         """Take a schema or an index away, until `align` brings it back."""
+        self.has_lifted = True
         if rule.index_name is None:
             await self._send_call("PATCH", f"/collections/{rule.collection}", b'{"schema":null}')
-        for index in await self._indexes(rule.collection):
-            if index["name"] == rule.index_name:
-                await self._drop_index(rule.collection, index["name"], index)
-
-    async def _drop_index(self, collection: str, name: str, definition: Mapping[str, Any]) -> None:
-        await self._delete(f"/collections/{collection}/indexes/{name}")
-        # Nothing expires in a database before it has its name.
-        if "expire_after_s" in definition and self.stored_name == self.name:
-            complain(
-                f"the index {name} of {collection} was dropped or changed. Until now it deleted expired "
-                "documents in the copy, also those that the database keeps: if you need them, copy it again"
-            )
+        else:
+            await self._delete(f"/collections/{rule.collection}/indexes/{rule.index_name}")
 
     async def keep_changes(self, settings: Mapping[str, Any] | None) -> None:
         """Have the change log stay on with these settings; None: it goes on and off with its readers."""
         if settings is not None:
             await self._send_call("PATCH", "", orjson.dumps({"changes": settings}))
-
-    async def postpone_uploads(self) -> None:
-        """Do with the notes of uploads that are there already what `postponed` does with one that comes."""
-        from raftdoc.client.errors import missing_is_answer
-
-        path, uploads = f"/collections/{UPKEEP}", {"filter": {"$expr": {"$eq": ["$_id", "$files_id"]}}}
-        with missing_is_answer("collection_not_found"):
-            if orjson.loads(await self._send_call("POST", f"{path}/count", orjson.dumps(uploads)))["count"]:
-                # An attempt that went on from here would find that the notes differ: the next one has to begin anew.
-                await self.note({"token": ""})
-                update = uploads | {"update": {"$set": _much_later()}, "multi": True}
-                await self._send_call("POST", f"{path}/update", orjson.dumps(update))
 
     async def _indexes(self, collection: str) -> list[dict[str, Any]]:
         path = f"{self._path}/collections/{collection}/indexes"
@@ -513,24 +505,6 @@ class NewDatabase:
                 raise
             raise error_of_problem(error.status, error.problem) from None
         return answer.body
-
-
-def postponed(record: Record) -> Record:
-    """Return a record for a copy that follows: the note of an upload is due much later there.
-
-    The upload renews its note only in the database. While the command stalls, the nodes of the copy would delete the
-    chunks, and the feed does not tell them again. If the database gives the upload up, the feed tells that.
-    """
-    if record.collection != UPKEEP or record.document is None:
-        return record
-    note = orjson.loads(record.document)
-    if note.get("files_id") != record.id:
-        return record
-    return record._replace(document=orjson.dumps(note | _much_later()))
-
-
-def _much_later() -> dict[str, Any]:
-    return {"delete_after": tagged_date(time.time_ns() // NS_PER_MS + UPLOAD_KEPT_MS, "")}
 
 
 def _check(refused: Sequence[tuple[Record, Mapping[str, Any]]]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import signal
 import subprocess
 import sys
 import time
@@ -19,14 +20,13 @@ from raftdoc.backup.manifest import ArchiveFault, StoredCollection, shown_time
 from raftdoc.backup.records import Record
 from raftdoc.backup.target import Folder
 from raftdoc.cli.backup_restoring import put_back
-from raftdoc.cli.backup_taking import definition_of
+from raftdoc.cli.backup_taking import definition_of, read_checksums
 from raftdoc.cli.copy_database import fill
 from raftdoc.cli.main import main
 from raftdoc.cli.new_database import NewDatabase
 from raftdoc.cli.progress import Progress
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import NotFound
 from raftdoc.client.operations import ReplaceOne
 from raftdoc.limits import DOCUMENT_BYTES_MAX, NAME_LENGTH_MAX
 from raftdoc.testing.cluster import LocalCluster
@@ -269,9 +269,12 @@ def test_a_copy_follows_its_database(raftdoc_cluster: LocalCluster, shop: Databa
         shop["notes"].insert_one({"_id": 8, "text": "new"})
         shop["notes"].rename("remarks")
         shop["notes"].insert_one({"_id": 9})
-        while not _is_like(copies[name], shop):
-            assert process.poll() is None
+        assert process.stdout.readline().startswith("up to date as of ")
+        assert name not in copies.list_database_names()
+        shop["notes"].insert_one({"_id": "the last write"})
         process.terminate()  # as a service manager ends it
+        assert process.wait() == 0
+    assert _is_like(copies[name], shop)
 
 
 def test_large_documents_are_copied_a_few_at_a_time(
@@ -318,6 +321,12 @@ def test_a_document_that_is_too_large_for_this_cluster_is_named_with_the_setting
     asyncio.run(write())
 
 
+def _at_once() -> asyncio.Event:
+    ended = asyncio.Event()
+    ended.set()
+    return ended
+
+
 def test_a_copy_that_is_to_follow_gets_its_name_with_what_changed_while_it_was_made(
     raftdoc_cluster: LocalCluster, shop: Database, copies: Client
 ) -> None:
@@ -325,35 +334,45 @@ def test_a_copy_that_is_to_follow_gets_its_name_with_what_changed_while_it_was_m
 
     class Slow(NewDatabase):
         async def complete(self, collections: Collection[StoredCollection], progress: Progress) -> None:
-            await asyncio.to_thread(shop["notes"].insert_one, {"_id": "written while indexes are built"})
-            await asyncio.to_thread(shop["notes"].rename, "remarks")
-            await asyncio.to_thread(shop["orders"].drop_index, "qty_1")
+            if "notes" in [each.name for each in collections]:
+                await asyncio.to_thread(shop["notes"].insert_one, {"_id": "written while indexes are built"})
+                await asyncio.to_thread(shop["notes"].rename, "remarks")
+                await asyncio.to_thread(shop["orders"].drop_index, "qty_1")
             await super().complete(collections, progress)
 
     async def copy() -> None:
         async with AsyncClient(raftdoc_cluster.urls) as client:
-            await fill(client, shop.name, Slow(client, f"{shop.name}-copy"), Progress("records"), is_followed=True)
+            await fill(client, shop.name, Slow(client, f"{shop.name}-copy"), Progress("records"), follow_until=_at_once)
 
     asyncio.run(copy())
     assert contents(copies[f"{shop.name}-copy"]) == contents(shop)
     assert _forms(copies[f"{shop.name}-copy"]) == _forms(shop)
 
 
-def test_a_copy_that_is_to_follow_keeps_the_chunks_of_an_upload_that_began_before_it(
+def test_nothing_is_due_in_a_copy_while_it_follows(
     raftdoc_cluster: LocalCluster, raftdoc_database: Database, copies: Client
 ) -> None:
-    name, soon = f"{raftdoc_database.name}-copy", datetime.now(UTC) + timedelta(minutes=10)
-    upload, replaced = ({"_id": id, "files_id": 1, "delete_after": {"$date": f"{soon:%FT%TZ}"}} for id in (1, 2))
-    raftdoc_database["fs.upkeep"].insert_many([upload, replaced])
+    """The database drops an index, and keeps what that would delete. The note of an upload is copied as it is."""
+    shop, name, old = raftdoc_database, f"{raftdoc_database.name}-copy", {"$date": "2020-01-01T00:00:00Z"}
+    later = {"$date": f"{datetime.now(UTC) + timedelta(minutes=10):%FT%TZ}"}
+    shop["sessions"].create_index({"at": 1}, expire_after_s=1)
+    shop["sessions"].insert_one({"_id": 1, "at": later})
+    shop["fs.upkeep"].insert_one({"_id": 1, "files_id": 1, "delete_after": later})
+
+    def stall() -> asyncio.Event:
+        # tests/database/test_restores.py shows that nodes delete nothing in such a database.
+        assert "restoring" in copies[f"{name}.restoring"].info()["options"]
+        shop["sessions"].drop_index("at_1")
+        shop["sessions"].put(1, {"at": old})
+        return _at_once()
 
     async def copy() -> None:
         async with AsyncClient(raftdoc_cluster.urls) as client:
-            await fill(client, raftdoc_database.name, NewDatabase(client, name), Progress("records"), is_followed=True)
+            await fill(client, shop.name, NewDatabase(client, name), Progress("records"), follow_until=stall)
 
     asyncio.run(copy())
-    due = {"delete_after": {"$lt": {"$date": f"{soon + timedelta(days=7):%FT%TZ}"}}}
-    assert [note["_id"] for note in copies[name]["fs.upkeep"].find(due)] == [2]
-    assert copies[name]["fs.upkeep"].count_documents({}) == 2
+    assert _is_like(copies[name], shop)
+    assert copies[name].info()["options"] == {}
 
 
 def test_a_copy_that_follows_has_the_rules_and_indexes_of_its_database(
@@ -369,11 +388,9 @@ def test_a_copy_that_follows_has_the_rules_and_indexes_of_its_database(
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert "501 documents" in process.stdout.readline()
-        changes = copies[name].info()["changes"]
-        assert (changes["keep"], changes["old"], changes["always"]) == ("7d", True, True)
         # One after the other takes the value of the one before.
         users.bulk_write([ReplaceOne({"_id": n}, {"mail": n - 1}) for n in range(200)], atomic=True)
-        while not _is_like(copies[name], shop):
+        while not _follows(raftdoc_cluster, name, shop):
             assert process.poll() is None
         users.drop_index("mail_1")
         users.set_schema({"required": ["name"]})
@@ -381,18 +398,29 @@ def test_a_copy_that_follows_has_the_rules_and_indexes_of_its_database(
         shop["orders"].create_index({"state": 1}, partial={"state": "open"})
         shop.create_collection("empty")
         users.insert_many([{"_id": number, "name": "Ada"} for number in ("a", "b")])
-        while not _is_like(copies[name], shop):
+        while not _follows(raftdoc_cluster, name, shop):
             assert process.poll() is None
-        process.terminate()
+        process.send_signal(signal.SIGINT)
+        assert process.wait() == 0
+    assert _is_like(copies[name], shop)
+    changes = copies[name].info()["changes"]
+    assert (changes["keep"], changes["old"], changes["always"]) == ("7d", True, True)
+
+
+def _follows(cluster: LocalCluster, name: str, shop: Database) -> bool:
+    """Return whether a copy that has no name yet has the documents of its database."""
+
+    async def are_equal() -> bool:
+        async with AsyncClient(cluster.urls) as client:
+            one, other = [await read_checksums(client, each) for each in (shop.name, f"{name}.restoring")]
+        return one.object() == other.object()
+
+    return asyncio.run(are_equal())
 
 
 def _is_like(copy: Database, shop: Database) -> bool:
     """Return whether a copy has come to what its database has: documents, indexes and options."""
-    try:
-        return contents(copy) == contents(shop) and _forms(copy) == _forms(shop)
-    except NotFound:
-        # A collection was dropped or renamed since it was listed.
-        return False
+    return contents(copy) == contents(shop) and _forms(copy) == _forms(shop)
 
 
 def _forms(database: Database) -> dict[str, object]:

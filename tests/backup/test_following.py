@@ -2,85 +2,182 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import AsyncIterator, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, cast
 
 import orjson
 import pytest
 
-from raftdoc.backup.manifest import HOME, WHOLE, shown_time
+from raftdoc.backup.manifest import StoredCollection, shown_time
 from raftdoc.backup.records import Record, parse_record
 from raftdoc.cli import copy_database, new_database
-from raftdoc.cli.backup_taking import End, Taking
 from raftdoc.cli.main import main
 from raftdoc.cli.new_database import NewDatabase, Refused
 from raftdoc.cli.progress import Progress
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import LoginRequired, NotFound
-from raftdoc.database.files.layout import UPKEEP
-from raftdoc.database.files.turns import note_of
-from raftdoc.ids import Index
-from raftdoc.query.expressions.calendar import iso_text
-from raftdoc.statemachine.change_log import end_of
+from raftdoc.client.errors import LoginRequired, Unreachable
 
 CHANGES = [parse_record(b'{"op":"delete","at":"0:%d","collection":"orders","_id":%d}' % (at, at)) for at in range(5)]
+DOCUMENTS = [change._replace(operation="insert", document=b'{"_id":%d}' % change.id) for change in CHANGES]
+EXPIRING = {"name": "old", "fields": {"day": 1}, "expire_after_s": 60}
 
 
-class BusyFeed:
-    """Tells one change after the other, and never that nothing follows yet."""
+class Source:
+    """A cluster with a database. Each time that its collections are listed, it has had one more round of changes.
 
-    async def records(self, **_: Any) -> AsyncIterator[Record]:
-        for change in CHANGES:
-            yield change
+    The user ends the copy at the last round but one.
+    """
+
+    def __init__(self, *rounds: Sequence[str], parts: int = 1, indexed_until: int = 0) -> None:
+        self.rounds = rounds
+        """The operations of each."""
+        self.parts = parts
+        self.indexed_until = indexed_until
+        """The last round in which `orders` has an index with `expire_after_s`."""
+        self.round = 0
+        self.ended = asyncio.Event()
+
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+        if path.endswith("/collections"):
+            self.round += 1
+            if self.round == len(self.rounds) - 1:
+                self.ended.set()
+        # Over parts, home does not change when documents do.
+        state = f"1:{self.round}" if self.parts == 1 else f"1:1,2:{self.round},3:1"
+        orders = {"name": "orders", "id": 1, "options": {}, "document_count": 0, "document_bytes": 0, "digest": ""}
+        info = {
+            "cluster_id": "old",
+            "groups": [],
+            "group": 1,
+            "parts": [] if self.parts == 1 else [{"group": 2}, {"group": 3}],
+            "created_ms": 1,
+            "collections": [orders],
+            "indexes": [EXPIRING] if self.round <= self.indexed_until else [],
+            "checksums": {},
+        }
+        fields = {"Raftdoc-Index": state, "Date": f"Thu, 01 Jan 1970 00:00:{self.round:02} GMT"}
+        return Answer(200, fields, orjson.dumps(info))
+
+    async def stream(self, method: str, path: str, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+        assert "until=" in path, "without an end, the feed does not say when every part has told all"
+        for operation in [*self.rounds[self.round - 1], "end"]:
+            rest = {"delete": {"_id": 1}, "rename": {"to": "sales"}}.get(operation, {})
+            line = {"op": operation, "at": "0:1", "collection": "orders", **rest, "token": f"{operation}-{self.round}"}
+            yield orjson.dumps(line) + b"\n"
 
 
-class Copy:
+class Target:
+    """A new database that has all documents from an earlier attempt, and lists what is done to it."""
+
+    name, stored_name, has_lifted = "shop", "shop.restoring", False
+
     def __init__(self) -> None:
-        self.sent: list[Record] = []
+        self.done: list[str] = []
 
-    async def send(self, records: Sequence[Record]) -> None:
-        self.sent += records
+    async def __aenter__(self) -> None:
+        pass
+
+    async def __aexit__(self, *_: object) -> None:
+        pass
+
+    async def left(self) -> dict[str, Any]:
+        return copy_database.State("old", "shop", None, "first", has_all=True)._asdict()
+
+    async def take(self, records: Sequence[Record]) -> None:
+        self.done += [record.operation for record in records]
+
+    async def note(self, note: dict[str, Any]) -> None:
+        self.done.append(f"note {note['token']}")
+
+    async def align(self, collections: Sequence[StoredCollection]) -> None:
+        self.done.append(f"align {sum(len(each.indexes) for each in collections)}")
+
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[None]]:
+        async def step(*_: Any) -> None:
+            self.done.append(name)
+
+        return step
+
+    def steps(self, *kinds: str) -> list[str]:
+        return [step for step in self.done if step.split()[0] in kinds]
 
 
-@pytest.mark.parametrize(("hold_s", "count"), [(0.0, 5), (3600.0, 0)])
-async def test_changes_that_come_without_a_pause_are_held_for_a_moment_only(
-    monkeypatch: pytest.MonkeyPatch, hold_s: float, count: int
+@pytest.fixture(autouse=True)
+def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(copy_database, "ROUND_S", 0)
+
+
+async def _followed(source: Source, target: Target | None = None) -> Target:
+    target = target or Target()
+    client, new = cast("AsyncClient", source), cast("NewDatabase", target)
+    await copy_database.fill(client, "shop", new, Progress("records"), follow_until=lambda: source.ended)
+    return target
+
+
+async def test_a_copy_gets_its_name_only_when_it_has_the_last_changes_and_indexes() -> None:
+    """With a name, its nodes delete what is due: by an index that the database has dropped, by a date that it has
+    renewed, and the chunks of an upload that goes on there."""
+    target = await _followed(Source([], ["delete"], ["delete"], indexed_until=2))
+    steps = target.steps("delete", "check", "complete", "publish")
+    assert steps == ["check", "complete", "delete", "delete", "check", "complete", "publish"]
+
+
+async def test_a_copy_that_loses_its_database_gets_no_name_and_can_go_on(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(copy_database, "HOLD_S", hold_s)
-    copy = Copy()
-    await copy_database.follow(cast("Taking", BusyFeed()), cast("NewDatabase", copy), Progress("records"))
-    assert copy.sent == CHANGES[:count]
+    class Lost(Source):
+        async def call(self, *others: Any, **named: Any) -> Answer:
+            if self.ended.is_set() and others[1].endswith("/checksums"):
+                raise Unreachable("no node answers")
+            return await super().call(*others, **named)
+
+    monkeypatch.setattr(copy_database, "NOTE_S", 0)
+    target = Target()
+    with pytest.raises(Unreachable):
+        await _followed(Lost([], ["delete"], []), target)
+    assert target.steps("delete", "note", "publish") == ["note end-1", "delete", "note end-2"]
+    assert "the copy is still shop.restoring" in capsys.readouterr().err
 
 
-async def test_an_upload_is_not_given_up_in_a_copy_while_the_command_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Turns, notes of replaced files and documents of other collections stay as they are."""
-    upload, old = {"$oid": "1" * 24}, {"$oid": "2" * 24}
-    documents = [
-        (UPKEEP, note_of(upload, upload, 1000)),
-        (UPKEEP, note_of(upload, old, 1000)),
-        (UPKEEP, b'{"_id":7,"last":1}'),
-        ("orders", note_of(upload, upload, 1000)),
-    ]
-    records = [
-        CHANGES[0]._replace(operation="insert", collection=name, id=orjson.loads(text)["_id"], document=text)
-        for name, text in documents
-    ]
+async def test_no_attempt_repeats_a_rename_or_what_came_before_the_rules() -> None:
+    """Another collection may have the name by then, and a schema may refuse the old documents."""
+    target = await _followed(Source(["delete"], ["delete", "rename"], []))
+    steps = target.steps("delete", "rename", "note", "complete")
+    assert steps[:7] == ["delete", "note end-1", "complete", "delete", "note delete-2", "rename", "note end-2"]
 
-    class Feed:
-        async def records(self, **_: Any) -> AsyncIterator[Record]:
-            for record in records:
-                yield record
 
-    monkeypatch.setattr(copy_database, "HOLD_S", 0)
-    copy, next_week_ms = Copy(), int(time.time() + 7 * 24 * 3600) * 1000
-    await copy_database.follow(cast("Taking", Feed()), cast("NewDatabase", copy), Progress("records"))
-    note = orjson.loads(copy.sent[0].document or b"")
-    assert note.pop("delete_after")["$date"] > iso_text(next_week_ms)
-    assert note == {"_id": upload, "files_id": upload}
-    assert copy.sent[1:] == records[1:]
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_changes_and_indexes_follow_though_changes_come_without_a_pause(
+    capsys: pytest.CaptureFixture[str], parts: int
+) -> None:
+    """The changes do not wait for a pause, or for the build of an index."""
+    target = await _followed(Source([], ["delete"], ["delete"], ["delete"], [], parts=parts, indexed_until=3))
+    steps = target.steps("delete", "align", "complete")
+    assert steps == ["complete", "delete", "align 1", "delete", "delete", "align 0", "complete"]
+    assert "up to date" not in "".join(capsys.readouterr())
+
+
+async def test_a_rule_that_was_taken_away_comes_back() -> None:
+    """The database has the same rules before and after: it was without one for a moment."""
+    target = Target()
+    target.has_lifted = True
+    await _followed(Source([], [], ["delete"], []), target)
+    assert target.steps("delete", "align") == ["align 0", "delete", "align 0"]
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_copy_is_up_to_date_as_of_a_moment_after_the_last_write_of_every_part(
+    capsys: pytest.CaptureFixture[str], parts: int
+) -> None:
+    """Moments may be whole seconds, and a script waits for a later one. Indexes are built by then."""
+    target = await _followed(Source([], ["delete"], [], [], ["delete"], [], [], parts=parts))
+    told = [line for line in capsys.readouterr().out.splitlines() if line.startswith("up to date")]
+    # The moment of a state is the end of its second.
+    assert told == [f"up to date as of {shown_time(ms)}" for ms in (4000, 7000)]
+    assert target.steps("delete", "complete") == ["complete", "delete", "complete", "delete", "complete"]
 
 
 class Strict:
@@ -101,119 +198,20 @@ class Strict:
         return Answer(200, {}, b'{"status":200}')
 
 
-class OneWrite:
-    async def records(self, **_: Any) -> AsyncIterator[Record]:
-        yield CHANGES[0]._replace(operation="insert", document=b'{"_id":0}')
-
-
-async def test_a_copy_takes_away_only_the_rules_that_refuse_what_its_database_took(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_copy_takes_away_only_the_rules_that_refuse_what_its_database_took() -> None:
     """The rules that the database has by now do not help: it may have the same ones again."""
-    monkeypatch.setattr(copy_database, "HOLD_S", 0)
     cluster = Strict({"code": "schema_violation"}, {"code": "duplicate_key", "index": "mail"})
     new = NewDatabase(cast("AsyncClient", cluster), "shop")
-    await copy_database.follow(cast("Taking", OneWrite()), new, Progress("records"))
+    await new.take(DOCUMENTS[:1])
     assert cluster.changed == ['PATCH orders {"schema":null}', "DELETE orders/indexes/mail"]
+    assert new.has_lifted
 
 
 @pytest.mark.parametrize("code", ["invalid_document", "schema_violation"])
-async def test_a_copy_ends_if_a_document_is_still_refused(monkeypatch: pytest.MonkeyPatch, code: str) -> None:
-    monkeypatch.setattr(copy_database, "HOLD_S", 0)
+async def test_a_copy_ends_if_a_document_is_still_refused(code: str) -> None:
     new = NewDatabase(cast("AsyncClient", Strict({"code": code}, {"code": code})), "shop")
     with pytest.raises(Refused, match="document 0 of orders: refused"):
-        await copy_database.follow(cast("Taking", OneWrite()), new, Progress("records"))
-
-
-class LaggingPart:
-    """A cluster with a database of two parts. The node that is read has home at once, and a write to a part later."""
-
-    TOKEN = b'{"op":"token","at":"home:%d","token":"t"}\n' % end_of(Index(5))
-    WRITE = b'{"op":"insert","at":"0:%d","collection":"orders","_id":1,"document":{"_id":1},"token":"t"}\n' % (7 << 20)
-
-    def __init__(self) -> None:
-        self.rounds = [self.TOKEN, self.TOKEN, self.WRITE + self.TOKEN, self.TOKEN]
-        """What the feed tells each time that it is asked."""
-
-    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
-        fields = {"Raftdoc-Index": "1:5,2:7,3:7", "Date": "Thu, 01 Jan 1970 00:20:00 GMT"}
-        info = {"group": 1, "parts": [{"group": 2}, {"group": 3}], "created_ms": 1, "collections": [], "groups": []}
-        return Answer(200, fields, orjson.dumps(info))
-
-    async def stream(self, method: str, path: str, *_: Any, **__: Any) -> AsyncIterator[bytes]:
-        if "until=1:5,2:7,3:7" in path:
-            yield self.WRITE if self.WRITE + self.TOKEN in self.rounds else self.TOKEN.replace(b"token", b"end", 1)
-        elif self.rounds:
-            yield self.rounds.pop(0)
-        else:
-            raise NotFound("the database is gone", code="database_not_found")
-
-
-class OrderedCopy(Copy):
-    def __init__(self) -> None:
-        super().__init__()
-        self.sent_when_complete: list[int] = []
-
-    async def complete(self, *_: Any) -> None:
-        self.sent_when_complete.append(len(self.sent))
-
-
-async def test_a_copy_is_up_to_date_only_when_it_has_what_every_part_had() -> None:
-    """Who stops his writes and waits for that word may end the copy then."""
-    copy = OrderedCopy()
-    taking = Taking(cast("AsyncClient", LaggingPart()), "shop", token="t")
-    with pytest.raises(NotFound):
-        await copy_database.follow(taking, cast("NewDatabase", copy), Progress("records"))
-    assert copy.sent_when_complete == [1]
-
-
-@pytest.mark.parametrize("place", [WHOLE, HOME])
-async def test_indexes_follow_though_changes_come_without_a_pause(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], place: str
-) -> None:
-    """One that the database has dropped may delete documents in the copy. Over parts, home may be ahead of a part."""
-
-    class Busy(BusyFeed):
-        async def end(self, _: End | None) -> End:
-            return End("", {place: 2 if place == WHOLE else 100}, 0, ())
-
-        async def has_told(self, _: End) -> bool:
-            return len(copy.sent) >= 3
-
-    class Aligned(OrderedCopy):
-        async def align(self, _: Any) -> None:
-            sent_when_aligned.append(len(self.sent))
-
-    monkeypatch.setattr(copy_database, "HOLD_S", 0)
-    monkeypatch.setattr(copy_database, "LOOK_S", 0)
-    copy, sent_when_aligned = Aligned(), list[int]()
-    await copy_database.follow(cast("Taking", Busy()), cast("NewDatabase", copy), Progress("records"))
-    assert sent_when_aligned == [3]
-    assert not copy.sent_when_complete, "the changes do not wait for a build"
-    assert "up to date" not in "".join(capsys.readouterr())
-
-
-async def test_the_last_line_of_a_copy_has_a_moment_after_the_last_write(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """Moments are whole seconds, and a script waits for a later one."""
-    moments_ms = [1000, 2000, 3000]
-
-    class Quiet:
-        async def records(self, **_: Any) -> AsyncIterator[Record]:
-            yield CHANGES[0]._replace(time_ms=1500)
-            for _pause in range(6):
-                yield CHANGES[0]._replace(operation="token")
-
-        async def end(self, _: End | None) -> End:
-            return End("", {WHOLE: 0}, moments_ms.pop(0), ())
-
-        async def has_told(self, _: End) -> bool:
-            return True
-
-    monkeypatch.setattr(copy_database, "LOOK_S", 0)
-    await copy_database.follow(cast("Taking", Quiet()), cast("NewDatabase", OrderedCopy()), Progress("records"))
-    assert capsys.readouterr().out.splitlines() == [f"up to date as of {shown_time(ms)}" for ms in (1000, 2000)]
+        await new.take(DOCUMENTS[:1])
 
 
 def test_a_copy_names_the_cluster_whose_login_has_ended(
@@ -251,9 +249,6 @@ class ChangingLeaders:
         lost = {"status": 504, "error": {"code": "outcome_unknown", "title": "The outcome is unknown", "status": 504}}
         results = [lost if b'"_id":1' in line and len(self.sent) <= self.count else {"status": 200} for line in lines]
         return Answer(200, {}, b"\n".join(map(orjson.dumps, results)))
-
-
-DOCUMENTS = [change._replace(operation="insert", document=b'{"_id":%d}' % change.id) for change in CHANGES]
 
 
 async def test_documents_that_a_change_of_the_leader_left_in_doubt_are_sent_again(

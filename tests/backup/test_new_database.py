@@ -57,21 +57,3 @@ async def test_a_collection_that_is_spread_in_another_way_is_named(
     new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
     await new.complete([StoredCollection("lines", 1, wanted, [], 0, 0, "")], Progress("records"))
     assert ("lines has other options near and whole" in capsys.readouterr().err) == is_named
-
-
-@pytest.mark.parametrize("has_name", [False, True])
-async def test_an_index_that_may_have_deleted_too_much_in_a_copy_is_named(
-    capsys: pytest.CaptureFixture[str], *, has_name: bool
-) -> None:
-    """The copy learns only after a moment that the database has dropped it."""
-
-    class Cluster:
-        async def call(self, *_: Any, **__: Any) -> Answer:
-            index = {"name": "old", "fields": {"day": 1}, "expire_after_s": 60, "state": "ready"}
-            return Answer(200, {}, orjson.dumps({"options": {}, "indexes": [index]}))
-
-    new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
-    if has_name:
-        await new.publish()
-    await new.align([StoredCollection("orders", 1, {}, [], 0, 0, "")])
-    assert ("the index old of orders was dropped or changed" in capsys.readouterr().err) == has_name
