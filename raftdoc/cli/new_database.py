@@ -110,8 +110,8 @@ class NewDatabase:
         left, self._under_way = self._under_way, set()
         for task in left:
             task.cancel()
-        if left:
-            await asyncio.wait(left)
+        # One may still fail. Its error is taken, or asyncio would print it.
+        await asyncio.gather(*left, return_exceptions=True)
 
     async def left(self) -> dict[str, Any] | None:
         """Return the note of an attempt that was broken off; None: there is none.

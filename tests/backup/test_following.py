@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
 
@@ -271,3 +272,24 @@ async def test_a_document_that_stays_in_doubt_ends_a_restore(monkeypatch: pytest
         await new.add(DOCUMENTS)
         with pytest.raises(Refused, match="document 1 of orders: The outcome is unknown"):
             await new.settle()
+
+
+async def test_a_restore_that_fails_takes_the_errors_of_all_its_requests() -> None:
+    """Else asyncio prints a traceback for each behind the message of the command."""
+
+    class Lost:
+        async def call(self, *_: Any, **__: Any) -> Answer:
+            # A timeout that comes together with the cancellation takes its place.
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            raise Unreachable("no node answers")
+
+    unheard: list[str] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: unheard.append(context["message"]))
+    async with NewDatabase(cast("AsyncClient", Lost()), "shop") as new:
+        await new.add(DOCUMENTS)
+        (task,) = new._under_way
+        await asyncio.sleep(0)
+    # That is what happens when it is collected.
+    task.__del__()
+    assert unheard == []
