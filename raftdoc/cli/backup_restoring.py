@@ -184,7 +184,8 @@ async def _fill(
             if time.monotonic() - noted_s >= NOTE_S:
                 await new.note(goal._asdict())
                 noted_s = time.monotonic()
-    await new.settle()
+    # The next attempt must not send documents again: the rules that come now may refuse them.
+    await new.note(goal._asdict())
     return totals
 
 

@@ -155,4 +155,21 @@ async def test_a_restore_that_goes_on_sends_only_what_is_missing(
     goal = Goal("shop", None, base.name, dict(moment.positions), None, moment.time_ms, {WHOLE: 8})
     await backup_restoring._fill(archive, moment, goal, new, Progress("records"))
     assert sorted(new.ids) == [1, 2, 3, 4, 5, 6, 7]
-    assert new.notes == [8, 8, 6, 6]
+    assert new.notes == [8, 8, 6, 6, 6]
+
+
+async def test_a_restore_that_has_all_documents_sends_none_again(tmp_path: Path) -> None:
+    """The next attempt finds the schemas and indexes there, and they may refuse old documents."""
+
+    class Noting(Sent):
+        async def note(self, note: Mapping[str, Any]) -> None:
+            goals.append(Goal(**note))
+
+    archive = SmallArchive(Folder(tmp_path))
+    base = archive.add(0, 5)
+    archive.add(5, 10, base=base)
+    moment, again = archive.moment_at(None), Sent()
+    goals = [Goal("shop", None, base.name, dict(moment.positions), None, moment.time_ms, {WHOLE: backup_restoring.END})]
+    for new in (Noting(), again):
+        await backup_restoring._fill(archive, moment, goals[-1], new, Progress("records"))
+    assert again.ids == []
