@@ -94,6 +94,11 @@ class Directory:
             if (replica := self._node.replicas.get(record.group)) is not None
         }
 
+    def is_complete(self, name: str | None) -> bool:
+        """Return whether a database is known not to be a restore or a copy in the making. Only then may a node delete
+        what is due in it."""
+        return self.is_current and name not in self.unfinished
+
     def database_of(self, group: GroupId) -> str | None:
         record = self.owner_of(group)
         return None if record is None else record.name

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from inspect import isawaitable
 
 import pytest
@@ -9,6 +10,8 @@ from world import World
 
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.files.layout import CHUNKS, UPKEEP
+from raftdoc.database.indexes import driver
+from raftdoc.database.members.steward import Steward
 from raftdoc.document import parse_document
 from raftdoc.errors import Conflict, KeyExpired, NotFound, Unfinished
 from raftdoc.ids import Index, NodeId
@@ -72,23 +75,26 @@ async def test_keys_of_before_are_refused() -> None:
             await database.put_document(before, "new", "c", "1", b'{"_id":"1"}', if_match=None, if_none_match=False)
 
 
+async def _fill_with_old(world: World, name: str) -> None:
+    database = world.database("n1")
+    old = b'{"$date":"2020-01-01T00:00:00Z"}'
+    for collection, id, body in (
+        (UPKEEP, {"$oid": "1" * 24}, b'{"_id":{"$oid":"%b"},"files_id":1,"delete_after":%b}' % (b"1" * 24, old)),
+        (CHUNKS, "1", b'{"_id":"1","files_id":1,"n":0}'),
+        ("sessions", "1", b'{"_id":"1","at":%b}' % old),
+    ):
+        await database.create_documents(world.request(), name, collection, [(id, body)], atomic=False)
+    await database.create_index(world.request(), name, "sessions", {"fields": {"at": 1}, "expire_after_s": 1})
+
+
+def _counts(world: World, name: str) -> dict[str, int]:
+    replica = world.processes[NodeId("n1")].directory.replica(name)
+    assert replica is not None
+    return {info.name: info.document_count for info in database_machine(replica).collections()}
+
+
 async def test_nothing_is_deleted_for_its_age_before_a_restored_database_is_complete() -> None:
     """A backup may be old. What it had is compared with what is there."""
-
-    async def fill(name: str) -> None:
-        old = b'{"$date":"2020-01-01T00:00:00Z"}'
-        for collection, id, body in (
-            (UPKEEP, {"$oid": "1" * 24}, b'{"_id":{"$oid":"%b"},"files_id":1,"delete_after":%b}' % (b"1" * 24, old)),
-            (CHUNKS, "1", b'{"_id":"1","files_id":1,"n":0}'),
-            ("sessions", "1", b'{"_id":"1","at":%b}' % old),
-        ):
-            await database.create_documents(world.request(), name, collection, [(id, body)], atomic=False)
-        await database.create_index(world.request(), name, "sessions", {"fields": {"at": 1}, "expire_after_s": 1})
-
-    def left(name: str) -> dict[str, int]:
-        replica = world.processes[NodeId("n1")].directory.replica(name)
-        assert replica is not None
-        return {info.name: info.document_count for info in database_machine(replica).collections()}
 
     async with World(1) as world:
         database, keeper = world.database("n1"), world.processes[NodeId("n1")].file_keeper
@@ -96,15 +102,37 @@ async def test_nothing_is_deleted_for_its_age_before_a_restored_database_is_comp
             await world.create(name)
         await _note(world)
         for name in ("new", "other"):
-            await fill(name)
+            await _fill_with_old(world, name)
             await keeper.tidy(name)
-        await world.until("the old session is gone", lambda: not left("other")["sessions"])
-        assert left("other") == {CHUNKS: 0, UPKEEP: 0, "sessions": 0}
-        assert left("new") == {CHUNKS: 1, UPKEEP: 1, "sessions": 1}
+        await world.until("the old session is gone", lambda: not _counts(world, "other")["sessions"])
+        assert _counts(world, "other") == {CHUNKS: 0, UPKEEP: 0, "sessions": 0}
+        assert _counts(world, "new") == {CHUNKS: 1, UPKEEP: 1, "sessions": 1}
         await database.rename_database(world.request(), "new", "shop")
         await keeper.tidy("shop")
-        await world.until("the old session is gone", lambda: not left("shop")["sessions"])
-        assert left("shop") == {CHUNKS: 0, UPKEEP: 0, "sessions": 0}
+        await world.until("the old session is gone", lambda: not _counts(world, "shop")["sessions"])
+        assert _counts(world, "shop") == {CHUNKS: 0, UPKEEP: 0, "sessions": 0}
+
+
+async def test_nothing_is_deleted_for_its_age_by_a_node_whose_catalog_may_be_old(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """After a power cut, a database may have a leader before the catalog says again that it is being restored."""
+
+    async def stay_behind(_: Steward) -> None:
+        pass
+
+    monkeypatch.setattr(driver, "ROUND_INTERVAL_S", 0.001)
+    async with World(1) as world:
+        process = world.processes[NodeId("n1")]
+        await world.create("new")
+        monkeypatch.setattr(Steward, "_catch_up", stay_behind)
+        process.directory.is_current = False
+        await _fill_with_old(world, "new")
+        await process.file_keeper.tidy("new")
+        await asyncio.sleep(0.05)
+        assert _counts(world, "new") == {CHUNKS: 1, UPKEEP: 1, "sessions": 1}
+        process.directory.is_current = True
+        await world.until("the old session is gone", lambda: not _counts(world, "new")["sessions"])
 
 
 async def test_a_renamed_database_has_its_documents_everywhere() -> None:

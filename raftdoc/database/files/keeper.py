@@ -78,7 +78,7 @@ class FileKeeper:
         Users can write to the same collections, and give them rules and indexes. A note that is refused because of
         that waits for a later round.
         """
-        while database not in self._directory.unfinished:
+        while self._directory.is_complete(database):
             now: Any = tagged_date(self._store.wall_ms(), "")
             # Turns have numbers: they come before.
             due = {"_id": {"$gte": FIRST_OBJECT_ID}, "files_id": {"$exists": True}, "delete_after": {"$lte": now}}

@@ -64,8 +64,8 @@ class IndexDriver:
     def _expired(self, replica: Replica, machine: DatabaseMachine) -> list[IndexRef]:
         """Return the indexes by which documents have to be deleted."""
         found = machine.expired(self._node.clock.wall_ms())
-        # One that is being restored may still be compared with its backup, if that was broken off.
-        return [] if found and self._directory.database_of(replica.group) in self._directory.unfinished else found
+        # A restore or a copy has to hold what its source does, until it has its name.
+        return found if found and self._directory.is_complete(self._directory.database_of(replica.group)) else []
 
     async def _work(self, replica: Replica, machine: DatabaseMachine) -> None:
         with self._chores.attempt(WORK, replica.group):
