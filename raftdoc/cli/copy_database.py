@@ -199,7 +199,10 @@ async def fill(
             await copy.make_equal()
         except BaseException:
             progress.say("")
-            complain(f"the copy is still {new.stored_name}: if you run the command again, it goes on")
+            complain(
+                f"the copy is still {new.stored_name}: run the command again. But if {database} is lost, rename the "
+                "copy, as docs/backup.md says"
+            )
             raise
     await new.keep_changes(copy.changes)
     # Safety: from now on nodes delete what is due. Earlier, they would go by dates and indexes that the database has
