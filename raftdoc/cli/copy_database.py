@@ -317,8 +317,9 @@ class Copy:
             # Everything else may be done twice. So there is a note before a rename, and one behind it.
             is_rename = not isinstance(record, End) and record.operation == RENAME
             if isinstance(record, End) or batch.is_full or is_rename or batch.ends_with_rename:
-                # The token is that of the record before this one.
-                await self._take(batch, has_all=end is not None, is_before_rename=is_rename)
+                # The token is that of the record before this one. Before an end, that is the word `ready`.
+                has_all = end is not None or isinstance(record, End)
+                await self._take(batch, has_all=has_all, is_before_rename=is_rename)
                 batch = Batch()
             if isinstance(record, End):
                 end = record

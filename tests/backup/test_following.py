@@ -143,6 +143,30 @@ async def test_a_copy_that_loses_its_database_gets_no_name_and_can_go_on(
     assert "the copy is still shop.restoring" in capsys.readouterr().err
 
 
+async def test_a_note_behind_the_last_document_says_that_the_copy_has_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The feed says `ready` only once. The next attempt waited for that word for ever."""
+    notes = []
+
+    class Ready(Source):
+        async def stream(self, method: str, path: str, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+            if "until=" in path:
+                raise Unreachable("no node answers")
+            yield b'{"op":"insert","at":"0:1","collection":"orders","_id":1,"document":{"_id":1},"token":"one"}\n'
+            yield b'{"op":"ready","at":"0:1","token":"ready"}\n'
+
+    class Empty(Target):
+        async def left(self) -> dict[str, Any]:
+            return {}
+
+        async def note(self, note: dict[str, Any]) -> None:
+            notes.append((note["token"], note["has_all"]))
+
+    monkeypatch.setattr(copy_database, "NOTE_S", 0)
+    with pytest.raises(Unreachable):
+        await _followed(Ready(), Empty())
+    assert notes == [("ready", True)]
+
+
 async def test_no_attempt_repeats_a_rename_or_what_came_before_the_rules() -> None:
     """Another collection may have the name by then, and a schema may refuse the old documents."""
     target = await _followed(Source(["delete"], ["delete", "rename"], []))
