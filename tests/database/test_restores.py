@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from inspect import isawaitable
 
 import pytest
@@ -125,11 +124,17 @@ async def test_nothing_is_deleted_for_its_age_by_a_node_whose_catalog_may_be_old
     async with World(1) as world:
         process = world.processes[NodeId("n1")]
         await world.create("new")
+        replica = process.directory.replica("new")
+        assert replica is not None
+        machine = database_machine(replica)
         monkeypatch.setattr(Steward, "_catch_up", stay_behind)
         process.directory.is_current = False
         await _fill_with_old(world, "new")
         await process.file_keeper.tidy("new")
-        await asyncio.sleep(0.05)
+        # The driver looks for what has expired behind each build.
+        for field in ("a", "b"):
+            await world.database("n1").create_index(world.request(), "new", "sessions", {"fields": {field: 1}})
+            await world.until("it is built", lambda: not machine.index_builds())
         assert _counts(world, "new") == {CHUNKS: 1, UPKEEP: 1, "sessions": 1}
         process.directory.is_current = True
         await world.until("the old session is gone", lambda: not _counts(world, "new")["sessions"])
