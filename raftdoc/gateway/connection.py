@@ -100,11 +100,7 @@ class Connection(asyncio.Protocol):
         if self.is_closing:
             return
         self._data += data
-        if not self.is_busy and not self._is_full:
-            self._take_up()
-        elif len(self._data) > AHEAD_BYTES_MAX and self._is_reading and self._transport is not None:
-            self._is_reading = False
-            self._transport.pause_reading()
+        self._take_up()
 
     def _take_up(self) -> None:
         """Serve the messages that are here, until one takes time or the client does not take its answers."""
@@ -124,7 +120,20 @@ class Connection(asyncio.Protocol):
             self.abort()
             raise
         self._is_taking_up = False
+        self._adjust_reading()
         self._leave_if_done()
+
+    def _adjust_reading(self) -> None:
+        """Read as long as little is here, or the next message needs more."""
+        transport, size = self._transport, len(self._data)
+        should_read = size <= AHEAD_BYTES_MAX or size < self._wanted
+        if should_read == self._is_reading or transport is None or transport.is_closing():
+            return
+        self._is_reading = should_read
+        if should_read:
+            transport.resume_reading()
+        else:
+            transport.pause_reading()
 
     def _leave_if_done(self) -> None:
         if self.session.is_gone and (self.is_closing or len(self._data) < self._wanted):
@@ -164,22 +173,15 @@ class Connection(asyncio.Protocol):
             self._transport.write(answer)
         if self.is_closing:
             self._transport.close()
-        elif not self._is_full:
-            self._go_on(self._transport)
-
-    def _go_on(self, transport: asyncio.Transport) -> None:
-        if not self._is_reading:
-            self._is_reading = True
-            transport.resume_reading()
-        self._take_up()
+        else:
+            self._take_up()
 
     def pause_writing(self) -> None:
         self._is_full = True
 
     def resume_writing(self) -> None:
         self._is_full = False
-        if self._transport is not None and not self.is_busy and not self.is_closing:
-            self._go_on(self._transport)
+        self._take_up()
 
     def refuse(self, error: RaftdocError) -> None:
         """End the connection, because what came on it is not understood."""

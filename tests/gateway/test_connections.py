@@ -230,6 +230,40 @@ def test_a_connection_counts_as_long_as_its_messages_wait(end: str) -> None:
     assert (len(served.messages), served.is_lost) == (2, True)
 
 
+class Paused(Written):
+    is_paused = False
+
+    def is_closing(self) -> bool:
+        return False
+
+    def pause_reading(self) -> None:
+        self.is_paused = True
+
+    def resume_reading(self) -> None:
+        self.is_paused = False
+
+
+@pytest.mark.parametrize("waits", [True, False])
+async def test_a_client_that_sends_faster_than_it_is_served_has_to_wait(waits: bool) -> None:
+    """Else one program with `w=0` fills the memory of the node."""
+    served, transport = Served(), Paused()
+    connection = Connection(served, 1)
+    if not waits:
+        served.serve = lambda _, data: (served.messages.append(data), connection.finished(None))
+    connection.connection_made(transport)
+    many, long = [unanswered(1, "a" * 500)] * 300, unanswered(2, "a" * 2 * AHEAD_BYTES_MAX)
+    connection.data_received(b"".join(many) + long[:-1])
+    while len(served.messages) < len(many):
+        assert transport.is_paused
+        if waits:
+            connection.finished(None)
+        await asyncio.sleep(0)
+    connection.finished(None)
+    assert not transport.is_paused
+    connection.data_received(long[-1:])
+    assert served.messages == [*many, long]
+
+
 def test_tls_keeps_what_a_client_has_sent_far_ahead_of_its_end(certificates: Certificates) -> None:
     """On uvloop, as nodes are: its TLS has a buffer of its own."""
     served, sent = Served(), [unanswered(1), unanswered(2, "a" * AHEAD_BYTES_MAX), unanswered(3)]
