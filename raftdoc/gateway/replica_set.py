@@ -40,21 +40,21 @@ class ReplicaSet:
         self._port = settings.port
         self._addresses = settings.addresses
 
-    def role(self) -> Role:
-        """Return what this node is in the set now."""
+    def role(self, *, is_well: bool = True) -> Role:
+        """Return what this node is in the set now. One that is not well is neither primary nor secondary."""
         hosts = self._hosts()
         me = hosts.get(self._database.node)
         if me is None:
             # Clients wait until it is a member.
             return Role(is_writable=False, shown={"isreplicaset": True})
         leader, term = self._database.catalog_leader()
-        is_primary = leader == self._database.node
+        is_primary = is_well and leader == self._database.node
         shown: Body = {
             "setName": self._name,
             "setVersion": 1,
             "hosts": [*hosts.values()],
             "me": me,
-            "secondary": not is_primary,
+            "secondary": is_well and not is_primary,
             # Drivers leave out nodes that are too old for a program. Here none answers from an old state.
             "lastWrite": {"lastWriteDate": DatetimeMS(self._database.wall_ms())},
         }

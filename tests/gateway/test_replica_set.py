@@ -7,17 +7,20 @@ from collections.abc import AsyncIterator
 from random import Random
 from typing import Any
 
+import pytest
 import pytest_asyncio
 from pymongo import AsyncMongoClient, ReadPreference
 from pymongo.read_preferences import Secondary
 from world import World
 
+from raftdoc.gateway.commands import greetings
 from raftdoc.gateway.replica_set import ReplicaSet
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import NodeId
 from raftdoc.telemetry.metrics import Registry
 
+from .users import add_user
 from .wire import Wire
 
 NAME = "shopset"
@@ -100,6 +103,29 @@ async def test_a_driver_finds_the_members_by_one_of_them(members: Members) -> No
     async with AsyncMongoClient(f"mongodb://{one}/?directConnection=true") as client:
         await client.shop.orders.insert_one({"_id": 2})
         assert await client.shop.orders.count_documents({}) == 2
+
+
+@pytest.mark.parametrize("has_heard", [True, False])
+async def test_a_member_that_can_let_nobody_in_names_the_others(
+    members: Members, monkeypatch: pytest.MonkeyPatch, has_heard: bool
+) -> None:
+    """It may be the only one in the URI. Drivers send nothing to a member that is neither primary nor secondary."""
+    await add_user(members.world, "ada", "root")
+    gate = members.world.database("n1").access
+    await members.world.until("the node is locked", lambda: not gate.is_open)
+    if has_heard:
+        monkeypatch.setattr(gate, "_told_ms", lambda: 10**9)
+    else:
+        # As after a start without the others.
+        monkeypatch.setattr(greetings, "INFORMING_MS", 1)
+        monkeypatch.setattr(gate, "is_informed", lambda: False)
+        for id in members.world.ids[1:]:
+            await members.kill(id)
+        await members.world.until("it does not lead", lambda: members.world.database("n1").catalog_leader()[0] != "n1")
+    shown = await members.hello(NodeId("n1"))
+    assert (shown["setName"], shown["hosts"]) == (NAME, [*members.addresses.values()])
+    assert not shown["isWritablePrimary"]
+    assert not shown["secondary"]
 
 
 async def test_a_driver_finds_the_new_primary(members: Members) -> None:

@@ -16,13 +16,14 @@ from bson.datetime_ms import DatetimeMS
 from raftdoc.access.grants import Verb
 from raftdoc.access.passwords import MECHANISM
 from raftdoc.database.database import Database
+from raftdoc.errors import NOT_NOW
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS
 from raftdoc.gateway.command import Command, Row
 from raftdoc.gateway.commands.logins import MECHANISMS, Logins
 from raftdoc.gateway.compression import COMPRESSORS
 from raftdoc.gateway.failures import CommandRefused
 from raftdoc.gateway.framing import Body
-from raftdoc.gateway.replica_set import ROUTER, ReplicaSet
+from raftdoc.gateway.replica_set import ROUTER, ReplicaSet, Role
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import MONGO_DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
 
@@ -34,6 +35,8 @@ WRITES_MAX: Final = 10_000
 """In one command. Drivers split larger bulks."""
 VERSION: Final = ".".join(map(str, DIALECT[:3]))
 SESSION_MINUTES: Final = 30
+INFORMING_MS: Final = 2000
+"""How long the hello of a member of a replica set waits for a majority. Drivers give up after 10 seconds or more."""
 PARAMETERS: Final = frozenset({"featureCompatibilityVersion", "authenticationMechanisms", "enableTestCommands"})
 STATUS_SECTIONS: Final = frozenset({"repl", "metrics", "locks", "recordStats", "tcmalloc", "wiredTiger"})
 """Parts of the status that clients ask for or do without; there are none of them."""
@@ -92,12 +95,29 @@ class Greetings:
         """Answer a command after which nothing has to be done."""
         return {"ok": 1.0}
 
-    async def hello(self, command: Command) -> Body:
-        if not self._gate.is_open:
-            # A node that can let nobody in must not seem well: drivers would choose it again and again, and they do
-            # not send a write to another node after a login has failed.
+    async def _role(self, command: Command) -> Role:
+        """Return what this node presents itself as.
+
+        A node that can let nobody in must not seem well: drivers would choose it again and again, and they do not send
+        a write to another node after a login has failed.
+
+        Raises:
+            NoLeader: it is a router, and may not know the newest state of access.
+        """
+        if self._gate.is_open:
+            return ROUTER if self._set is None else self._set.role()
+        if self._set is None:
             await self._gate.inform(command.request.deadline_ns)
-        role = ROUTER if self._set is None else self._set.role()
+            return ROUTER
+        try:
+            await self._gate.inform(command.end_ns(INFORMING_MS))
+        except NOT_NOW:
+            # It has to name the other members: it may be the only one in the URI.
+            return self._set.role(is_well=False)
+        return self._set.role()
+
+    async def hello(self, command: Command) -> Body:
+        role = await self._role(command)
         answer: Body = {
             # Clients believe either name: only one is given.
             "isWritablePrimary" if command.name == "hello" else "ismaster": role.is_writable,
