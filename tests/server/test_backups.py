@@ -6,7 +6,10 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from raftdoc.database.chores import Chores
+from raftdoc.server import backups
 from raftdoc.server.backups import ScheduledBackups
 from raftdoc.server.config import load_settings
 from raftdoc.statemachine.backup_schedules import BackupSchedule
@@ -20,6 +23,7 @@ async def test_a_bug_in_the_work_for_a_schedule_ends_one_attempt() -> None:
         database=lambda _: SimpleNamespace(group=1),
         replica_of=lambda _: SimpleNamespace(is_leader=True),
         wall_ms=lambda: 0,
+        is_current=True,
     )
     bugs: asyncio.Queue[Exception] = asyncio.Queue()
     chores = Chores(lambda: 0, Registry(), bugs.put_nowait)
@@ -29,5 +33,34 @@ async def test_a_bug_in_the_work_for_a_schedule_ends_one_attempt() -> None:
         for _ in range(2):
             assert "'list' object has no attribute" in str(await bugs.get())
     assert [work for _, work in chores.failing()] == ["measuring backups", "writing backups of shop"]
+    assert running.cancel()
+    await asyncio.wait([running])
+
+
+async def test_no_schedule_begins_before_the_catalog_is_current(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`raftdoc cluster recover` may have ended it: what is left of the database must not become its newest backup."""
+    node: Any = SimpleNamespace(
+        catalog=SimpleNamespace(backups={"shop": BackupSchedule("shop", "/nowhere", b"{}", 0)}),
+        database=lambda _: SimpleNamespace(group=1),
+        replica_of=lambda _: SimpleNamespace(is_leader=True),
+        wall_ms=lambda: 0,
+        is_current=False,
+    )
+    begun: list[str] = []
+
+    async def write(_: ScheduledBackups, schedule: BackupSchedule) -> None:
+        begun.append(schedule.database)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(ScheduledBackups, "_write", write)
+    monkeypatch.setattr(backups, "LOOK_S", 0)
+    chores = Chores(lambda: 0, Registry(), pytest.fail)
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d"})
+    running = asyncio.create_task(ScheduledBackups(settings, node, node, Registry(), chores).run())
+    for is_current, expected in ((False, []), (True, ["shop"])):
+        node.is_current = is_current
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert begun == expected
     assert running.cancel()
     await asyncio.wait([running])
