@@ -222,8 +222,8 @@ DETAILS = {
     "change_pending": "another node is joining or leaving; wait until that is done, or remove that node",
     "quorum_at_risk": "node {node} is the only one: it cannot be removed",
     "last_administrator": (
-        "then nobody could administrate the cluster: the first user has to have the role root, and the last one who "
-        "has it keeps it"
+        "then nobody could administrate the cluster: the first user has to have the role root and a password, and the "
+        "last one who has both keeps them"
     ),
     "role_in_use": "a user or a token has the role {role}: take it away there first",
 }
