@@ -6,11 +6,14 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftdoc.ids import GroupId, NodeId
+from raftdoc.limits import NS_PER_MS, PEER_SILENCE_MS_MAX
 from raftdoc.node.loads import INTERVAL_NS
 from raftdoc.node.node import Node
 
 HEARD_NS: Final = 2 * INTERVAL_NS
 """How long an answer shows who leads. By then the leader has told it itself."""
+SILENT_NS: Final = PEER_SILENCE_MS_MAX * NS_PER_MS
+"""How long the word of a peer that answers no more shows that it leads."""
 
 
 class Leaders:
@@ -28,12 +31,13 @@ class Leaders:
     def shown(self, group: GroupId) -> NodeId | None:
         """Return the leader to show to users, or None. `of` is only a guess: no answer may have corrected it for
         days."""
-        node = self._node
+        node, now_ns = self._node, self._node.clock.now_ns()
         replica = node.replicas.get(group)
         leader = None if replica is None else replica.core.leader
-        is_recent = group in self._heard and node.clock.now_ns() - self._heard_ns[group] < HEARD_NS
+        is_recent = group in self._heard and now_ns - self._heard_ns[group] < HEARD_NS
         heard = self._heard[group] if is_recent else None
-        return leader or node.staleness.leader(group) or heard or node.loads.leader(group)
+        silent = node.staleness.silent(now_ns - SILENT_NS)
+        return leader or node.staleness.leader(group, but=silent) or heard or node.loads.leader(group, but=silent)
 
     def learn(self, group: GroupId, leader: NodeId) -> None:
         self._heard[group] = leader

@@ -7,7 +7,7 @@ is a mean over about MEAN_S, so that a peak moves nothing.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from raftdoc.ids import GroupId, NodeId
@@ -72,9 +72,9 @@ class Loads:
         told = self._told.get(node)
         return None if told is None else told.free_bytes
 
-    def leader(self, group: GroupId) -> NodeId | None:
+    def leader(self, group: GroupId, *, but: Container[NodeId]) -> NodeId | None:
         """Return a node that led a group when it last told its loads, or None."""
-        return next((node for node, told in self._told.items() if group in told.leads), None)
+        return next((node for node, told in self._told.items() if group in told.leads and node not in but), None)
 
     def _mean(self, replica: Replica, elapsed_ns: int) -> _Mean:
         before = self._means.get(replica.group)

@@ -8,7 +8,7 @@ Ping was sent, by this node's own clock: no comparison of clocks between machine
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from statistics import median, median_low
 
 from raftdoc.ids import GroupId, Index, NodeId
@@ -29,6 +29,7 @@ class Staleness:
         """How far each peer's wall clock is ahead of the clock of this node that is never set."""
         self._applied: dict[NodeId, dict[GroupId, Index]] = {}
         self._leads: dict[NodeId, frozenset[GroupId]] = {}
+        self._answered_ns: dict[NodeId, int] = {}
 
     def ping(self, replicas: Iterable[Replica], now_ns: int, wall_ms: int) -> Ping:
         """Return the question to the peers. It also says how far this node has applied each group."""
@@ -52,6 +53,7 @@ class Staleness:
         if flight_ms < 0:
             return  # The question was asked by another clock.
         self._wall_ahead_ms[peer] = pong.wall_ms + flight_ms // 2 - now_ns // NS_PER_MS
+        self._answered_ns[peer] = now_ns
         self._leads[peer] = frozenset(group for group, _ in pong.commits)
         for group, commit_index in pong.commits:
             pending = self._pending.setdefault(group, deque(maxlen=PENDING_MAX))
@@ -61,6 +63,7 @@ class Staleness:
         self._wall_ahead_ms.pop(peer, None)
         self._applied.pop(peer, None)
         self._leads.pop(peer, None)
+        self._answered_ns.pop(peer, None)
 
     def forget_group(self, group: GroupId) -> None:
         """Forget the age of a group's replica here: it leaves, and a later replica does not have its state."""
@@ -72,9 +75,13 @@ class Staleness:
         self._fresh_ns.clear()
         self._pending.clear()
 
-    def leader(self, group: GroupId) -> NodeId | None:
+    def silent(self, since_ns: int) -> set[NodeId]:
+        """Return the peers that have answered before, but not since then. A process that hangs keeps its links."""
+        return {peer for peer, answered_ns in self._answered_ns.items() if answered_ns < since_ns}
+
+    def leader(self, group: GroupId, *, but: Container[NodeId] = ()) -> NodeId | None:
         """Return the peer that last reported to lead a group with a valid lease, or None."""
-        return next((peer for peer, groups in self._leads.items() if group in groups), None)
+        return next((peer for peer, groups in self._leads.items() if group in groups and peer not in but), None)
 
     def applied_index(self, peer: NodeId, group: GroupId) -> Index | None:
         """Return the applied index of a group that a peer reported, or None."""

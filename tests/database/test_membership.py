@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Collection
 from typing import Any
 
@@ -365,3 +366,21 @@ async def test_a_node_without_a_replica_shows_the_leader_of_now_and_not_one_that
         for node in created.replicas:
             await world.kill(node)
         await world.until("no leader is shown", lambda: shown() == [None], timeout_s=5)
+
+
+@pytest.mark.parametrize("leases", [True, False])
+async def test_a_leader_that_hangs_is_not_shown(monkeypatch: pytest.MonkeyPatch, *, leases: bool) -> None:
+    """Its machine keeps its links, so nothing tells the others that its last words do not hold any more."""
+    monkeypatch.setattr(leaders, "HEARD_NS", 0)
+    async with World(4, leases=leases) as world:
+        created = (await world.database("n1").create_database(world.request(), DB, {}))[-1]
+        (outsider,) = set(world.ids) - set(created.replicas)
+        node, shown = world.node(outsider), world.processes[outsider].leaders.shown
+        leader = world.node(created.replicas[0]).replicas[created.group].core.leader
+        assert leader is not None
+        world.node(leader).tell_loads([outsider])
+        await world.until("it has answered a ping", lambda: leader in node.staleness.silent(1 << 62), timeout_s=5)
+        await world.until("the leader is shown", lambda: shown(created.group) == leader, timeout_s=5)
+        monkeypatch.setattr(leaders, "SILENT_NS", 50 * NS_PER_MS)
+        monkeypatch.setattr(node, "_inbox", deque(maxlen=0))
+        await world.until("no leader is shown", lambda: shown(created.group) is None, timeout_s=5)
