@@ -17,6 +17,9 @@ are the same up to there; then the new entries are the same, too. Elections go o
 A majority of three survivors could elect a leader before the third one has started, which may be the only one with the
 newest writes. So the new configuration is joint. Its second half also has lost nodes, as many as it takes for a
 majority to need all survivors. The first leader leaves it by itself.
+
+A survivor plans by its own log and catalog. If it was down while a group moved or a database was dropped, its plan
+contradicts those of the others. Only the operator sees all plans, so the command asks him to compare them.
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ class GroupPlan(NamedTuple):
     voters: tuple[NodeId, ...]
     """As they are."""
     survivors: tuple[NodeId, ...]
-    """Of them, who is left; empty: the group is lost."""
+    """Who goes on with the group; empty: it is lost."""
     is_rewritten: bool
     """False if the group stays as it is on this node: the node is no survivor, or nothing was lost."""
     payload: bytes = b""
@@ -77,19 +80,28 @@ def plans(node: StoppedNode, survivors: Sequence[NodeId]) -> Iterator[GroupPlan]
         LogCorrupt, StateCorrupt: as at a start of the node.
     """
     me, lost = node.identity.node, lost_groups(node.catalog, survivors)
+    is_catalog_lost = False
     for report in node.groups():
         configuration = configuration_of(node, report.group)
         voters = configuration.all_voters()
-        left = tuple(sorted(voter for voter in voters if voter in survivors))
-        if not left and _is_alone(node.catalog, report.group, me, survivors):
-            # The group was moving here: this node has a beginning of its log, or nothing yet, and no vote.
-            left = (me,)
         has_majority = bool(voters) and has_quorum(configuration, survivors)
-        if report.group == CATALOG_GROUP and voters and not has_majority:
+        if report.group == CATALOG_GROUP:
+            is_catalog_lost = bool(voters) and not has_majority
+        # Safety: a survivor that has missed the end of a move sees no majority where another one does. If only its
+        # log were rewritten, it would count as the newest. So when most nodes are lost, no group goes on by itself.
+        goes_on = has_majority and not is_catalog_lost
+        # A node that a group was moving to may have newer writes than those with a vote.
+        left = tuple(sorted(set(voters if goes_on else configuration.members()).intersection(survivors)))
+        if not set(left).intersection(voters):
+            # The group was moving here: this node has a beginning of its log, or nothing yet, and no vote. Another
+            # survivor may have a vote that this log does not tell of yet.
+            hosts = _hosts(node.catalog, report.group, survivors)
+            left = hosts if hosts in (left, (me,)) else ()
+        if report.group == CATALOG_GROUP and is_catalog_lost:
             # Every node has the catalog. One without a vote may have the only copy that is left, or the newest one.
             left = tuple(sorted(survivors))
         # The catalog has to be corrected also where it could go on by itself.
-        is_rewritten = me in left and (not has_majority or (report.group == CATALOG_GROUP and bool(lost)))
+        is_rewritten = me in left and (not goes_on or (report.group == CATALOG_GROUP and bool(lost)))
         begins_anew, payload = bool(left) and not voters, b""
         if begins_anew:
             owner = node.catalog.owner_of(report.group)
@@ -153,10 +165,10 @@ def correction(catalog: CatalogMachine, survivors: Sequence[NodeId]) -> bytes:
     return commands.batch(steps, catalog.level) if steps else b""
 
 
-def _is_alone(catalog: CatalogMachine, group: GroupId, node: NodeId, survivors: Iterable[NodeId]) -> bool:
-    """Return whether no other survivor can have a replica of a database's group."""
+def _hosts(catalog: CatalogMachine, group: GroupId, survivors: Iterable[NodeId]) -> tuple[NodeId, ...]:
+    """Return the survivors that can have a replica of a database's group, sorted."""
     record = catalog.groups.get(group)
-    return record is not None and set(record.replicas).intersection(survivors) == {node}
+    return () if record is None else tuple(sorted(set(record.replicas).intersection(survivors)))
 
 
 def _founders(record: GroupRecord, survivors: Sequence[NodeId]) -> tuple[NodeId, ...]:

@@ -25,12 +25,16 @@ appear. The cluster refuses a lost node that is started again only after the nod
 1. Stop every node that is left, and make sure that no lost node starts again.
 2. On each survivor, with the same list of survivors (without --accept-data-loss it only shows what it would do):
      raftdoc cluster recover /var/lib/raftdoc/n1 --survivors n1 --accept-data-loss
+   With several survivors, compare what it shows on each before you accept on any.
 3. Start all survivors: they elect leaders together. Remove every lost node:      raftdoc cluster remove n2
 4. Add new nodes in their place:                     raftdoc serve --node n4 --join URL ...
 
 The command refuses to run while any other node of the cluster answers, and if no quorum is lost. Exit code 0: done.
 1: refused, or only shown. 65, 78: the directory cannot be used.
 """
+COMPARE = """
+Compare the plans of all survivors before you accept one. If they differ about the catalog, about the voters of a group
+or about who continues it, one survivor was down during a change, and can undo newer writes. Leave it out of the list."""
 ASK_TIMEOUT_S = 10.0
 """A node that is only busy must not be taken for a lost one."""
 
@@ -84,6 +88,8 @@ def _recover(path: Path, survivors: tuple[NodeId, ...], *, is_accepted: bool) ->
             f"\n{record.name} loses whole parts, which begin anew, empty. Restore it from a backup under another name, "
             "and delete this one. If it has a schedule of backups, that ends."
         )
+    if len(survivors) > 1 and not is_accepted:
+        print(COMPARE)
     changed = [plan for plan in todo if plan.is_rewritten]
     if not changed:
         complain(f"there is nothing to recover on node {me}: start the survivors")
@@ -142,6 +148,8 @@ def _describe(todo: list[GroupPlan]) -> str:
             what = f"continues with {', '.join(plan.survivors)}, whose copy of it was not complete yet"
         elif plan.is_rewritten:
             what = f"continues with {', '.join(plan.survivors)}"
+        elif not plan.survivors and not plan.voters:
+            what = "has nothing on this node yet: see the plans of the other survivors"
         elif not plan.survivors:
             what = "LOST: no survivor has a vote in this group"
         else:

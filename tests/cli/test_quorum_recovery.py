@@ -304,6 +304,44 @@ def test_the_catalog_goes_on_with_survivors_that_had_no_vote_in_it(voters: tuple
     assert (plan.survivors, plan.is_rewritten, plan.begins_anew) == (tuple(SURVIVORS), True, False)
 
 
+def plan_of_shop(me: str, catalog: Configuration, shop: Configuration) -> GroupPlan:
+    """Return what a survivor plans for a database, if its logs end with these configurations."""
+    node = stopped_node({"shop": [tuple(sorted(shop.members()))]})
+    node.identity.node = me
+    node.groups = lambda: [SimpleNamespace(group=group, database=name) for group, name in enumerate((None, "shop"))]
+    for group, members in enumerate((catalog, shop)):
+        node.log.groups[group] = SimpleNamespace(configuration=members, has_left=False)
+    node.entries, node.has_reached = (lambda *_: iter(())), (lambda *_: True)
+    return list(plans(node, SURVIVORS))[1]
+
+
+def configuration(voters: str, learners: str = "") -> Configuration:
+    return Configuration(tuple(map(NodeId, voters.split())), learners=tuple(map(NodeId, learners.split())))
+
+
+@pytest.mark.parametrize("catalog", [LOST, configuration("n1 n2 n3")])
+@pytest.mark.parametrize("shop", [configuration("n1 n2 n4", "n3"), configuration("n2 n4 n5", "n1 n3")])
+def test_survivors_that_a_group_was_moving_to_take_part_in_its_first_election(
+    catalog: Configuration, shop: Configuration
+) -> None:
+    """They may have the newest writes, or the only copies."""
+    first, second = (plan_of_shop(me, catalog, shop) for me in SURVIVORS)
+    assert first == second
+    assert (first.survivors, first.is_rewritten) == (tuple(SURVIVORS), True)
+
+
+def test_a_survivor_that_has_missed_the_end_of_a_move_does_not_count_as_the_newest() -> None:
+    """It would, if only its log were rewritten."""
+    behind = plan_of_shop("n1", LOST, configuration("n1 n2 n4", "n3"))
+    ahead = plan_of_shop("n3", LOST, configuration("n1 n2 n3"))
+    assert behind.survivors == ahead.survivors == tuple(SURVIVORS)
+    assert (behind.is_rewritten, ahead.is_rewritten) == (True, True)
+
+
+def test_a_group_with_a_majority_stays_as_it_is_if_the_catalog_has_one_too() -> None:
+    assert not plan_of_shop("n1", configuration("n1 n2 n3"), configuration("n1 n2 n3", "n4")).is_rewritten
+
+
 def test_inspect_shows_the_voters_that_are_in_force(tmp_path: Path) -> None:
     """Not those at the beginning of the log: an operator judges by them which nodes he needs."""
     make(tmp_path, NodeId("n1"), term=7, last=5)
