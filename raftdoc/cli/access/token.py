@@ -42,6 +42,8 @@ def _ttl_s(text: str) -> int | None:
 
 
 def _create(arguments: argparse.Namespace) -> int:
+    if arguments.secret_file and arguments.owner is None:
+        arguments.command_parser.error("a token belongs to a user, and --secret-file names none: add --for USER")
     require_output()
     with client_of(arguments) as client:
         token = client.create_token(

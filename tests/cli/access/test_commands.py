@@ -162,6 +162,11 @@ def test_roles_are_written_in_short(ada: Terminal) -> None:
     assert ada.run("role", "drop", "clerk").code == 0
 
 
+def test_a_token_that_is_created_with_the_secret_needs_a_user(terminal: Terminal, cluster: LocalCluster) -> None:
+    refused = terminal.run("token", "create", "ci", "--secret-file", str(cluster.secret_file))
+    assert (refused.code != 0, "add --for USER" in refused.errors) == (True, True), refused.errors
+
+
 def test_the_secret_of_the_cluster_helps_when_every_password_is_lost(terminal: Terminal, cluster: LocalCluster) -> None:
     secret = cluster.secret_file
     changed = terminal.run("user", "password", "ada", "--secret-file", str(secret), typed=(PASSWORD, PASSWORD))
