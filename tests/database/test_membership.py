@@ -10,13 +10,14 @@ from typing import Any
 import pytest
 from world import CLUSTER, World
 
-from raftdoc.cluster import leaders
+from raftdoc.cluster import group_calls, leaders
 from raftdoc.database.members import conductor
 from raftdoc.database.requests import JoiningNode
 from raftdoc.errors import (
     ChangePending,
     InvalidRequest,
     NodeIdUsed,
+    NoLeader,
     NotFound,
     OtherCluster,
     QuorumAtRisk,
@@ -384,3 +385,18 @@ async def test_a_leader_that_hangs_is_not_shown(monkeypatch: pytest.MonkeyPatch,
         monkeypatch.setattr(leaders, "SILENT_NS", 50 * NS_PER_MS)
         monkeypatch.setattr(node, "_inbox", deque(maxlen=0))
         await world.until("no leader is shown", lambda: shown(created.group) is None, timeout_s=5)
+
+
+async def test_a_removal_that_a_database_without_a_leader_prevents_names_it_and_what_helps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(group_calls, "CALL_TIMEOUT_S", 0.05)
+    async with World() as world:
+        dead = next(id for id in world.ids[1:] if not world.node(id).replicas[CATALOG_GROUP].is_leader)
+        await world.kill(dead)
+        command = commands.create_database(DB, None, replicas=(dead,), preferred_leader=dead, replica_count=1)
+        await world.router("n1").write(CATALOG_GROUP, command, world.request().deadline_ns, has_key=True)
+        # The catalog is not asked over the network, so a slow machine cannot make it the group without an answer.
+        leader = next(id for id in world.processes if world.node(id).replicas[CATALOG_GROUP].is_leader)
+        with pytest.raises(NoLeader, match=rf"group 1 \(shop\) .* on {dead}: .*cluster recover"):
+            await world.database(leader).remove_member(world.request(), dead)

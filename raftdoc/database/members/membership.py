@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from raftdoc.cluster.directory import Directory
@@ -23,6 +23,7 @@ from raftdoc.errors import (
     InvalidRequest,
     NodeTooOld,
     NodeUnreachable,
+    NoLeader,
     NotFound,
     NotLeader,
     OtherCluster,
@@ -190,8 +191,16 @@ class Membership:
             )
             raise QuorumAtRisk(f"without node {node}, these groups would not have a living majority: {names}")
 
-    async def _voters(self, group: GroupId, hosts: Iterable[NodeId]) -> tuple[GroupId, tuple[NodeId, ...]]:
-        return group, (await self._calls.look(group, hosts)).voters
+    async def _voters(self, group: GroupId, hosts: Sequence[NodeId]) -> tuple[GroupId, tuple[NodeId, ...]]:
+        try:
+            return group, (await self._calls.look(group, hosts)).voters
+        except NoLeader as error:
+            raise NoLeader(
+                f"group {group} ({self._directory.database_of(group) or 'the catalog'}) has no leader that answers, so "
+                f"its replicas cannot move. They are on {', '.join(hosts)}: start what is down. If most of these nodes "
+                "are lost for good, see `raftdoc cluster recover --help`",
+                retry_after_ms=error.retry_after_ms,
+            ) from error
 
     async def _set_state(self, request: Request, node: NodeId, state: NodeState) -> MembershipInfo:
         await self._write(request, commands.set_node_state(node, state), node)
