@@ -37,6 +37,7 @@ from raftdoc.raft.messages import Entry, EntryKind, HardState
 from raftdoc.raft.quorum import has_quorum
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import CatalogMachine
+from raftdoc.statemachine.catalog_membership import HOSTS
 from raftdoc.statemachine.catalog_records import DatabaseRecord, GroupRecord
 from raftdoc.storage.data_directory import DataDirectory
 from raftdoc.storage.log.group_log import GroupLog
@@ -116,7 +117,7 @@ def plans(node: StoppedNode, survivors: Sequence[NodeId]) -> Iterator[GroupPlan]
         record, owner = node.catalog.groups[group], node.catalog.owner_of(group)
         if group in hosted or owner is None:
             continue
-        founders = () if owner.name in gone else _founders(record, survivors)
+        founders = () if owner.name in gone else _founders(node.catalog, record, survivors)
         replicas = tuple(sorted(record.replicas))
         plan = GroupPlan(group, owner.name, replicas, founders, me in founders, begins_anew=bool(founders))
         if plan.is_rewritten:
@@ -160,7 +161,7 @@ def correction(catalog: CatalogMachine, survivors: Sequence[NodeId]) -> bytes:
             steps.append(commands.set_backup(database.name, None))
         for group in sorted(lost.intersection((database.group, *database.parts))):
             record = catalog.groups[group]
-            steps.append(commands.place_group(group, record.generation, _founders(record, survivors)))
+            steps.append(commands.place_group(group, record.generation, _founders(catalog, record, survivors)))
             steps.append(commands.settle_group(group, record.generation + 1))
     return commands.batch(steps, catalog.level) if steps else b""
 
@@ -171,9 +172,11 @@ def _hosts(catalog: CatalogMachine, group: GroupId, survivors: Iterable[NodeId])
     return () if record is None else tuple(sorted(set(record.replicas).intersection(survivors)))
 
 
-def _founders(record: GroupRecord, survivors: Sequence[NodeId]) -> tuple[NodeId, ...]:
+def _founders(catalog: CatalogMachine, record: GroupRecord, survivors: Sequence[NodeId]) -> tuple[NodeId, ...]:
     """Return the survivors that a lost group begins anew on: every survivor has to come to the same."""
-    return tuple(sorted(survivors)[: record.replica_count])
+    # The catalog places nothing on a node that is joining.
+    hosts = [node for node, known in catalog.nodes.items() if node in survivors and known.state in HOSTS]
+    return tuple(sorted(hosts)[: record.replica_count])
 
 
 def _beginning(owner: DatabaseRecord, group: GroupId) -> bytes:

@@ -205,13 +205,13 @@ def stopped_node(databases: dict[str, list[tuple[str, ...]]]) -> Any:
     )
 
 
-def corrected(node: Any) -> CatalogMachine:
+def corrected(node: Any, survivors: list[NodeId] = SURVIVORS) -> CatalogMachine:
     """Return the catalog after the recovery."""
-    payload = correction(node.catalog, SURVIVORS)
+    payload = correction(node.catalog, survivors)
     entry = Entry(Index(node.catalog.applied_index + 1), Term(2), EntryKind.COMMANDS, 2, payload)
     (outcomes,) = node.catalog.apply([entry])
     assert all(outcome.is_ok for outcome in outcomes), outcomes
-    assert not correction(node.catalog, SURVIVORS), "there is nothing left to correct"
+    assert not correction(node.catalog, survivors), "there is nothing left to correct"
     return cast(CatalogMachine, node.catalog)
 
 
@@ -248,6 +248,20 @@ def test_a_lost_part_of_a_database_begins_anew_so_that_the_database_can_be_delet
     machine.apply(logs[0])
     assert machine.service is not None
     assert machine.service.span == spans(2)[0]
+
+
+def test_a_lost_part_does_not_begin_anew_on_a_survivor_that_is_joining() -> None:
+    """The catalog refuses such a place: the part would stay on the lost nodes, and none of them could be removed."""
+    node = stopped_node({"shop": [("n1", "n2", "n4"), ("n2", "n4", "n5")]})
+    cluster, joining = ClusterId("c"), NodeId("n6")
+    steps = [
+        commands.initialise(cluster, bytes(commands.CURSOR_KEY_BYTES)),
+        commands.add_node(cluster, joining, StoreId(joining), http="", peer="", host=""),
+    ]
+    node.catalog.apply([Entry(Index(2), Term(1), EntryKind.COMMANDS, 1, commands.batch(steps))])
+    survivors = [NodeId("n1"), joining]
+    (plan,) = plans(node, survivors)
+    assert corrected(node, survivors).groups[plan.group].replicas == plan.survivors == ("n1",)
 
 
 def test_a_database_that_has_lost_a_part_is_not_backed_up_any_more() -> None:
