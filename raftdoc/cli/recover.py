@@ -34,7 +34,8 @@ The command refuses to run while any other node of the cluster answers, and if n
 """
 COMPARE = """
 Compare the plans of all survivors before you accept one. If they differ about the catalog, about the voters of a group
-or about who continues it, one survivor was down during a change, and can undo newer writes. Leave it out of the list."""
+or about who continues it, one survivor has missed a change, and can undo newer writes. Leave it out of the list: it is
+the one whose log of group 0 ends first in `raftdoc inspect`."""
 ASK_TIMEOUT_S = 10.0
 """A node that is only busy must not be taken for a lost one."""
 
