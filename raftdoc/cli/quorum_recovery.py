@@ -91,13 +91,17 @@ def plans(node: StoppedNode, survivors: Sequence[NodeId]) -> Iterator[GroupPlan]
         # Safety: a survivor that has missed the end of a move sees no majority where another one does. If only its
         # log were rewritten, it would count as the newest. So when most nodes are lost, no group goes on by itself.
         goes_on = has_majority and not is_catalog_lost
-        # A node that a group was moving to may have newer writes than those with a vote.
-        left = tuple(sorted(set(voters if goes_on else configuration.members()).intersection(survivors)))
-        if not set(left).intersection(voters):
+        left = tuple(sorted(voter for voter in voters if voter in survivors))
+        members = tuple(sorted(configuration.members().intersection(survivors)))
+        if not left:
             # The group was moving here: this node has a beginning of its log, or nothing yet, and no vote. Another
             # survivor may have a vote that this log does not tell of yet.
             hosts = _hosts(node.catalog, report.group, survivors)
-            left = hosts if hosts in (left, (me,)) else ()
+            left = hosts if hosts in (members, (me,)) else ()
+        elif is_catalog_lost:
+            # A node that the group was moving to may have the newest writes. Safety: it takes part only here, where
+            # every voter is rewritten as well. Else an old copy could win against voters that go on by themselves.
+            left = members
         if report.group == CATALOG_GROUP and is_catalog_lost:
             # Every node has the catalog. One without a vote may have the only copy that is left, or the newest one.
             left = tuple(sorted(survivors))

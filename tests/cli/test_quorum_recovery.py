@@ -333,8 +333,14 @@ def configuration(voters: str, learners: str = "") -> Configuration:
     return Configuration(tuple(map(NodeId, voters.split())), learners=tuple(map(NodeId, learners.split())))
 
 
-@pytest.mark.parametrize("catalog", [LOST, configuration("n1 n2 n3")])
-@pytest.mark.parametrize("shop", [configuration("n1 n2 n4", "n3"), configuration("n2 n4 n5", "n1 n3")])
+@pytest.mark.parametrize(
+    ("catalog", "shop"),
+    [
+        (LOST, configuration("n1 n2 n4", "n3")),
+        (LOST, configuration("n2 n4 n5", "n1 n3")),
+        (configuration("n1 n2 n3"), configuration("n2 n4 n5", "n1 n3")),
+    ],
+)
 def test_survivors_that_a_group_was_moving_to_take_part_in_its_first_election(
     catalog: Configuration, shop: Configuration
 ) -> None:
@@ -350,6 +356,11 @@ def test_a_survivor_that_has_missed_the_end_of_a_move_does_not_count_as_the_newe
     ahead = plan_of_shop("n3", LOST, configuration("n1 n2 n3"))
     assert behind.survivors == ahead.survivors == tuple(SURVIVORS)
     assert (behind.is_rewritten, ahead.is_rewritten) == (True, True)
+
+
+def test_a_learner_does_not_compete_with_a_voter_that_may_go_on_by_itself() -> None:
+    """The move may have ended without it, and its rewritten log would count as the newest."""
+    assert not plan_of_shop("n3", configuration("n1 n2 n3"), configuration("n1 n2 n4", "n3")).is_rewritten
 
 
 def test_a_group_with_a_majority_stays_as_it_is_if_the_catalog_has_one_too() -> None:
