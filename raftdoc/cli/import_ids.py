@@ -1,51 +1,120 @@
 """Notices that a collection has the documents of a table already, under ids of another type.
 
 A cell does not tell the text "7" from the number 7, nor an ObjectId from its digits. So a table that was exported and
-is imported again would replace nothing, and double every document.
+is imported again would replace nothing, and double every document. Each id is looked at: among the texts "a7" and
+"12", only the second becomes a number.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from itertools import islice, product
+from typing import TYPE_CHECKING, Any, Final
 
+import orjson
+
+from raftdoc.cli.files.bad_file import Record
 from raftdoc.cli.files.table_output import PLAIN_TAGS
 from raftdoc.cli.import_runs import CannotGoOn
-from raftdoc.document import DocumentId, can_be_id, encode_json, id_text, parse_json
+from raftdoc.document import DocumentId, can_be_id, id_key, id_text, parse_json
+from raftdoc.document.tagged import tag_of
 from raftdoc.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from raftdoc.client.collection import AsyncCollection
 
-
-def lookalikes(id: DocumentId) -> list[DocumentId]:
-    """Return the ids of other types that a cell shows as it shows this one."""
-    if not isinstance(id, str):
-        plain = [id[tag] for tag in PLAIN_TAGS if tag in id] if isinstance(id, dict) else []
-        return [text for text in (id_text(id), *plain) if can_be_id(text)]
-    found = []
-    for text in (id.encode(), *(encode_json({tag: id}) for tag in PLAIN_TAGS)):
-        with suppress(InvalidRequest):
-            found.append(parse_json(text))
-    return [value for value in found if can_be_id(value) and not isinstance(value, str)]
+LOOKALIKES_MAX: Final = 32
+"""Of one id: those of an object multiply with its members."""
+IDS_OF_REQUEST: Final = 1000
+"""This many of the longest ids fit into the body of a query."""
+UUID_SUBTYPES: Final = ("04", "03")
+ABSENT: Final = object()
+"""Stands for a member that an object does not have."""
 
 
-async def check_id_types(collection: AsyncCollection[Any], ids: Sequence[DocumentId]) -> None:
-    """Refuse ids of which the collection has none, if it has some that look the same.
+def lookalikes(record: Record) -> dict[bytes, DocumentId]:
+    """Return the other ids that a table shows as it shows the id of a document, by their keys."""
+    assert record.id is not None, record
+    values = _values_like(record.id)
+    if record.id_cell not in (None, record.id):
+        values += _values_like(record.id_cell)
+    found = {id_key(value): value for value in values if value is not ABSENT and can_be_id(value)}
+    found.pop(id_key(record.id), None)
+    return found
+
+
+def _values_like(value: Any) -> list[Any]:
+    """Return the values that may have become this one in a table. The value itself is the last."""
+    if value is None or value == "":
+        return [ABSENT, "" if value is None else None, value]
+    if isinstance(value, str):
+        return [*_written_as(value), value]
+    if not isinstance(value, dict):
+        return [id_text(value), value]
+    tag = tag_of(value)
+    if tag == "$binary":
+        # Parquet has only the bytes.
+        return [*({tag: value[tag] | {"subType": subtype}} for subtype in UUID_SUBTYPES), value]
+    if tag is not None:
+        return [value[tag], value] if isinstance(value[tag], str) else [value]
+    choices = islice(product(*map(_values_like, value.values())), LOOKALIKES_MAX)
+    objects = [{name: each for name, each in zip(value, row, strict=True) if each is not ABSENT} for row in choices]
+    return [*(each or ABSENT for each in objects), value]
+
+
+def _written_as(text: str) -> list[Any]:
+    """Return the values that an export writes as this text: without their tag, or as JSON."""
+    found: list[Any] = [{tag: text} for tag in PLAIN_TAGS if can_be_id({tag: text})]
+    with suppress(orjson.JSONDecodeError, InvalidRequest):
+        # Most texts are not JSON, and `parse_json` takes long to say why.
+        orjson.loads(text)
+        # A decimal is the same id as the integer with its digits: one of them is enough.
+        found = [parse_json(text.encode()), *(each for each in found if "$oid" in each or not text.isdecimal())]
+    return found
+
+
+async def may_have_lookalikes(collection: AsyncCollection[Any]) -> bool:
+    """Return whether a collection has documents, and the caller may read them."""
+    from raftdoc.client.errors import AccessDenied, NotFound
+
+    with suppress(NotFound, AccessDenied):
+        return await collection.find_one({}, {"_id": 1}) is not None
+    return False
+
+
+async def check_id_types(collection: AsyncCollection[Any], batch: Sequence[Record]) -> None:
+    """Refuse a batch with an id that the collection does not have, if it has one that looks the same.
 
     Raises:
         CannotGoOn: it says how the caller decides.
     """
-    from raftdoc.client.errors import AccessDenied, NotFound
-
-    others = [other for id in ids for other in lookalikes(id)]
-    # The caller need not be allowed to read.
-    with suppress(NotFound, AccessDenied):
-        found = await collection.find_one({"_id": {"$in": others}}, {"_id": 1}) if others else None
-        if found is not None and not await collection.count_documents({"_id": {"$in": list(ids)}}):
+    pairs = [(record, record.id, lookalikes(record)) for record in batch if record.id is not None]
+    found = await _existing(collection, [id for _, _, others in pairs for id in others.values()])
+    doubtful = [(record, id, found[key]) for record, id, others in pairs for key in others if key in found]
+    replaced = await _existing(collection, [id for _, id, _ in doubtful])
+    for record, id, other in doubtful:
+        if id_key(id) not in replaced:
             raise CannotGoOn(
-                f"{collection.name} has the _id {found['_id']!r}, which the file has with another type: such documents "
-                "would be there twice, so nothing was created. Say the type, such as --type _id:text or "
-                "--type _id:number, or export as NDJSON, which keeps all types. To have texts in any case, use --id _id"
+                f"{record.place}: {collection.name} has the _id {orjson.dumps(other).decode()}, which the file has "
+                f"with another type: such documents would be there twice, so nothing from {batch[0].place} on was "
+                f"created. Export as NDJSON, which keeps all types{_remedy(record, other)}. If the file has other "
+                "documents, --id _id imports them without this check, and makes texts of ids that are numbers"
             )
+
+
+async def _existing(collection: AsyncCollection[Any], ids: Sequence[DocumentId]) -> dict[bytes, DocumentId]:
+    """Return those of the ids that a collection has, as it has them, by their keys."""
+    found: dict[bytes, DocumentId] = {}
+    for start in range(0, len(ids), IDS_OF_REQUEST):
+        documents = await collection.get_many(ids[start : start + IDS_OF_REQUEST])
+        found |= {id_key(document["_id"]): document["_id"] for document in documents}
+    return found
+
+
+def _remedy(record: Record, other: DocumentId) -> str:
+    """Return the advice of the option that reads the cell of an id as the other id, if there is one."""
+    if record.id_cell == other:
+        return ", or use --type _id:text"
+    is_plain = isinstance(other, dict) and record.id_cell in other.values()
+    return ", or use --infer" if record.id_cell == record.id and not is_plain else ""

@@ -17,7 +17,7 @@ from raftdoc.cli.commands import first_fault
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Hint, Notes
 from raftdoc.cli.files.reading import Reading
-from raftdoc.cli.import_ids import check_id_types
+from raftdoc.cli.import_ids import check_id_types, may_have_lookalikes
 from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
 from raftdoc.cli.progress import Progress
 from raftdoc.document import id_key, with_id
@@ -136,6 +136,7 @@ class Import:
         self._policy = policy
         self._is_catching_up = False
         """What is sent was done before: a change of the file is to be found before anything behind it is created."""
+        self._checks_ids = False
         self._runs = Runs(client, database, collection)
 
     async def run(self, source: Reading, place: str | None, *, skip: int) -> None:
@@ -158,8 +159,8 @@ class Import:
             if self._is_drop:
                 await self._drop()
             elif source.are_ids_guessed:
-                collection = self._client.database(self._database)[self._collection]
-                await check_id_types(collection, [record.id for record in first if record.id is not None])
+                self._checks_ids = await may_have_lookalikes(self._client.database(self._database)[self._collection])
+            await self._check_ids(first)
             known_by = source_of(self._collection, place or new_key(), [record.text for record in first])
             run = await self._runs.begin(known_by, self._policy)
             if first[0].id is None and (name := _name_of_ids(first)):
@@ -180,6 +181,10 @@ class Import:
             if self._tally.notes.hints:
                 self._tally.is_alone = await self._runs.document_count() <= self._tally.done
                 self._tally.has_rules = await self._has_rules()
+
+    async def _check_ids(self, batch: Sequence[Record]) -> None:
+        if self._checks_ids:
+            await check_id_types(self._client.database(self._database)[self._collection], batch)
 
     async def _has_rules(self) -> bool:
         database = self._client.database(self._database)
@@ -232,6 +237,11 @@ class Import:
         position = 1
         try:
             while batch := await asyncio.to_thread(next, batches, None):
+                try:
+                    await self._check_ids(batch)
+                except CannotGoOn:
+                    await asyncio.gather(*pending)
+                    raise
                 pending.append(asyncio.ensure_future(self._send(run, position, number, batch)))
                 position, number = position + 1, number + len(batch)
                 while len(pending) >= (1 if self._is_upsert or self._is_catching_up else BATCHES_IN_FLIGHT):

@@ -295,6 +295,7 @@ OBJECT_ID = {"$oid": "0123456789abcdef01234567"}
         (OBJECT_ID, "a.csv", [], ["--infer"]),
         (OBJECT_ID, "a.parquet", [], None),
         ({"$date": "2024-03-05T00:00:00Z"}, "a.csv", [], ["--infer"]),
+        (7, "a.csv", ["--type", "_id:text"], ["--infer"]),
     ],
 )
 def test_a_table_that_is_imported_where_it_came_from_doubles_nothing(
@@ -317,6 +318,23 @@ def test_a_table_that_is_imported_where_it_came_from_doubles_nothing(
         assert main(["import", *place, "--upsert", *right]) == 0
     assert docs.count_documents() == 1
     assert main(["import", *place, "--upsert", "--id", "_id"]) == 0
+    docs.drop()
+
+
+def test_one_id_that_changes_its_type_stops_an_import_and_the_advice_helps(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    docs: Collection[dict[str, object]] = client.database(DATABASE).collection("some")
+    docs.insert_many([{"_id": "a0"}, {"_id": "12"}])
+    path = tmp_path / "a.csv"
+    # The id that comes twice begins the second batch.
+    path.write_text("_id\na0\na0\n12\n")
+    line = ["import", "--url", raftdoc_cluster.urls[0], DATABASE, docs.name, str(path), "--upsert", "--infer"]
+    assert main(line) == 2
+    assert "nothing from line 3 on was created" in (told := capsys.readouterr().err)
+    assert "or use --type _id:text" in told
+    assert main([*line, "--type", "_id:text"]) == 0
+    assert docs.count_documents() == 2
     docs.drop()
 
 

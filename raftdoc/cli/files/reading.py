@@ -106,7 +106,8 @@ def _opened(
     files = _Files(paths, options, notes, is_folder=is_folder)
     files.look_over(look)
     with closing(files.records()) as records:
-        is_said = options.id is not None or "_id" in options.table.types
+        # The import itself advises the type text, and other ids of the same table may be numbers.
+        is_said = options.id is not None or options.table.types.get("_id", "text") != "text"
         yield Reading(with_ids_of(records, options.id), files.share, files.has_table() and not is_said)
 
 

@@ -162,6 +162,7 @@ class TableSurvey:
         """
         names = layout.header.names
         table = _Documents(names, [self._readers[name] for name in names], self._options)
+        id_at = names.index(ID) if ID in names else None
         for row in rows:
             cells = row.cells
             if row.line <= layout.header.line:
@@ -176,7 +177,8 @@ class TableSurvey:
                     continue
                 if len(cells) != len(names):
                     raise BadFile(_misfit(row, names))
-            yield record_of(orjson.dumps(table.document(cells, row.line)), row.line)
+            record = record_of(orjson.dumps(table.document(cells, row.line)), row.line)
+            yield record if id_at is None else record._replace(id_cell=cell_text(cells[id_at]))
 
 
 def fitted(cells: Sequence[object], count: int) -> Sequence[object]:

@@ -1,0 +1,51 @@
+"""An import knows which id an exported document had, whatever the table has made of it."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftdoc.cli.files.columnar import store
+from raftdoc.cli.files.notes import Notes
+from raftdoc.cli.files.outputs import write_documents
+from raftdoc.cli.files.reading import ReadOptions, open_documents
+from raftdoc.cli.files.table_output import columns_of
+from raftdoc.cli.files.tables import TableOptions
+from raftdoc.cli.import_ids import lookalikes
+from raftdoc.document import id_key
+
+OBJECT_ID = {"$oid": "0123456789abcdef01234567"}
+UUID = {"$binary": {"base64": "A" * 22 + "==", "subType": "04"}}
+
+
+@pytest.mark.parametrize(
+    ("kind", "infer", "plain"),
+    [("csv", False, False), ("csv", True, False), ("csv", True, True), ("parquet", False, False)],
+)
+@pytest.mark.parametrize(
+    "ids",
+    [
+        ["1.50", "TRUE", "2024-03-05T10:00:00+00:00"],
+        [7, 1.0, "a", True, OBJECT_ID, {"a": 1}],
+        [UUID],
+        [{"shop": "7", "number": 7, "user": OBJECT_ID, "key": UUID}],
+        [{"a": 1}, {"b": {"c": ""}}, {"a": None}],
+    ],
+    ids=["texts", "mixed", "uuid", "object", "objects with other members"],
+)
+def test_an_exported_id_is_read_as_itself_or_as_its_lookalike(
+    tmp_path: Path, ids: list[Any], kind: str, infer: bool, plain: bool
+) -> None:
+    documents = [{"_id": id, "name": "ink"} for id in ids]
+    with tempfile.TemporaryFile() as stored:
+        fields = [".".join(path) for path in columns_of(store(documents, stored)[1])]
+    path = tmp_path / f"a.{kind}"
+    with path.open("wb") as file:
+        write_documents(file, kind, documents, fields, plain=plain)
+    with open_documents(str(path), ReadOptions(table=TableOptions(infer=infer)), Notes()) as source:
+        for id, record in zip(ids, source.records, strict=True):
+            assert record.id is not None
+            assert id_key(id) in {id_key(record.id), *lookalikes(record)}, record
