@@ -70,6 +70,8 @@ def separators_of(lines: Sequence[str]) -> list[str]:
 def detect(lines: Sequence[str], *, default: str, notes: Notes) -> Dialect:
     """Return how the columns are separated; `default` where nothing else shows."""
     found = separators_of(lines)
+    if found and default not in found and _is_one_name(lines[0], found, default):
+        found = []
     if len(found) > 1 and default == "\t" and default in found:
         found = [default]
     if len(found) > 1:
@@ -77,6 +79,11 @@ def detect(lines: Sequence[str], *, default: str, notes: Notes) -> Dialect:
         notes.ask(f"{ways} may separate the columns", "--delimiter", "tab" if found[0] == "\t" else found[0])
     delimiter = found[0] if found else default
     return Dialect(delimiter, has_blanks=_has_blanks(lines, delimiter))
+
+
+def _is_one_name(line: str, found: Sequence[str], default: str) -> bool:
+    """Return whether a first line names the only column, and is no title: it is `_id`, or the file is to have tabs."""
+    return line.strip() == "_id" or (default == "\t" and not any(delimiter in line for delimiter in found))
 
 
 def _separates(rows: Sequence[Row]) -> bool:

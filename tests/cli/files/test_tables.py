@@ -201,3 +201,12 @@ def test_a_name_that_is_also_a_word_for_true_is_no_boolean(tmp_path: Path) -> No
 def test_numbers_that_stayed_text_are_told(tmp_path: Path) -> None:
     hints = noted(written(tmp_path, "a.csv", "name,n\nink,7\n")).hints
     assert list(map(str, hints)) == ["text that may be numbers, dates, true or false, in n: --infer reads it"]
+
+
+@pytest.mark.parametrize(
+    ("name", "column", "mark"), [("a.csv", "_id", "|"), ("a.csv", "_id", ";"), ("a.tsv", "name", ",")]
+)
+def test_the_only_column_of_an_export_is_not_cut(tmp_path: Path, name: str, column: str, mark: str) -> None:
+    cells = [f"a{mark}b", f"c{mark}d", f"e{mark}f"]
+    path = written(tmp_path, name, "\r\n".join([column, *cells, ""]))
+    assert read(path) == [{column: cell} for cell in cells]
