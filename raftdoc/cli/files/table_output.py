@@ -64,11 +64,16 @@ def columns_of(kind: Kind) -> list[tuple[str, ...]]:
 
 def _paths(start: tuple[str, ...], kind: Kind) -> Iterator[tuple[str, ...]]:
     for name, member in kind.members:
-        # A dot in a name would lead into an object when the table is read again.
-        if member.name == "object" and not any("." in each or not each for each, _ in member.members):
+        if member.name == "object" and _can_be_columns({each for each, _ in member.members}):
             yield from _paths((*start, name), member)
         else:
             yield (*start, name)
+
+
+def _can_be_columns(names: set[str]) -> bool:
+    """Return whether an import reads these names of an object back: a dot leads deeper, and 0, 1, ... make a list."""
+    is_like_list = names == {str(number) for number in range(len(names))}
+    return not is_like_list and not any("." in name or not name for name in names)
 
 
 def value_at(value: Any, path: Sequence[str]) -> Any:

@@ -273,3 +273,7 @@ def test_a_table_quotes_the_texts_that_postgresql_would_take_for_null_or_for_the
     # Most readers skip an empty line.
     write_documents(one, "csv", documents, ["a"])
     assert one.getvalue() == b'a\r\n""\r\n"\\."\r\n""\r\n'
+
+
+def test_an_object_whose_columns_would_be_read_as_a_list_is_one_column() -> None:
+    assert columns({"_id": 1, "stars": {"1": 4, "0": 2}, "years": {"2024": 1}}) == ["_id", "stars", "years.2024"]
