@@ -6,11 +6,12 @@ A field that has values of several types, or objects with ever other names, beco
 from __future__ import annotations
 
 import base64
-import datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import orjson
+
+from raftdoc.document.tagged import date_ms_of
 
 if TYPE_CHECKING:
     import pyarrow
@@ -136,7 +137,7 @@ def cell_of(value: Any, kind: Kind) -> Any:
         case "text" if isinstance(value, dict):
             return value["$oid"]
         case "date":
-            return _moment(value["$date"])
+            return date_ms_of(value)
         case "binary":
             return base64.b64decode(value["$binary"]["base64"])
         case "decimal":
@@ -144,7 +145,3 @@ def cell_of(value: Any, kind: Kind) -> Any:
             return Decimal(text) if sum(kind.digits) <= DECIMAL_DIGITS_MAX else text
         case _:
             return value
-
-
-def _moment(content: Any) -> datetime.datetime | int:
-    return int(content["$numberLong"]) if isinstance(content, dict) else datetime.datetime.fromisoformat(content)

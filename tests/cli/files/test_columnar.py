@@ -181,3 +181,8 @@ def test_a_folder_of_files_is_one_table(tmp_path: Path) -> None:
 def test_a_folder_without_files_is_refused(tmp_path: Path) -> None:
     with pytest.raises(BadFile, match="has no files"):
         read(tmp_path)
+
+
+def test_a_date_that_only_the_database_can_read_is_written(tmp_path: Path) -> None:
+    path = wrote(tmp_path / "a.parquet", [{"at": {"$date": "2024-03-05T10:00+01:"}}])
+    assert read(path) == [{"at": {"$date": "2024-03-05T09:00:00.000Z"}}]
