@@ -12,6 +12,7 @@ import decimal
 import re
 import uuid
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
@@ -29,8 +30,11 @@ def tagged(value: object) -> dict[str, Any]:
     if isinstance(value, datetime.datetime):
         if value.tzinfo is None:
             raise TypeError(f"{value!r} has no time zone")
-        text = value.astimezone(datetime.UTC).isoformat(timespec="milliseconds")
-        return {"$date": text.replace("+00:00", "Z")}
+        moment = value
+        # In UTC, the first and the last hours of the calendar may be in a year that Python does not have.
+        with suppress(OverflowError):
+            moment = value.astimezone(datetime.UTC)
+        return {"$date": moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")}
     if isinstance(value, bytes | bytearray):
         return _binary(value, PLAIN_SUBTYPE)
     if isinstance(value, decimal.Decimal):

@@ -60,6 +60,11 @@ def test_what_python_has_no_type_for_stays_as_it_came(value: Any) -> None:
     assert read_typed([value]) == [value]
 
 
+@pytest.mark.parametrize("text", ["0001-01-01T00:00:00.000+01:00", "9999-12-31T23:59:59.000-05:00"])
+def test_a_date_at_an_end_of_the_calendar_can_be_written_back(text: str) -> None:
+    assert encode(read_typed({"$date": text})) == encode({"$date": text})
+
+
 def test_a_date_in_milliseconds_is_one_too() -> None:
     moment = datetime.datetime(2024, 5, 1, 12, tzinfo=datetime.UTC)
     assert read_typed({"$date": {"$numberLong": "1714564800000"}}) == moment
