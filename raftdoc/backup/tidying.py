@@ -30,8 +30,11 @@ UNFINISHED_MS: Final = 7 * 24 * HOUR_MS
 def mergeable(chain: Chain, now_ms: int) -> list[tuple[Manifest, ...]]:
     """Return the backups of a chain that should become one: the short ones of each hour that is over.
 
-    Options and indexes do not change between them, so each moment comes back as before.
+    Options and indexes do not change between them, so each moment comes back as before. Only with parts most
+    moments go, so there the hour has to be over for an hour: a user most likely wants to undo what has just happened.
     """
+    if chain.backups[0].cuts:
+        now_ms -= HOUR_MS
     runs = []
     for hour, backups in groupby(chain.backups[1:], key=lambda backup: backup.until_ms // HOUR_MS):
         if hour >= now_ms // HOUR_MS:

@@ -87,7 +87,8 @@ def test_of_the_moments_of_an_hour_one_for_each_minute_is_left(tmp_path: Path) -
     for second in range(2, 200):
         archive.add(second, base)
     (chain,), _ = archive.chains()
-    (run,) = mergeable(chain, HOUR_MS)
+    assert mergeable(chain, 2 * HOUR_MS - 1) == [], "the last moment of the hour is not an hour old"
+    (run,) = mergeable(chain, 2 * HOUR_MS)
     merged = merge(archive, run)
     assert [cut.time_ms for cut in merged.cuts] == [59_500, 119_500, 179_500, 199_500]
     assert archive.chains() == ([chain._replace(backups=(base, merged))], [])
