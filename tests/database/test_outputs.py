@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import nullcontext
 from itertools import count
@@ -503,3 +504,30 @@ async def test_a_step_of_an_out_that_is_too_large_is_divided(world: World, monke
 
     await write(world, {"$out": "report"}, made, key="k", store=Stalled(world.database("n1"), 1, be_overtaken))
     assert await report(world) == [{"_id": "a", "n": 1}, *made[1:]]
+
+
+@pytest.mark.parametrize(("at", "second"), [(0, "bcde"), (2, "abcd"), (1, "")])
+async def test_two_attempts_at_an_out_with_other_results_leave_one_of_them(
+    world: World, monkeypatch: pytest.MonkeyPatch, second: str, at: int
+) -> None:
+    """The retry is under way when the first attempt goes on, and the source has changed between them."""
+    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "MERGED_AT_ONCE"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 1)
+    database, stage = world.database("n1"), {"$out": "runs"}
+    results = [[{"_id": id, "run": run} for id in ids] for run, ids in enumerate(("abcd", second))]
+    has_stopped, may_go_on = asyncio.Event(), asyncio.Event()
+
+    async def stop() -> None:
+        has_stopped.set()
+        await may_go_on.wait()
+
+    async def let_the_first_end() -> None:
+        may_go_on.set()
+        await first
+
+    first = asyncio.create_task(write(world, stage, results[0], key="k", store=Stalled(database, at, stop)))
+    await has_stopped.wait()
+    await write(world, stage, results[1], key="k", store=Stalled(database, 2 if second else 0, let_the_first_end))
+    may_go_on.set()
+    await first
+    assert (await find(database, world.request(), "shop", "runs", {"sort": {"_id": 1}}))[0] in results

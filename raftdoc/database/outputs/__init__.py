@@ -9,5 +9,6 @@
    documents in the same order, so a retry goes on behind the last step, also if the pipeline returns other documents by
    then. When all is done, that is remembered under the caller's key itself.
 4. **All attempts take the keys of their steps from one row**, whose last step says that all is done. So an attempt that
-   is late finds its next key used, and writes nothing.
+   is late finds its next key used, and writes nothing. An attempt at `$out` says so only if no other one has done a
+   step since it looked at the collection: the collection then has the result of one run of the pipeline.
 """

@@ -142,7 +142,8 @@ class Outputs:
             byte_count += len(each.text)
         clears = False
         """Whether the old documents go first, also those that are written again."""
-        while progress.place != ALL:
+        # Safety: another attempt may have another result. So this one begins again if the other has done a step.
+        while await progress.begin():
             gone, again, old = list[BulkItem](), list[BulkItem](), await self._ids(progress, output)
             async for id in _paced(old or []):
                 key = id_key(id)
@@ -151,13 +152,14 @@ class Outputs:
                 if old is None:
                     with progress.writing() as asked:
                         await self._store.create_collection(asked, output.database, output.collection, {})
-                return
+                await progress.end()
+                continue
             steps = [*gone, *(again if clears else ()), *put]
             if len(steps) > ATOMIC_STEPS_MAX or byte_count > ATOMIC_BATCH_BYTES_MAX:
                 if output.is_fed_back:
                     await progress.note(BEGUN)
                 await self._replace_slowly(progress, output, put, gone, again, bytes_max)
-                return
+                continue
             try:
                 await progress.commit([TransactionWrite(output.collection, item) for item in steps], ALL)
             except NotFound as error:
@@ -184,18 +186,14 @@ class Outputs:
         await self._steps(progress, output, gone, MISSING, bytes_max)
         # An old document had the same value under a unique index.
         taken = await self._steps(progress, output, taken, DuplicateKey.code, bytes_max)
-        if not taken:
-            return
         # These have values of each other: they are written at once, when their old ones are gone.
         keys = {id_key(item.id) for item in taken}
-        steps = [*[item for item in again if id_key(item.id) in keys], *taken]
+        steps = [*[item for item in again if id_key(item.id) in keys], *taken] if taken else []
         byte_count = sum(item.byte_count for item in taken)
         if len(steps) > ATOMIC_STEPS_MAX or byte_count > ATOMIC_BATCH_BYTES_MAX:
             await self._steps(progress, output, taken, "", bytes_max)
-            return
-        # The key of the step may be answered as that of an earlier step, which has not written these.
-        while progress.place != ALL:
-            await progress.commit([TransactionWrite(output.collection, item) for item in steps], ALL)
+            steps = []
+        await progress.end([TransactionWrite(output.collection, item) for item in steps])
 
     async def _steps(
         self, progress: Progress, output: Output, items: list[BulkItem], passed: str, bytes_max: int
@@ -204,7 +202,7 @@ class Outputs:
         if not progress.has_key:
             return await self._bulk(progress, output, items, passed, bytes_max)
         left, start, count = list[BulkItem](), 0, MERGED_AT_ONCE
-        while progress.place != ALL and (some := items[start : start + count]):
+        while progress.may_go_on and (some := items[start : start + count]):
             try:
                 if not await progress.commit([TransactionWrite(output.collection, item) for item in some], BEGUN):
                     continue
@@ -214,7 +212,10 @@ class Outputs:
                 if isinstance(error, TooLarge) and len(some) > 1:
                     count = len(some) // 2
                     continue
-                if progress.place != ALL:
+                while progress.may_go_on and not await progress.commit([], BEGUN):
+                    # Only a step tells other attempts that this one writes.
+                    pass
+                if progress.may_go_on:
                     # A transaction names only the first write that is refused.
                     left += await self._bulk(progress, output, some, passed, bytes_max)
             start += len(some)

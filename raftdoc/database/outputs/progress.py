@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -17,6 +18,8 @@ from raftdoc.database.store import Store, fate_of
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.document import encode_json
 from raftdoc.errors import KeyReused, OutcomeUnknown, RaftdocError
+from raftdoc.limits import NS_PER_S
+from raftdoc.pauses import doubled
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.requests import PART_MARK
 
@@ -24,6 +27,8 @@ ALL: Final = b"\xff"
 """The place behind all documents: no other begins with this byte."""
 BEGUN: Final = b"\0"
 """The place before all documents, of a request that has begun to write."""
+WAIT_S_MIN: Final = 0.02
+WAIT_S_MAX: Final = 2.0
 
 
 class Written(NamedTuple):
@@ -49,11 +54,34 @@ class Progress:
         """All documents up to this place are done."""
         self.written = 0
         """How many writes are done."""
+        self._is_overtaken = False
+        """Another attempt has done a step since `begin`."""
+        self._has_begun = False
+        self._wait_count = 0
 
     @property
     def has_key(self) -> bool:
         """Whether there can be another attempt."""
         return self._request.idempotency is not None
+
+    @property
+    def may_go_on(self) -> bool:
+        """Whether there is more to do, and all steps since `begin` were those of this attempt."""
+        return self.place != ALL and not self._is_overtaken
+
+    async def begin(self) -> bool:
+        """Begin with the first document, perhaps again. Return False if all is done.
+
+        An attempt that was overtaken waits while the other one does steps. Else both might begin again and again.
+        """
+        while self._has_begun and self._is_overtaken and self.place != ALL:
+            self._is_overtaken = False
+            left_s = (self._request.deadline_ns - self._store.now_ns()) / NS_PER_S
+            await asyncio.sleep(min(left_s, doubled(WAIT_S_MIN, self._wait_count, bound=WAIT_S_MAX)))
+            self._wait_count += 1
+            await self.find()
+        self._has_begun, self._is_overtaken = True, False
+        return self.place != ALL
 
     def step(self) -> Request:
         """Return the request of one step."""
@@ -105,6 +133,7 @@ class Progress:
                 is_first = False
             answer = orjson.loads(fate.outcome.data["answer"])
             self.place, self.written, attempt = bytes.fromhex(answer["place"]), answer["written"], answer["attempt"]
+            self._is_overtaken |= attempt != self._attempt
         if self._output.is_fed_back and attempt != self._attempt and self.place != ALL:
             # The client sends it again. If the other attempt still goes on, it gets the answer of that in the end.
             raise OutcomeUnknown(
@@ -117,6 +146,14 @@ class Progress:
         is_noted = not self.has_key
         while not is_noted and self.place != ALL:
             is_noted = await self.commit([], place)
+
+    async def end(self, writes: Sequence[TransactionWrite] = ()) -> None:
+        """Do the last writes, and note that all is done, unless this attempt is overtaken."""
+        if not writes and not self.has_key:
+            self.place = ALL
+        # The key of the step may be answered as that of an earlier step, which has not written these.
+        while self.may_go_on:
+            await self.commit(writes, ALL)
 
     async def commit(self, writes: Sequence[TransactionWrite], place: bytes) -> bool:
         """Do the writes for all documents up to a place.
