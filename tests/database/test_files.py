@@ -692,3 +692,27 @@ async def test_the_chunks_of_a_deleted_file_go_in_several_steps(
         await world.database("n1").files.delete(world.request(), "shop", "logo")
         await world.processes[world.ids[0]].file_keeper.tidy("shop")
         assert await find(world.database("n1"), world.request(), "shop", CHUNKS, {}) == ([], False)
+
+
+@pytest.mark.parametrize("content", [b"", SMALL])
+async def test_a_file_that_was_stored_here_is_deleted_without_a_search_for_its_chunks(
+    monkeypatch: pytest.MonkeyPatch, content: bytes
+) -> None:
+    """A search needs every part, and reads all chunks after a driver has dropped them with their index."""
+    async with World(1) as world:
+        await world.create("shop")
+        await put(world, "other", SMALL)
+        await put(world, "logo", content)
+        monkeypatch.delattr("raftdoc.database.files.turns.some_chunks")
+        await world.database("n1").files.delete(world.request(), "shop", "logo")
+        await make_due(world)
+        assert len(await documents(world, CHUNKS)) == 1
+
+
+async def test_the_chunks_of_a_driver_go_although_their_file_looks_like_one_that_was_stored_here() -> None:
+    async with World(1) as world:
+        await world.create("shop")
+        await store_as_driver(world, b"old", _id={"$oid": "1" * 24}, metadata={"sha256": "0" * 64})
+        await world.database("n1").files.delete(world.request(), "shop", "logo")
+        await make_due(world)
+        assert not await documents(world, CHUNKS)

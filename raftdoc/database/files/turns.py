@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, TypeAlias, TypeVar
 import orjson
 from xxhash import xxh3_64_intdigest
 
-from raftdoc.database.files.layout import CHUNKS, FILES, OWN_INDEXES, UPKEEP, StoredFile, file_of
+from raftdoc.database.files.layout import CHUNKS, FILES, OWN_INDEXES, UPKEEP, StoredFile, chunk_id, file_of
 from raftdoc.database.outcomes import error_of
 from raftdoc.database.request_fates import OWN_ANSWER, attempt_key
 from raftdoc.database.requests import Request
@@ -245,10 +245,23 @@ class Turns:
         """
         writes = [delete(FILES, old.id, revision=await self._revision_of(request, database, old))]
         # The caller may write chunks, but need not be allowed to read them.
-        for chunk in await some_chunks(self._store, self._store.own_request(request.deadline_ns), database, old.id, 1):
+        for chunk in await self._one_chunk(self._store.own_request(request.deadline_ns), database, old):
             id = self.new_id()
             writes.append(insert(UPKEEP, id, note_of(id, old.id, self._store.wall_ms() + FILE_KEPT_MS, chunk)))
         return writes
+
+    async def _one_chunk(self, request: Request, database: str, file: StoredFile) -> list[DocumentId]:
+        """Return the id of one chunk of a file, if it has any.
+
+        A search is the last resort: it needs every part, and it reads all chunks if a driver has dropped their index.
+        """
+        if file.has_known_chunks:
+            if not file.length:
+                return []
+            first = chunk_id(file.id, 0)
+            if await get(self._store, replace(request), database, CHUNKS, first) is not None:
+                return [first]
+        return await some_chunks(self._store, request, database, file.id, 1)
 
     async def make_collections(self, request: Request, database: str) -> None:
         """Create the collections that are missing, with the indexes that drivers give them.
