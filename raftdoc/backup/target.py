@@ -54,7 +54,10 @@ class Folder:
         place = prefix.rpartition("/")[0]
         if self._named_alike(place) is not None:
             return found
-        for folder, _, names in os.walk(self.path / place, onerror=_pass_over_missing):
+        for folder, inner, names in os.walk(self.path / place, onerror=_pass_over_missing, followlinks=True):
+            # The folder of a database may be a link to another disk. Deeper links may lead in a circle.
+            if Path(folder) != self.path:
+                inner[:] = [name for name in inner if not Path(folder, name).is_symlink()]
             for path in [Path(folder, name) for name in names]:
                 name = path.relative_to(self.path).as_posix()
                 if name.startswith(prefix):

@@ -450,6 +450,17 @@ def test_users_are_kept_from_the_oldest_backup_of_any_database_on(
     assert _users(archive) == left
 
 
+def test_a_database_whose_folder_is_a_link_is_listed_with_the_others(tmp_path: Path) -> None:
+    """Else `verify` passes it over, and `prune` deletes the users that its backups need."""
+    for name in ("place", "disk"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "place" / "shop").symlink_to(tmp_path / "disk")
+    (tmp_path / "disk" / "circle").symlink_to(tmp_path / "place")
+    target = Folder(tmp_path / "place")
+    target.write(f"shop/one/{MANIFEST}", b"")
+    assert target.files("") == target.files("shop/") == {f"shop/one/{MANIFEST}": 0}
+
+
 def test_older_users_stay_while_those_that_are_needed_cannot_be_read(archive: SmallArchive) -> None:
     for time_ms in (2, 10):
         store_access(archive.target, {"users": [time_ms]}, time_ms)
