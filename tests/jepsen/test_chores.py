@@ -39,8 +39,8 @@ def script(monkeypatch: pytest.MonkeyPatch, *endings: tuple[int, str]) -> list[s
 
 @pytest.mark.parametrize(
     ("restored", "is_broken"),
-    [(0, True), (1, False), (2, False), (3, False), (4, True), (5, True)],
-    ids=["nothing", "first", "second", "third", "later", "last"],
+    [(0, True), (1, False), (2, False), (4, False), (5, True), (6, True)],
+    ids=["nothing", "first", "second", "fourth", "later", "last"],
 )
 async def test_a_database_restored_as_of_a_moment_has_what_was_written_before_it_and_nothing_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restored: int, *, is_broken: bool
@@ -56,7 +56,7 @@ async def test_a_database_restored_as_of_a_moment_has_what_was_written_before_it
         return 200, "{}"
 
     async def command(_cluster: Any, arguments: Sequence[str], _timeout_s: float) -> tuple[int, str]:
-        assert arguments[arguments.index("--at") + 1] == "1970-01-01T00:00:02.000+00:00", arguments
+        assert arguments[arguments.index("--at") + 1] == "1970-01-01T00:00:03.000+00:00", arguments
         return WORKS
 
     monkeypatch.setattr(chores, "_ask", ask)

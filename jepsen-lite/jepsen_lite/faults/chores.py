@@ -28,7 +28,7 @@ NEVER_PRINTED = ("Traceback", "does not hold what it has to")
 """No fault of a node excuses a crash of a command, or a copy with other checksums."""
 FIELDS = {"value": 1, "n": -1}
 MARK = f"{DATABASE}/collections/marks/docs/last"
-MARKS = 5
+MARKS = 6
 MOMENT_TRIES = 40
 """How often a moment is looked for, before the chore is given up."""
 RULE = {"schema": {"type": "object", "properties": {"_id": {"type": "string"}}}}
@@ -134,10 +134,11 @@ class Chores(Plain):
             if not is_marked or moment is None:
                 return False
             moments.append(moment)
-        # That backup was begun after the first mark was there, and ended before the third one was written.
-        at = datetime.fromtimestamp(moments[2] / 1000, UTC).isoformat(timespec="milliseconds")
+        # The second backup may have been under way before the first mark was there. The third one was begun after it,
+        # and ended before the fourth mark was written.
+        at = datetime.fromtimestamp(moments[3] / 1000, UTC).isoformat(timespec="milliseconds")
         job = self._into_copy("backup", "restore", NAME, str(place), "--at", at, "--as")
-        return await self._do(world, job._replace(marks=tuple(marks[:3])))
+        return await self._do(world, job._replace(marks=tuple(marks[:4])))
 
     def _into_copy(self, *arguments: str) -> Job:
         """Return the job of a command whose last argument is the name of a new database."""
