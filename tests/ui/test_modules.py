@@ -315,3 +315,11 @@ def test_a_stream_that_breaks_off_has_not_ended(run: Any) -> None:
 def test_what_helps_after_a_deadline_depends_on_what_took_the_time(run: Any, message: str, help: str) -> None:
     told = run("widgets/dialog.js", "(m, message) => m.helpFor({code: 'deadline_exceeded', message})", message)
     assert told.startswith(help)
+
+
+def test_only_the_letters_near_a_foreign_one_tell_an_encoding(run: Any) -> None:
+    """A search through the whole of each word takes minutes for binary data."""
+    word = "(m, text) => m.tellingWord(text)"
+    assert run("core/file-text.js", word, "a;Müller;b") == "Müller"
+    assert run("core/file-text.js", word, "y" * 1000 + "ü") == "y" * 20 + "ü"
+    assert run("core/file-text.js", word, "y" * 1_000_000) == ""

@@ -13,6 +13,8 @@ export const ENCODINGS = /** @type {const} */ ({
   "euc-kr": "Korean",
 });
 
+const WORD_MAX = 40;
+
 /** @typedef {keyof typeof ENCODINGS} Encoding */
 
 /**
@@ -50,5 +52,9 @@ export function textIn(data, encoding) {
 
 /** The first word that the encoding decides about. @param {string} text */
 export function tellingWord(text) {
-  return /[^\s,;"]*[^\x00-\x7f][^\s,;"]*/.exec(text)?.[0].slice(0, 40) ?? "";
+  const at = text.search(/[^\x00-\x7f]/);
+  if (at < 0) return "";
+  // The time of this pattern grows with the square of a word's length, and binary data is one long word.
+  const near = text.slice(Math.max(0, at - WORD_MAX / 2), at + WORD_MAX);
+  return /[^\s,;"]*[^\x00-\x7f][^\s,;"]*/.exec(near)?.[0].slice(0, WORD_MAX) ?? "";
 }
