@@ -323,3 +323,63 @@ def test_only_the_letters_near_a_foreign_one_tell_an_encoding(run: Any) -> None:
     assert run("core/file-text.js", word, "a;Müller;b") == "Müller"
     assert run("core/file-text.js", word, "y" * 1000 + "ü") == "y" * 20 + "ü"
     assert run("core/file-text.js", word, "y" * 1_000_000) == ""
+
+
+ACTING = """async (m, answers) => {
+    const { fetch } = window, leave = new AbortController(), { signal } = leave, asked = [];
+    const view = document.body.appendChild(document.createElement("div"));
+    const find = (selector) => view.querySelector(selector) ?? document.querySelector(`dialog[open] ${selector}`);
+    const until = async (look) => {
+        for (let turn = 0; turn < 500 && !look(); turn++) await new Promise((resolve) => setTimeout(resolve));
+        return look();
+    };
+    const press = (text) => [...view.querySelectorAll("button"), ...document.querySelectorAll(".menu button")]
+        .find((button) => button.textContent === text).click();
+    const question = async () => (await until(() => document.querySelector("dialog[open]")))?.innerText;
+    const agree = async () => (await until(() => document.querySelector("dialog[open] form"))).requestSubmit();
+    const noted = async () => (await until(() => document.querySelector(".note")))?.textContent;
+    window.fetch = async (path, options) => {
+        const request = `${options.method} ${path}`;
+        if (!(request in answers)) return fetch(path, options);
+        asked.push({ request, signal: options.signal });
+        if (answers[request] === null) throw new TypeError("network error");
+        return Response.json(answers[request], { status: answers[request].status ?? 200 });
+    };
+    try {
+        ACT
+    } finally {
+        leave.abort();
+        window.fetch = fetch;
+        for (const each of [view, ...document.querySelectorAll("dialog, .note")]) each.remove();
+    }
+}"""
+REFUSED = {"status": 403, "detail": "You may not."}
+SHOP = "/v1/dbs/shop"
+ORDERS = f"{SHOP}/collections/orders"
+SIZE = {"document_count": 1, "document_bytes": 9}
+NOTHING = {"documents": [], "cursor": None, "count": 0}
+
+
+def act(run: Any, module: str, script: str, answers: dict[str, Any]) -> Any:
+    """Run a script that uses a page. `answers` are by method and path; None is an answer that is lost."""
+    return run(module, ACTING.replace("ACT", script), answers)
+
+
+def test_a_question_about_a_deletion_names_the_database_and_ends_with_its_page(run: Any) -> None:
+    script = """await m.openCollection(view, signal, "shop", "orders", {query: {}});
+        press("More");
+        press("Delete the collection…");
+        const counting = asked.findLast(({request}) => request.startsWith("GET"));
+        return [counting.signal === signal, (await question()).split("\\n")[0]];"""
+    answers = {f"GET {ORDERS}": SIZE, f"POST {ORDERS}/query": NOTHING, f"POST {ORDERS}/count": NOTHING}
+    assert act(run, "pages/data/collection.js", script, answers) == [True, "Delete orders in shop?"]
+
+
+def delete_shop(run: Any, answer: Any) -> Any:
+    script = 'await m.openDatabase(view, signal, "shop"); press("Delete"); await agree(); return await noted();'
+    answers = {f"GET {SHOP}/collections": {"collections": []}, f"DELETE {SHOP}": answer}
+    return act(run, "pages/data/databases.js", script, answers)
+
+
+def test_a_refused_deletion_of_a_database_is_told(run: Any) -> None:
+    assert delete_shop(run, REFUSED) == "You may not."

@@ -46,7 +46,7 @@ export async function openCollection(view, signal, database, name, address) {
     name,
     actions,
     rename: () => askForNewName(api.collectionPath(database, name), name, (to) => link("data", [database, to])),
-    drop: () => dropCollection(database, name),
+    drop: () => dropCollection(database, name, signal),
     refreshSize: async () => {
       const found = await api.get(api.collectionPath(database, name), { signal });
       show(size, `${things(found.document_count, "document")}, ${bytes(found.document_bytes)}`);
@@ -69,11 +69,12 @@ export async function openCollection(view, signal, database, name, address) {
  * @property {() => Promise<any>} refreshSize
  */
 
-/** @param {string} database @param {string} name */
-async function dropCollection(database, name) {
-  const { document_count: count } = await api.get(api.collectionPath(database, name));
+/** @param {string} database @param {string} name @param {AbortSignal} signal */
+async function dropCollection(database, name, signal) {
+  // Over the next page, the question would seem to be about what that page shows.
+  const { document_count: count } = await api.get(api.collectionPath(database, name), { signal });
   const isSure = await confirm({
-    title: `Delete ${name}?`,
+    title: `Delete ${name} in ${database}?`,
     text: h("p", null, `${things(count, "document")}, the indexes and the rules are deleted for good.`),
     action: "Delete the collection",
     typed: count > 0 ? name : undefined,

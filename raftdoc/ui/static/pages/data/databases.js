@@ -5,7 +5,7 @@ import * as store from "../../core/store.js";
 import { freshId, h, show } from "../../core/dom.js";
 import { bytes, count, date, things } from "../../core/format.js";
 import { go, link } from "../../core/router.js";
-import { confirm, note, openForm } from "../../widgets/dialog.js";
+import { confirm, note, noteProblem, openForm } from "../../widgets/dialog.js";
 
 const NAME = "[A-Za-z0-9_][A-Za-z0-9_.\\-]{0,119}";
 
@@ -95,7 +95,7 @@ export async function openDatabase(view, signal, name) {
         "div",
         { class: "buttons" },
         h("button", { type: "button", onclick: () => askForNewName(api.path("dbs", name), name, (to) => link("data", [to])) }, "Rename"),
-        h("button", { type: "button", class: "danger", onclick: () => dropDatabase(name) }, "Delete"),
+        h("button", { type: "button", class: "danger", onclick: () => dropDatabase(name, signal).catch(noteProblem) }, "Delete"),
         create,
       ),
     ),
@@ -165,9 +165,9 @@ export function askForNewName(path, present, linkTo) {
   });
 }
 
-/** @param {string} name */
-async function dropDatabase(name) {
-  const { collections } = await api.get(api.path("dbs", name, "collections"));
+/** @param {string} name @param {AbortSignal} signal */
+async function dropDatabase(name, signal) {
+  const { collections } = await api.get(api.path("dbs", name, "collections"), { signal });
   const documents = collections.reduce((/** @type {number} */ sum, /** @type {any} */ each) => sum + each.document_count, 0);
   const isSure = await confirm({
     title: `Delete ${name}?`,
