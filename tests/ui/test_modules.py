@@ -383,3 +383,12 @@ def delete_shop(run: Any, answer: Any) -> Any:
 
 def test_a_refused_deletion_of_a_database_is_told(run: Any) -> None:
     assert delete_shop(run, REFUSED) == "You may not."
+
+
+@pytest.mark.parametrize("answer", [None, {"status": 504, "detail": "Gateway Timeout"}])
+def test_an_action_without_an_answer_may_have_been_done(run: Any, answer: Any) -> None:
+    assert "may have been done" in delete_shop(run, answer)
+    script = """m.askForNewName("/v1/dbs/shop", "shop", String);
+        await agree();
+        return (await until(() => find(".problem"))).textContent;"""
+    assert "may have been done" in act(run, "pages/data/databases.js", script, {f"POST {SHOP}/rename": answer})

@@ -99,8 +99,7 @@ export async function send(method, path, options = {}) {
       return answer;
     } catch (error) {
       if (!(error instanceof Problem)) throw error;
-      // A broken connection and a proxy that gives up name no outcome.
-      if (error.status === 0 || error.status >= 500) error.outcome ??= "unknown";
+      fillOutcome(error);
       const mayRetry = error.isRetryable || error.outcome === "unknown";
       wasUnknown ||= error.outcome === "unknown";
       if (wasUnknown && error.outcome !== "applied" && !isRemembered(error)) error.outcome = "unknown";
@@ -140,6 +139,11 @@ async function attempt(method, path, headers, body, options) {
     return attempt(method, path, headers, body, options);
   }
   throw problem;
+}
+
+/** A broken connection and a proxy that gives up name no outcome. @param {Problem} problem of a write */
+function fillOutcome(problem) {
+  if (problem.status === 0 || problem.status >= 500) problem.outcome ??= "unknown";
 }
 
 /** @param {boolean} isConnected */
@@ -194,7 +198,13 @@ export async function get(path, options = {}) {
  * @returns {Promise<any>}
  */
 export async function call(method, path, body, options = {}) {
-  const text = await textOf(await send(method, path, { ...options, body }), options.signal);
+  let text;
+  try {
+    text = await textOf(await send(method, path, { ...options, body }), options.signal);
+  } catch (error) {
+    if (error instanceof Problem && method !== "GET") fillOutcome(error);
+    throw error;
+  }
   if (!text) return null;
   return options.exact ? plain(parse(text), options.exact) : JSON.parse(text);
 }

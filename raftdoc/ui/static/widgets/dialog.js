@@ -101,7 +101,7 @@ export function openForm({ title, content, action, submit, isWide }) {
           await submit(form);
           dialog.close();
         } catch (error) {
-          trouble.replaceChildren(problemBox(error));
+          trouble.replaceChildren(actionProblemBox(error));
         } finally {
           button.disabled = false;
         }
@@ -155,6 +155,20 @@ export function problemBox(error) {
   );
 }
 
+const MAY_BE_DONE = "It may have been done all the same: look before you try again.";
+
+/** @param {unknown} error */
+function mayBeDone(error) {
+  return error instanceof Problem && error.outcome === "unknown";
+}
+
+/** Show the error of an action that changes something. @param {unknown} error */
+export function actionProblemBox(error) {
+  const box = problemBox(error);
+  if (mayBeDone(error)) box.append(h("p", null, MAY_BE_DONE));
+  return box;
+}
+
 /** @type {HTMLElement | null} */
 let region = null;
 
@@ -193,5 +207,6 @@ export function note(text, action) {
 /** Show an error as a note: for actions without a place of their own. @param {unknown} error */
 export function noteProblem(error) {
   if (error instanceof DOMException && error.name === "AbortError") return;
-  note(error instanceof Error ? error.message : String(error));
+  const text = error instanceof Error ? error.message : String(error);
+  note(mayBeDone(error) ? `${text.replace(/\.$/, "")}. ${MAY_BE_DONE}` : text);
 }

@@ -6,7 +6,7 @@ import { count, things } from "../../core/format.js";
 import { idText, parse, pretty, write } from "../../core/json.js";
 import { link } from "../../core/router.js";
 import { suggestRules } from "../../core/suggest-rules.js";
-import { note, problemBox } from "../../widgets/dialog.js";
+import { actionProblemBox, note, problemBox } from "../../widgets/dialog.js";
 import { JsonField } from "../../widgets/json-text.js";
 
 const SAMPLE = 500;
@@ -47,7 +47,7 @@ export async function openRules(view, signal, place) {
           note(read.value ? "The rules hold for all writes from now on." : "The collection has no rules any more.");
           drawViolations(violations, signal, place, read.value !== null);
         } catch (error) {
-          if (!signal.aborted) trouble.replaceChildren(problemBox(error));
+          if (!signal.aborted) trouble.replaceChildren(actionProblemBox(error));
         }
       },
     },
