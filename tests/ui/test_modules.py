@@ -392,3 +392,24 @@ def test_an_action_without_an_answer_may_have_been_done(run: Any, answer: Any) -
         await agree();
         return (await until(() => find(".problem"))).textContent;"""
     assert "may have been done" in act(run, "pages/data/databases.js", script, {f"POST {SHOP}/rename": answer})
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "told"),
+    [
+        ("1", "1", "nothing changed"),
+        ("1", "2", "a: 1 → 2"),
+        ("5", '"5"', 'a: 5 → "5"'),
+        ('"x"', '"x "', 'a: "x" → "x "'),
+        ("[1,2,3,4,5,6,7]", "[1,2,3,4,5,6,8]", "a: [1,2,3,4,5,6,7] → [1,2,3,4,5,6,8]"),
+        (f'"{"x" * 300}a"', f'"{"x" * 300}b"', f'a: …{"x" * 20}a" → …{"x" * 20}b"'),
+        ('{"x":1,"y":2}', '{"y":2,"x":1}', "another order of members"),
+    ],
+    ids=["same", "number", "type", "space", "list", "text", "order"],
+)
+def test_a_live_change_shows_what_differs(run: Any, before: str, after: str, told: str) -> None:
+    change = """async (m, ...texts) => {
+        const {parse} = await import("/ui/core/json.js");
+        return m.changeText(...texts.map((text) => parse(`{"a":${text}}`)));
+    }"""
+    assert run("pages/live.js", change, before, after) == told

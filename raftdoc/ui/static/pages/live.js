@@ -5,7 +5,7 @@ import { brief } from "../core/cells.js";
 import { h, show } from "../core/dom.js";
 import { Fields } from "../core/fields.js";
 import { count, time } from "../core/format.js";
-import { parse, pretty, write } from "../core/json.js";
+import { parse, pretty, same, write } from "../core/json.js";
 import { merge } from "../core/merge.js";
 import { link, note as noteAddress } from "../core/router.js";
 import { problemBox } from "../widgets/dialog.js";
@@ -18,6 +18,8 @@ const ROWS_MAX = 300;
 const KNOWN_MAX = 2_000;
 const AGAIN_MS = 1_000;
 const SAMPLE = 50;
+/** Characters on each side of a difference. */
+const AROUND = 20;
 
 /** @typedef {{change: Map<string, any>, before: any}} Seen `before` is the document before the change, if it was seen */
 
@@ -57,6 +59,7 @@ class Feed {
     /** @type {Map<string, any>} */
     this.known = new Map();
     this.seen = 0;
+    this.sinceMs = Date.now();
     this.seenBeforePause = 0;
     this.isPaused = false;
     /** @type {Seen[]} */
@@ -107,6 +110,7 @@ class Feed {
     this.following.abort();
     this.following = new AbortController();
     this.seen = this.seenBeforePause = 0;
+    this.sinceMs = Date.now();
     this.waiting = [];
     // Changes between the two feeds are not seen.
     this.known.clear();
@@ -178,7 +182,7 @@ class Feed {
   }
 
   drawStatus() {
-    this.status.textContent = this.isPaused ? `${count(this.seen - this.seenBeforePause)} new since the pause` : `${count(this.seen)} seen since ${this.since ?? (this.since = time(Date.now()))}`;
+    this.status.textContent = this.isPaused ? `${count(this.seen - this.seenBeforePause)} new since the pause` : `${count(this.seen)} seen since ${time(this.sinceMs)}`;
   }
 
   pause() {
@@ -220,9 +224,25 @@ class Feed {
  * @param {any} before
  * @param {any} document
  */
-function changeText(before, document) {
+export function changeText(before, document) {
   if (!before) return brief(new Map([...document].filter(([name]) => name !== "_id")));
   const { differences } = merge(before, document, before);
-  const shown = (/** @type {any} */ value) => (value === undefined ? "nothing" : brief(value));
-  return differences.map(({ path, before: was, mine }) => `${path}: ${shown(was)} → ${shown(mine)}`).join(", ") || "nothing changed";
+  if (!differences.length) return same(before, document) ? "nothing changed" : "another order of members";
+  return differences.map(({ path, before: was, mine }) => `${path}: ${contrasted([was, mine]).join(" → ")}`).join(", ");
+}
+
+/**
+ * Write two values that differ. If their short forms look the same, show their JSON around the first difference.
+ *
+ * @param {any[]} values
+ */
+function contrasted(values) {
+  const written = (/** @type {(value: any) => string} */ form) => values.map((value) => (value === undefined ? "nothing" : form(value)));
+  const short = written(brief);
+  if (short[0].trim() !== short[1].trim()) return short;
+  const [one, other] = written(write);
+  let at = 0;
+  while (at < one.length && one[at] === other[at]) at++;
+  const [start, stop] = [Math.max(0, at - AROUND), at + AROUND];
+  return [one, other].map((text) => `${start ? "…" : ""}${text.slice(start, stop)}${stop < text.length ? "…" : ""}`);
 }
