@@ -70,7 +70,7 @@ async def test_indexes_are_told_with_their_sizes_and_uses_on_all_nodes() -> None
             body = b'{"_id":"%d","n":%d}' % (number, number)
             await database.create_document(world.request(), "shop", "orders", str(number), body)
         await database.create_index(world.request(), "shop", "orders", {"fields": {"n": 1}})
-        await database.create_index(world.request(), "shop", "orders", {"fields": {"m": 1}})
+        await database.create_index(world.request(), "shop", "orders", {"fields": {"m": 1}, "expire_after_s": 0})
 
         async def indexes() -> list[dict[str, Any]]:
             return (await database.diagnostics.indexes.list(world.request(), None))[0]
@@ -83,6 +83,7 @@ async def test_indexes_are_told_with_their_sizes_and_uses_on_all_nodes() -> None
         unused, used = await indexes()
         assert (unused["name"], unused["use_count"], unused["last_used_ms"]) == ("m_1", 0, None)
         assert (used["name"], used["use_count"], used["entry_count"]) == ("n_1", 3, 200)
+        assert (unused["expire_after_s"], used["expire_after_s"]) == (0, None)
         assert used["bytes"] > 200 * 5
         assert used["last_used_ms"] >= used["since_ms"]
         await database.create_document(world.request(), "shop", "carts", "a", b'{"_id":"a","n":7}')

@@ -413,3 +413,20 @@ def test_a_live_change_shows_what_differs(run: Any, before: str, after: str, tol
         return m.changeText(...texts.map((text) => parse(`{"a":${text}}`)));
     }"""
     assert run("pages/live.js", change, before, after) == told
+
+
+@pytest.mark.parametrize("module", ["pages/operations/indexes.js", "pages/data/indexes.js"])
+@pytest.mark.parametrize(("trait", "told"), [({"expire_after_s": 0}, "expire"), ({"unique": True}, "the same values")])
+def test_an_index_that_does_more_than_serve_queries_is_not_called_unused(
+    run: Any, module: str, trait: dict[str, Any], told: str
+) -> None:
+    place = {"database": "shop", "collection": "orders", "name": "at_1", "fields": {"at": 1}, "state": "ready"}
+    uses = {"entry_count": 1, "use_count": 0, "last_used_ms": None, "since_ms": 1}
+    indexes = {"indexes": [place | uses | trait], "unreachable": []}
+    paths = (f"{ORDERS}/indexes", "/v1/diagnostics/indexes", "/v1/diagnostics/indexes?database=shop")
+    script = """await (m.open ?? m.openIndexes)(view, signal, {database: "shop", name: "orders"});
+        find("td button").click();
+        return [Boolean(find(".warn")), await question()];"""
+    is_marked, question = act(run, module, script, {f"GET {path}": indexes for path in paths})
+    assert not is_marked
+    assert told in question

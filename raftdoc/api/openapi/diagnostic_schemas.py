@@ -101,6 +101,7 @@ DIAGNOSTIC_SCHEMAS: Final[dict[str, Schema]] = {
             "name": TEXT,
             "fields": {"type": "object"},
             "unique": {"type": "boolean"},
+            "expire_after_s": COUNT_OR_NULL | {"description": "Null: the index deletes no documents."},
             "state": {"enum": ["building", "ready", "failed"]},
             "entry_count": COUNT_OR_NULL | {"description": "Null: the user may not read the whole collection."},
             "bytes": COUNT_OR_NULL | {"description": "About, and before compression; null: the same."},

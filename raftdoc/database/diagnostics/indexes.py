@@ -114,6 +114,7 @@ def _rows(reader: CollectionReader, database: str, collection: str, group: Group
             "name": definition.name,
             "fields": dict(definition.fields),
             "unique": definition.unique,
+            "expire_after_s": definition.expire_after_s,
             "state": definition.state,
             "entry_count": info.entry_count,
             "of": [(group, reader.life)],

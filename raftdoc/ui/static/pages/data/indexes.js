@@ -93,10 +93,15 @@ function indexRow(index, use, hasUses, place, changed) {
  * @param {() => void} changed
  */
 async function dropIndex(index, place, changed) {
-  const isSure = await confirm({ title: `Delete the index ${index.name}?`, text: h("p", null, "Queries that use it read more documents from then on."), action: "Delete the index" });
+  const isSure = await confirm({ title: `Delete the index ${index.name}?`, text: h("p", null, whatEndsWith(index) || "Queries that use it read more documents from then on."), action: "Delete the index" });
   if (!isSure) return;
   await api.call("DELETE", api.collectionPath(place.database, place.name, "indexes", index.name)).catch(noteProblem);
   changed();
+}
+
+/** Say what an index does beside serving queries, as the effect of its deletion; "": nothing. @param {any} index */
+export function whatEndsWith({ unique, expire_after_s: seconds }) {
+  return [unique && "Documents with the same values can be written from then on.", typeof seconds === "number" && "Documents do not expire by it any more."].filter(Boolean).join(" ");
 }
 
 /**

@@ -4,6 +4,7 @@ import * as api from "../../core/api.js";
 import { h, show } from "../../core/dom.js";
 import { ago, bytes, count, date } from "../../core/format.js";
 import { confirm, note, noteProblem } from "../../widgets/dialog.js";
+import { whatEndsWith } from "../data/indexes.js";
 import { listing, missing, placeLink } from "./common.js";
 
 const LOOK_MS = 15_000;
@@ -36,11 +37,11 @@ function table(indexes, look) {
     "Indexes",
     ["Index", "Collection", "~#Entries", "#Size", "#Used", "~Last", ""],
     indexes.map((index) => {
-      const isUnused = !index.use_count && !index.unique && index.state === "ready";
+      const isUnused = !index.use_count && !whatEndsWith(index) && index.state === "ready";
       return {
         key: `${index.database}/${index.collection}/${index.name}`,
         cells: [
-          [index.name, index.unique && h("span", { class: "muted" }, " unique"), index.state !== "ready" && h("span", { class: index.state === "failed" ? "bad" : "muted" }, ` ${index.state}`)],
+          [index.name, index.unique && h("span", { class: "muted" }, " unique"), typeof index.expire_after_s === "number" && h("span", { class: "muted" }, ` expires after ${count(index.expire_after_s)} s`), index.state !== "ready" && h("span", { class: index.state === "failed" ? "bad" : "muted" }, ` ${index.state}`)],
           placeLink(index),
           count(index.entry_count),
           bytes(index.bytes),
@@ -57,8 +58,9 @@ function table(indexes, look) {
  * @param {any} index
  * @param {() => Promise<void>} look
  */
-async function drop({ database, collection, name, use_count: uses, unique }, look) {
-  const text = unique ? "Documents with the same values can be written from then on." : uses ? "Queries that use it will read more documents." : "No query has used it.";
+async function drop(index, look) {
+  const { database, collection, name, use_count: uses, since_ms: sinceMs } = index;
+  const text = whatEndsWith(index) || (uses ? "Queries that use it will read more documents." : `No use was counted since ${date(sinceMs)}.`);
   if (!(await confirm({ title: `Drop the index ${name}?`, text: h("p", null, text), action: "Drop the index" }))) return;
   try {
     await api.call("DELETE", api.collectionPath(database, collection, "indexes", name), undefined, { once: true });
