@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -430,3 +431,11 @@ def test_an_index_that_does_more_than_serve_queries_is_not_called_unused(
     is_marked, question = act(run, module, script, {f"GET {path}": indexes for path in paths})
     assert not is_marked
     assert told in question
+
+
+def test_the_command_that_restores_names_a_moment_that_the_backups_have(run: Any) -> None:
+    backup = {"database": "shop", "to": "/ada's backups", "keep": "30d", "until_ms": 1_500}
+    script = 'await m.open(view, signal); press("Restore"); return find("textarea").value;'
+    command = act(run, "pages/operations/backups.js", script, {"GET /v1/backups": {"backups": [backup]}})
+    words = shlex.split(command.replace("\\\n", ""))
+    assert words[3:] == ["shop", "/ada's backups", "--as", "shop-restored", "--at", "1970-01-01T00:00:01.500Z"]

@@ -58,8 +58,11 @@ function until({ until_ms: untilMs, keep }) {
 }
 
 /** A restore makes a new database, and is a command: it may run for hours. @param {any} backup */
-function showRestore({ database, to }) {
-  const command = `raftdoc backup restore ${database} ${to} \\\n    --as ${database}-restored --at "${new Date().toISOString().slice(0, 19)}Z"`;
+function showRestore({ database, to, until_ms: untilMs }) {
+  const place = /^[\w/:.-]+$/.test(to) ? to : `'${to.replaceAll("'", "'\\''")}'`;
+  // The command refuses a moment after the end of the last backup.
+  const at = untilMs ? ` --at "${new Date(untilMs).toISOString()}"` : "";
+  const command = `raftdoc backup restore ${database} ${place} \\\n    --as ${database}-restored${at}`;
   const text = h("textarea", { class: "copied", rows: 3, readonly: true, "aria-label": "The command that restores the database" });
   text.value = command;
   openDialog(
