@@ -439,3 +439,15 @@ def test_the_command_that_restores_names_a_moment_that_the_backups_have(run: Any
     command = act(run, "pages/operations/backups.js", script, {"GET /v1/backups": {"backups": [backup]}})
     words = shlex.split(command.replace("\\\n", ""))
     assert words[3:] == ["shop", "/ada's backups", "--as", "shop-restored", "--at", "1970-01-01T00:00:01.500Z"]
+
+
+def test_the_schema_that_refuses_everything_is_a_rule(run: Any) -> None:
+    orders = {"name": "orders", "created_ms": 1, "options": {"schema": False, "on_violation": "refuse"}} | SIZE
+    script = """await m.openRules(view, signal, {database: "shop", name: "orders"});
+        press("Save the rules");
+        return [find("textarea").value, await noted()];"""
+    told = act(run, "pages/data/rules.js", script, {f"GET {ORDERS}": orders, f"PATCH {ORDERS}": orders})
+    assert told == ["false", "The rules hold for all writes from now on."]
+    script = 'await m.openDatabase(view, signal, "shop"); return find("tbody").innerText;'
+    answers = {f"GET {SHOP}/collections": {"collections": [orders]}}
+    assert "refuse" in act(run, "pages/data/databases.js", script, answers)

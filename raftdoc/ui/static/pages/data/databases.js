@@ -124,7 +124,7 @@ function collectionTable(database, collections) {
           h("td", null, h("a", { href: link("data", [database, collection.name]) }, collection.name)),
           h("td", { class: "number" }, count(collection.document_count)),
           h("td", { class: "number" }, bytes(collection.document_bytes)),
-          h("td", { class: "wide-only" }, collection.options.schema ? (collection.options.on_violation === "warn" ? "warn" : "refuse") : h("span", { class: "muted" }, "none")),
+          h("td", { class: "wide-only" }, (collection.options.schema ?? null) !== null ? (collection.options.on_violation === "warn" ? "warn" : "refuse") : h("span", { class: "muted" }, "none")),
           h("td", { class: "muted wide-only" }, date(collection.created_ms)),
         ),
       ),

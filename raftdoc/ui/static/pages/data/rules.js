@@ -23,7 +23,7 @@ export async function openRules(view, signal, place) {
   const options = stored.get("options");
   const schema = options.get("schema") ?? null;
   const trouble = h("div", { role: "alert" });
-  const field = new JsonField({ label: "Rules as JSON Schema", text: schema ? pretty(schema) : "", rows: 18, onsubmit: () => form.requestSubmit() });
+  const field = new JsonField({ label: "Rules as JSON Schema", text: schema === null ? "" : pretty(schema), rows: 18, onsubmit: () => form.requestSubmit() });
   const warns = h("input", { type: "checkbox", id: freshId("warns"), checked: options.get("on_violation") === "warn" });
   const violations = h("section", { class: "part" });
   const suggest = async () => {
@@ -44,7 +44,7 @@ export async function openRules(view, signal, place) {
         try {
           const options = read.value === null ? { schema: null } : { schema: read.value, on_violation: warns.checked ? "warn" : "refuse" };
           await api.call("PATCH", path, options, { signal });
-          note(read.value ? "The rules hold for all writes from now on." : "The collection has no rules any more.");
+          note(read.value !== null ? "The rules hold for all writes from now on." : "The collection has no rules any more.");
           drawViolations(violations, signal, place, read.value !== null);
         } catch (error) {
           if (!signal.aborted) trouble.replaceChildren(actionProblemBox(error));
