@@ -451,3 +451,17 @@ def test_the_schema_that_refuses_everything_is_a_rule(run: Any) -> None:
     script = 'await m.openDatabase(view, signal, "shop"); return find("tbody").innerText;'
     answers = {f"GET {SHOP}/collections": {"collections": [orders]}}
     assert "refuse" in act(run, "pages/data/databases.js", script, answers)
+
+
+def test_a_refused_handover_does_not_change_the_leader_that_is_shown(run: Any) -> None:
+    group = {"id": 1, "database": "shop", "leader": "n1", "replicas": [{"node": "n1"}, {"node": "n2"}]}
+    answers = {
+        "GET /v1/cluster/members": {"members": []},
+        "GET /v1/cluster": {"members": [], "groups": [group]},
+        "POST /v1/cluster/transfer-leader": REFUSED,
+    }
+    script = """await m.open(view, signal);
+        find("select").value = "n2";
+        find("select").dispatchEvent(new Event("change"));
+        return [await noted(), find("select").value];"""
+    assert act(run, "pages/members.js", script, answers) == ["You may not.", "n1"]

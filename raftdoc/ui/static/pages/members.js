@@ -163,7 +163,10 @@ function leaderSection(cluster, begin) {
         groups.map((/** @type {any} */ group) => {
           const name = `${groupName(group.id, group.database)}${group.part === null || group.part === undefined ? "" : `, part ${group.part}`}`;
           const change = (/** @type {Event} */ event) => {
-            const to = /** @type {HTMLSelectElement} */ (event.currentTarget).value;
+            const select = /** @type {HTMLSelectElement} */ (event.currentTarget);
+            const to = select.value;
+            // The handover can fail, so only the cluster says who leads.
+            select.value = group.leader ?? "none";
             begin(() => api.call("POST", "/v1/cluster/transfer-leader", { group: group.id, to }));
           };
           return h(
