@@ -465,3 +465,25 @@ def test_a_refused_handover_does_not_change_the_leader_that_is_shown(run: Any) -
         find("select").dispatchEvent(new Event("change"));
         return [await noted(), find("select").value];"""
     assert act(run, "pages/members.js", script, answers) == ["You may not.", "n1"]
+
+
+def test_a_new_token_is_shown_if_the_list_cannot_be_read(run: Any) -> None:
+    script = """const store = await import("/ui/core/store.js"), { me } = store.get();
+        store.set({me: {locked: true}});
+        await m.open(view, signal);
+        store.set({me});
+        press("Create a token");
+        find("input").value = "web";
+        answers["GET /v1/tokens"] = null;
+        await agree();
+        await noted();
+        return find(".copied")?.value;"""
+    answers = {"GET /v1/tokens": {"tokens": []}, "PUT /v1/tokens/web": {"name": "web", "token": "rdt_1"}}
+    assert act(run, "pages/operations/tokens.js", script, answers) == "rdt_1"
+
+
+def test_the_deletion_of_a_token_names_the_nodes_that_do_not_know_it(run: Any) -> None:
+    token = {"name": "web", "user": "ada", "roles": None, "expires_ms": None}
+    answers = {"GET /v1/tokens": {"tokens": [token]}, "DELETE /v1/tokens/web": {"pending": ["n3"]}}
+    script = 'await m.open(view, signal); press("Delete"); await agree(); return await noted();'
+    assert act(run, "pages/operations/tokens.js", script, answers).startswith("n3 cannot be reached")

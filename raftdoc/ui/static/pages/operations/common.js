@@ -2,6 +2,7 @@
 
 import { h } from "../../core/dom.js";
 import { link } from "../../core/router.js";
+import { note } from "../../widgets/dialog.js";
 
 /**
  * A link to a collection; a dash if the user may not know it.
@@ -21,6 +22,11 @@ export function words(operation) {
 /** @param {string[]} unreachable */
 export function missing(unreachable) {
   return unreachable.length > 0 && h("p", { class: "warn" }, `No answer came from ${unreachable.join(", ")}.`);
+}
+
+/** Say which nodes do not know a change yet. @param {{pending: string[]}} change */
+export function tellPending({ pending }) {
+  if (pending.length) note(`${pending.join(", ")} cannot be reached, and will learn of this within five minutes.`);
 }
 
 /**

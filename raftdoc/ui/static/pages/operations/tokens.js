@@ -5,7 +5,7 @@ import * as store from "../../core/store.js";
 import { h, show } from "../../core/dom.js";
 import { date } from "../../core/format.js";
 import { confirm, note, noteProblem, openDialog, openForm } from "../../widgets/dialog.js";
-import { field, listing, namesIn } from "./common.js";
+import { field, listing, namesIn, tellPending } from "./common.js";
 
 const DAY_MS = 86_400_000;
 
@@ -59,7 +59,7 @@ function table(tokens, look) {
 async function remove(name, look) {
   if (!(await confirm({ title: `Delete the token ${name}?`, text: h("p", null, "The program that uses it is locked out at once."), action: "Delete" }))) return;
   try {
-    await api.call("DELETE", api.path("tokens", name));
+    tellPending(await api.call("DELETE", api.path("tokens", name)));
     note(`The token ${name} is deleted.`);
     await look();
   } catch (error) {
@@ -83,8 +83,9 @@ function askForToken(look) {
     submit: async () => {
       const body = { ttl_ms: days.value ? Number(days.value) * DAY_MS : null, ...(roles.value.trim() ? { roles: namesIn(roles.value) } : {}) };
       const created = await api.call("PUT", api.path("tokens", name.value.trim()), body);
-      await look();
+      // The token cannot be read again, so it does not wait for the list.
       showToken(created);
+      look().catch(noteProblem);
     },
   });
 }

@@ -4,8 +4,8 @@ import * as api from "../../core/api.js";
 import * as store from "../../core/store.js";
 import { h, show } from "../../core/dom.js";
 import { parse, pretty, same, write } from "../../core/json.js";
-import { confirm, note, noteProblem, openForm } from "../../widgets/dialog.js";
-import { field, listing, namesIn } from "./common.js";
+import { confirm, noteProblem, openForm } from "../../widgets/dialog.js";
+import { field, listing, namesIn, tellPending } from "./common.js";
 
 const PASSWORD_CHARS_MIN = 8;
 const ROLES_HELP = "root: everything. monitor: the state of the cluster. read, write, owner: all databases; read@shop: one.";
@@ -93,11 +93,6 @@ async function remove(kind, name, look) {
   } catch (error) {
     noteProblem(error);
   }
-}
-
-/** Say which nodes do not know a change yet. @param {{pending: string[]}} change */
-function tellPending({ pending }) {
-  if (pending.length) note(`${pending.join(", ")} cannot be reached, and will learn of this within five minutes.`);
 }
 
 /**
