@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
@@ -487,3 +488,17 @@ def test_the_deletion_of_a_token_names_the_nodes_that_do_not_know_it(run: Any) -
     answers = {"GET /v1/tokens": {"tokens": [token]}, "DELETE /v1/tokens/web": {"pending": ["n3"]}}
     script = 'await m.open(view, signal); press("Delete"); await agree(); return await noted();'
     assert act(run, "pages/operations/tokens.js", script, answers).startswith("n3 cannot be reached")
+
+
+@pytest.mark.parametrize(("replaces", "last"), [(False, "{,}"), (True, "{,}"), (True, "5")])
+def test_an_import_names_the_document_that_is_wrong(run: Any, replaces: bool, last: str) -> None:
+    script = f"""m.acceptFiles(view, {{database: "shop", name: "orders"}}, signal, () => {{}});
+        const dataTransfer = new DataTransfer();
+        dataTransfer.items.add(new File(["{{}}\\n\\n\\n{last}"], "a.ndjson"));
+        dispatchEvent(new DragEvent("drop", {{dataTransfer}}));
+        await question();
+        find("[type=checkbox]").checked = {json.dumps(replaces)};
+        await agree();
+        return (await until(() => find(".problem"))).textContent;"""
+    answers = {f"POST {ORDERS}/docs": {"status": 400, "errors": [{"line": 2, "detail": "no JSON"}]}}
+    assert act(run, "pages/data/import.js", script, answers).startswith("Document 2: ")

@@ -165,7 +165,7 @@ async function send(place, lines, replaces, signal, tell) {
     const chunk = chunkFrom(lines, begin);
     try {
       const answer = replaces
-        ? await api.send("POST", `${api.collectionPath(place.database, place.name, "bulk")}?ordered=false`, { body: chunk.map(asReplacement).join("\n"), type: "application/x-ndjson", once: true, signal })
+        ? await api.send("POST", `${api.collectionPath(place.database, place.name, "bulk")}?ordered=false`, { body: chunk.map((line, index) => asReplacement(line, begin + index + 1)).join("\n"), type: "application/x-ndjson", once: true, signal })
         : await api.send("POST", api.collectionPath(place.database, place.name, "docs"), { body: chunk.join("\n"), type: "application/x-ndjson", once: true, signal });
       for (const line of (await answer.text()).split("\n").filter(Boolean)) tally(result, plain(parse(line), ["_id"]));
     } catch (error) {
@@ -190,9 +190,15 @@ function chunkFrom(lines, begin) {
   return lines.slice(begin, end);
 }
 
-/** @param {string} line */
-function asReplacement(line) {
-  const document = parse(line);
+/** @param {string} line @param {number} number of the document in its file */
+function asReplacement(line, number) {
+  let document;
+  try {
+    document = parse(line);
+    if (!(document instanceof Map)) throw new Error("a document must be an object");
+  } catch (error) {
+    throw new Error(`Document ${count(number)}: ${error instanceof Error ? error.message : error}`);
+  }
   const id = document.get("_id");
   return id === undefined ? `{"insert":${line}}` : `{"replace":{"_id":${write(id)},"document":${line},"upsert":true}}`;
 }
@@ -214,6 +220,7 @@ function tally(result, line) {
 /** @param {unknown} error @param {number} begin */
 function problemText(error, begin) {
   const place = error instanceof api.Problem ? error.places[0] : undefined;
-  const where = place?.line ? `Line ${count(begin + place.line)}: ` : "";
+  // The lines of a request are not those of the file, which can have empty ones, a head, or a list.
+  const where = place?.line ? `Document ${count(begin + place.line)}: ` : "";
   return where + (place?.detail ?? (error instanceof Error ? error.message : String(error)));
 }
