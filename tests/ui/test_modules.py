@@ -502,3 +502,11 @@ def test_an_import_names_the_document_that_is_wrong(run: Any, replaces: bool, la
         return (await until(() => find(".problem"))).textContent;"""
     answers = {f"POST {ORDERS}/docs": {"status": 400, "errors": [{"line": 2, "detail": "no JSON"}]}}
     assert act(run, "pages/data/import.js", script, answers).startswith("Document 2: ")
+
+
+def test_a_health_that_the_node_refuses_to_tell_is_forgotten(run: Any) -> None:
+    script = """const store = await import("/ui/core/store.js");
+        store.set({health: {status: "ok", findings: []}});
+        await m.askForHealth().catch(() => {});
+        return store.get().health;"""
+    assert act(run, "shell.js", script, {"GET /v1/diagnostics/health": REFUSED}) is None

@@ -55,8 +55,18 @@ export async function openShell(body) {
   store.watch(["isConnected", "cluster"], null, (state) => drawBanner(/** @type {Element} */ (frame.querySelector(".banner")), state));
   const forever = new AbortController().signal;
   api.poll(CLUSTER_MS, forever, async () => store.set({ cluster: await api.get("/v1/cluster") }));
-  api.poll(HEALTH_MS, forever, async () => store.set({ health: await api.get("/v1/diagnostics/health") }));
+  api.poll(HEALTH_MS, forever, askForHealth);
   followAddress(main);
+}
+
+export async function askForHealth() {
+  try {
+    store.set({ health: await api.get("/v1/diagnostics/health") });
+  } catch (error) {
+    // An old "All is well" must not stay. If the node does not answer at all, the banner says so.
+    if (error instanceof api.Problem && error.status !== 0) store.set({ health: null });
+    throw error;
+  }
 }
 
 /** Find out who is here; while nobody is, show the login. @param {HTMLElement} frame */
