@@ -510,3 +510,16 @@ def test_a_health_that_the_node_refuses_to_tell_is_forgotten(run: Any) -> None:
         await m.askForHealth().catch(() => {});
         return store.get().health;"""
     assert act(run, "shell.js", script, {"GET /v1/diagnostics/health": REFUSED}) is None
+
+
+def test_a_node_that_stays_silent_is_told_as_not_answering(run: Any) -> None:
+    """If a node hangs, or the network drops its packets, no request fails."""
+    script = """const store = await import("/ui/core/store.js"), seen = [];
+        store.set({isConnected: true});
+        store.watch(["isConnected"], signal, ({isConnected}) => seen.push(isConnected));
+        window.fetch = () => new Promise((resolve) => setTimeout(() => resolve(Response.json({})), 20));
+        const asking = m.get("/v1/any", {silenceMs: 1});
+        window.fetch = fetch;
+        await asking;
+        return seen;"""
+    assert act(run, "core/api.js", script, {}) == [True, False, True]

@@ -33,6 +33,8 @@ const PAGES = [
 
 const CLUSTER_MS = 5_000;
 const HEALTH_MS = 10_000;
+/** If a node hangs, or the network drops its packets, no request fails. */
+const SILENCE_MS = 15_000;
 const THEMES = ["system", "light", "dark"];
 
 /** @param {HTMLElement} body */
@@ -54,7 +56,7 @@ export async function openShell(body) {
   );
   store.watch(["isConnected", "cluster"], null, (state) => drawBanner(/** @type {Element} */ (frame.querySelector(".banner")), state));
   const forever = new AbortController().signal;
-  api.poll(CLUSTER_MS, forever, async () => store.set({ cluster: await api.get("/v1/cluster") }));
+  api.poll(CLUSTER_MS, forever, async () => store.set({ cluster: await api.get("/v1/cluster", { silenceMs: SILENCE_MS }) }));
   api.poll(HEALTH_MS, forever, askForHealth);
   followAddress(main);
 }

@@ -56,6 +56,7 @@ export function isRemembered(refusal) {
  * @property {(why: Problem) => void} [onWait] told before a write is sent again
  * @property {string[]} [exact] members of the answer that stay Json: what users wrote, with every digit and in its order
  * @property {boolean} [noLogin] fail with 401 instead of asking for a login
+ * @property {number} [silenceMs] after so long without an answer, the page says that the node does not answer; the request goes on
  */
 
 /** @type {() => Promise<void>} */
@@ -120,6 +121,7 @@ export async function send(method, path, options = {}) {
  */
 async function attempt(method, path, headers, body, options) {
   const loginsBefore = loginCount;
+  const silence = options.silenceMs && setTimeout(() => connected(false), options.silenceMs);
   let answer;
   try {
     answer = await fetch(path, { method, headers, body, signal: options.signal ?? null, cache: "no-store" });
@@ -127,6 +129,8 @@ async function attempt(method, path, headers, body, options) {
     if (options.signal?.aborted) throw error;
     connected(false);
     throw new Problem(0, { detail: "This node does not answer.", outcome: method === "GET" ? undefined : "unknown" });
+  } finally {
+    clearTimeout(silence);
   }
   connected(true);
   if (answer.ok || answer.status === 304) return answer;
