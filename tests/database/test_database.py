@@ -10,6 +10,7 @@ from world import World
 from raftdoc.cluster.view import ClusterView
 from raftdoc.database.catalog import Catalog
 from raftdoc.database.requests import Request
+from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import (
     DeadlineExceeded,
@@ -29,6 +30,7 @@ from raftdoc.statemachine.outcome import Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import Mode, insert
 
 DB, COLLECTION = "shop", "orders"
+SET = {"$set": {"n": 1}}
 TURNS = 50
 """Of the loop: enough for anything that waits for nothing."""
 
@@ -416,6 +418,41 @@ async def test_a_request_on_a_node_that_has_missed_that_its_database_was_made_an
         assert [info.name for info in await reading] == ["new"]
         await writing
         assert (await world.database("n1").collection_info(world.request(), DB, "new")).document_count == 2
+
+
+async def make_anew_without_n3(world: World, before: dict[str, object], after: dict[str, object]) -> None:
+    """Leave n3 cut off, with a database that the others have dropped and created again."""
+    await world.database("n1").create_database(world.request(), DB, before)
+    await world.until("n3 knows it", lambda: world.processes[NodeId("n3")].directory.database(DB))
+    await world.database("n3").collections(world.request(), DB)
+    for other in world.ids[:2]:
+        world.hub.cut(NodeId("n3"), other)
+    await world.database("n1").drop_database(world.request(key="drop"), DB)
+    await world.database("n1").create_database(world.request(key="create"), DB, after)
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_an_update_on_a_node_that_has_missed_that_its_database_was_made_anew_searches_the_new_one(
+    options: dict[str, object],
+) -> None:
+    """An upsert must not add a second document because the old database has none."""
+    kinds = [{"upsert": True}, {}, {"multi": True}]
+    if not options:
+        kinds += [{"upsert": True, "multi": True}, {"upsert": True, "multi": True, "atomic": True}]
+    async with World() as world:
+        await make_anew_without_n3(world, {}, options)
+        for number in range(len(kinds)):
+            await put(world, "n1", f"d{number}", number)
+        change = world.database("n3").change_documents
+        changing = asyncio.gather(
+            *[
+                change(world.request(key=f"k{v}"), DB, COLLECTION, Wanted(filter={"v": v}, update=SET, **kind))
+                for v, kind in enumerate(kinds)
+            ]
+        )
+        await asyncio.sleep(0)
+        world.hub.heal()
+        assert [(changed.modified, changed.upserted_id) for changed in await changing] == [(1, None)] * len(kinds)
 
 
 async def test_a_drop_that_is_not_finished_in_time_says_that_it_took_effect() -> None:

@@ -147,7 +147,7 @@ class UpdateTask:
             made = self._plan.upsert_step() if found is None and self._plan.wanted.upsert else None
             await self._search.check_shown(found)
         except RaftdocError as error:
-            if isinstance(error, NotFound) and self._request.idempotency is not None:
+            if _is_no_collection(error) and self._request.idempotency is not None:
                 return await self._record_no_collection()
             await self._check_decided(error)
             return await self._record_nothing()
@@ -175,10 +175,17 @@ class UpdateTask:
     async def _first(self) -> Found | None:
         try:
             return await self._search.first()
-        except NotFound:
-            if not self._plan.wanted.upsert:
+        except NotFound as error:
+            if not self._creates_collection(error):
                 raise
             return None
+
+    def _creates_collection(self, error: NotFound) -> bool:
+        """Return whether an upsert goes on after its search has ended with this error.
+
+        Safety: if the database is gone, the write would go to the next one of its name, where nothing was searched.
+        """
+        return self._plan.wanted.upsert and _is_no_collection(error)
 
     async def _modify(self, step: Step, *, aim: Aim) -> Changed:
         wanted = self._plan.wanted
@@ -316,8 +323,8 @@ class UpdateTask:
     async def _batch(self, after: bytes | None) -> tuple[list[Found], bytes | None]:
         try:
             return await self._search.next_batch(after, CHUNK)
-        except NotFound:
-            if after is not None or not self._plan.wanted.upsert:
+        except NotFound as error:
+            if after is not None or not self._creates_collection(error):
                 raise
             return [], None
 
@@ -457,8 +464,8 @@ class UpdateTask:
     async def _all_steps(self) -> list[Step]:
         try:
             found, after = await self._search.next_batch(None, ATOMIC)
-        except NotFound:
-            if not self._plan.wanted.upsert:
+        except NotFound as error:
+            if not self._creates_collection(error):
                 raise
             return []
         if after is not None:
@@ -489,7 +496,8 @@ class UpdateTask:
             RaftdocError: `error`, because nothing was decided, or no time is left to learn what.
         """
         key = chunk_key(self._request.idempotency, self._number)
-        if key is None or not await self._search.is_decided(key.key):
+        is_gone = isinstance(error, NotFound) and error.what == "database"
+        if key is None or is_gone or not await self._search.is_decided(key.key):
             raise error
         if isinstance(error, DeadlineExceeded | Cancelled):
             error.outcome = "unknown"
@@ -567,6 +575,10 @@ def tell_changed(error: RaftdocError, key: Idempotency | None) -> None:
         error.detail += f"; {error.changed_before} documents were already changed"
         if key is not None:
             error.detail += ": send the same request with the same key, and it continues from there"
+
+
+def _is_no_collection(error: RaftdocError) -> bool:
+    return isinstance(error, NotFound) and error.what == "collection"
 
 
 def _checked(step: Step | RaftdocError) -> Step:
