@@ -5,7 +5,7 @@ A facade over the parts that do the work; nothing is decided here.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable
 from functools import partial
 from random import Random
 from typing import TypeVar
@@ -67,7 +67,7 @@ from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk import Bulk
-from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, BulkWrites
+from raftdoc.database.writes.bulk_writes import BulkWrites
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
 from raftdoc.errors import InvalidRequest, NoLeader, RaftdocError, Unfinished
@@ -81,7 +81,6 @@ from raftdoc.query.rules.rules import check_options, new_options
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import NodeRecord
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
-from raftdoc.statemachine.update_steps import Mode
 
 Found = TypeVar("Found")
 
@@ -132,16 +131,16 @@ class Database:
         self._changes = ChangeSettings(directory, places, road, self._reads, self._writes)
         self._queries = Queries(node, self._reads, diagnostics.indexes.uses)
         self._updates = Updates(self._writes, self._reads, self._queries, self._change_at)
-        self.patch_document = self._updates.patch
+        self.patch_document = places.newest(self._updates.patch)
         self._feeds = Feeds(node, directory, self._reads, router, self._queries)
         self.end_feeds = self._feeds.end
         over_groups = GroupTransactions(node, router, places, home, keeper, random)
         bulk, bulk_writes = Bulk(directory, router, places), BulkWrites(self._writes)
         bulks = PartBulks(places, home, bulk, bulk_writes, JoinedBulks(over_groups, router))
-        self.create_documents = bulks.create
-        self._bulks = bulks
         self._places = places
-        self.commit_transaction = Transactions(self._writes, places, over_groups).commit
+        self.create_documents = places.newest(bulks.create)
+        self.write_bulk = places.newest(bulks.write)
+        self.commit_transaction = places.newest(Transactions(self._writes, places, over_groups).commit)
         self.get_document = self._reads.get
         self.put_document = self._writes.put
         self.files = Files(self, random)
@@ -193,20 +192,12 @@ class Database:
     async def create_document(
         self, request: Request, database: str, collection: str, id: DocumentId, document: bytes
     ) -> Outcome:
-        create = partial(self._writes.create, request, database, collection, id, document)
-        return await self._places.in_newest(request, database, create)
-
-    async def write_bulk(
-        self, request: Request, database: str, collection: str, items: Sequence[BulkItem], *, mode: Mode, bytes_max: int
-    ) -> BulkResult:
-        write = partial(self._bulks.write, request, database, collection, items, mode=mode, bytes_max=bytes_max)
-        return await self._places.in_newest(request, database, write)
+        return await self._writes.create(request, database, collection, id, document)
 
     async def delete_document(
         self, request: Request, database: str, collection: str, id: DocumentId, *, if_match: int | None
     ) -> Outcome:
-        delete = partial(self._writes.delete, request, database, collection, id, if_match=if_match)
-        return await self._places.in_newest(request, database, delete)
+        return await self._places.newest(self._writes.delete)(request, database, collection, id, if_match=if_match)
 
     async def list_documents(
         self, request: Request, database: str, collection: str, *, after: bytes | None, limit: int
@@ -292,7 +283,7 @@ class Database:
 
     async def drop_collection(self, request: Request, database: str, name: str) -> Outcome:
         command = commands.drop_collection(name, idempotency=request.idempotency)
-        return await self._writes.write(request, database, command, collection=name)
+        return await self._places.newest(self._writes.write)(request, database, command, collection=name)
 
     async def rename_collection(
         self, request: Request, database: str, name: str, to: str, *, drop_target: bool = False
@@ -314,7 +305,7 @@ class Database:
                 detail = f"{each} is part of the files of the database, and cannot be renamed or replaced"
                 raise InvalidRequest(detail, pointer="/to" if each == to else None)
         command = commands.rename_collection(name, to, drop_target=drop_target, idempotency=request.idempotency)
-        outcome = await self._writes.write(request, database, command, collection=name)
+        outcome = await self._places.newest(self._writes.write)(request, database, command, collection=name)
         request.min_index = request.indexes
         with applied():
             return outcome, await self.collection_info(request, database, to)
@@ -340,7 +331,7 @@ class Database:
         return index_of(await self.list_indexes(request, database, collection), name)
 
     async def drop_index(self, request: Request, database: str, collection: str, name: str) -> Outcome:
-        return await self._indexes.drop(request, database, collection, name)
+        return await self._places.newest(self._indexes.drop)(request, database, collection, name)
 
     # Databases and the cluster --------------------------------------------------------------------
 
@@ -393,11 +384,11 @@ class Database:
     async def keep_changes(
         self, request: Request, name: str, *, old: bool | None, keep_ms: int | None
     ) -> tuple[Outcome, DatabaseInfo]:
-        outcome = await self._changes.keep(request, name, old=old, keep_ms=keep_ms)
+        outcome = await self._places.newest(self._changes.keep)(request, name, old=old, keep_ms=keep_ms)
         return outcome, await self._database_after(request, name)
 
     async def stop_changes(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:
-        outcome = await self._changes.stop(request, name)
+        outcome = await self._places.newest(self._changes.stop)(request, name)
         return outcome, await self._database_after(request, name)
 
     async def _database_after(self, request: Request, name: str) -> DatabaseInfo:

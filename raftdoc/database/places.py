@@ -9,8 +9,8 @@ not have (`Moved`); a collection of which it has learned nothing is an ordinary 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Final, NamedTuple, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.requests import Request
@@ -25,6 +25,7 @@ from raftdoc.statemachine.service import PLAIN, Spread
 
 LEARNED_MAX: Final = 10_000
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -137,12 +138,30 @@ class Places:
         try:
             return await act()
         except NotFound as error:
-            if known is None or error.what != "database" or error.outcome != "not_applied":
-                raise
-            newer = await self.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
-            if newer.group == known.group:
+            if known is None or not await self.is_anew(request, database, known.group, error):
                 raise
         return await act()
+
+    def newest(
+        self, operation: Callable[Concatenate[Request, str, P], Awaitable[T]]
+    ) -> Callable[Concatenate[Request, str, P], Coroutine[Any, Any, T]]:
+        """Return an operation that is done as `in_newest` does it."""
+
+        def do(request: Request, database: str, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
+            return self.in_newest(request, database, lambda: operation(request, database, *args, **kwargs))
+
+        return do
+
+    async def is_anew(self, request: Request, database: str, group: GroupId, error: NotFound) -> bool:
+        """Return whether a request did nothing because the database of a group is gone, and another one has the name.
+
+        Raises:
+            NotFound: none has it.
+        """
+        if error.what != "database" or error.outcome != "not_applied":
+            return False
+        newer = await self.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
+        return group not in (newer.group, *newer.parts)
 
     async def has_parts(self, database: str, deadline_ns: int) -> bool:
         """Return whether a database has several groups. Raises NotFound as `find` does."""

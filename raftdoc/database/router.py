@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random
+from typing import TypeAlias
 
 from raftdoc.cluster.directory import Directory
 from raftdoc.cluster.leaders import Leaders
@@ -41,6 +42,9 @@ BACKOFF_S_MIN = 0.01
 BACKOFF_S_MAX = 0.2
 RETRIED = (NotLeader, NoLeader, Draining, Locked)
 
+Gone: TypeAlias = Callable[[GroupId, NotFound], Awaitable[Outcome]]
+"""Finishes a write to a group whose database does not exist any more."""
+
 
 def is_repeatable(error: RaftdocError, *, has_key: bool) -> bool:
     """Return whether a write is sent again after this error: it was certainly not done, or its key makes a
@@ -55,6 +59,7 @@ class FirstAttempt:
         "_accept",
         "_command",
         "_deadline_ns",
+        "_gone",
         "_group",
         "_has_key",
         "_moved",
@@ -72,6 +77,7 @@ class FirstAttempt:
         has_key: bool,
         accept: Callable[[Outcome], Outcome],
         moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None,
+        gone: Gone | None,
         request: Request | None,
         future: asyncio.Future[Outcome],
     ) -> None:
@@ -82,6 +88,7 @@ class FirstAttempt:
         self._has_key = has_key
         self._accept = accept
         self._moved = moved
+        self._gone = gone
         self._request = request
         self.future = future
 
@@ -99,7 +106,7 @@ class FirstAttempt:
             elif isinstance(error, Locked):
                 self.set_exception(error)
             else:
-                self.future.set_exception(error)
+                self._fail(error)
 
     def set_exception(self, exception: BaseException, /) -> None:
         if isinstance(exception, RaftdocError) and is_repeatable(exception, has_key=self._has_key):
@@ -113,7 +120,14 @@ class FirstAttempt:
             )
             self._leave_to(retry, self.set_result)
         else:
-            self.future.set_exception(exception)
+            self._fail(exception)
+
+    def _fail(self, error: BaseException) -> None:
+        gone, self._gone = self._gone, None
+        if gone is not None and isinstance(error, NotFound) and error.what == "database":
+            self._leave_to(asyncio.ensure_future(gone(self._group, error)), self._finished)
+        else:
+            self.future.set_exception(error)
 
     def _leave_to(self, retry: asyncio.Future[Outcome], take: Callable[[Outcome], None]) -> None:
         """Let a task go on with the write; `take` gets its result."""
@@ -130,7 +144,7 @@ class FirstAttempt:
         if retry.cancelled():
             self.future.cancel()
         elif (error := retry.exception()) is not None:
-            self.future.set_exception(error)
+            self._fail(error)
         else:
             take(retry.result())
 
@@ -153,16 +167,18 @@ class Router:
         has_key: bool,
         accept: Callable[[Outcome], Outcome],
         moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None = None,
+        gone: Gone | None = None,
         request: Request | None = None,
     ) -> asyncio.Future[Outcome]:
         """Begin a write as `write` does it; the future has what `accept` returns of its outcome, or raises.
 
-        If `accept` raises Moved, or finds no collection, `moved` finishes the write: it may belong elsewhere.
+        If `accept` raises Moved, or finds no collection, `moved` finishes the write: it may belong elsewhere. If
+        the database is gone, `gone` does.
 
         Nearly always the first attempt is the last: it is answered by the turn, without a task.
         """
         future = self._loop.create_future()
-        first = FirstAttempt(self, group, command, deadline_ns, has_key, accept, moved, request, future)
+        first = FirstAttempt(self, group, command, deadline_ns, has_key, accept, moved, gone, request, future)
         try:
             self._attempt(group, command, deadline_ns, first, request)
         except RaftdocError as error:

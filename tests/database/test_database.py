@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 from world import World
@@ -10,6 +11,7 @@ from world import World
 from raftdoc.cluster.view import ClusterView
 from raftdoc.database.catalog import Catalog
 from raftdoc.database.requests import Request
+from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import (
@@ -27,7 +29,7 @@ from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
-from raftdoc.statemachine.update_steps import Mode, insert
+from raftdoc.statemachine.update_steps import ChangeKind, Mode, insert
 
 DB, COLLECTION = "shop", "orders"
 SET = {"$set": {"n": 1}}
@@ -400,12 +402,7 @@ async def test_a_request_on_a_node_that_has_missed_that_its_database_was_made_an
 ) -> None:
     """A MongoDB client takes a missing database for an empty one."""
     async with World() as world:
-        await world.database("n1").create_database(world.request(), DB, options)
-        await world.until("n3 knows it", lambda: world.processes[NodeId("n3")].directory.database(DB))
-        for other in world.ids[:2]:
-            world.hub.cut(NodeId("n3"), other)
-        await world.database("n1").drop_database(world.request(key="drop"), DB)
-        await world.database("n1").create_database(world.request(key="create"), DB, options)
+        await make_anew_without_n3(world, options, options)
         await world.database("n1").create_collection(world.request(key="new"), DB, "new", {})
         reading = asyncio.ensure_future(world.database("n3").collections(world.request(), DB))
         item = BulkItem("a", insert("a", b'{"_id":"a"}'), None, 11)
@@ -453,6 +450,33 @@ async def test_an_update_on_a_node_that_has_missed_that_its_database_was_made_an
         await asyncio.sleep(0)
         world.hub.heal()
         assert [(changed.modified, changed.upserted_id) for changed in await changing] == [(1, None)] * len(kinds)
+
+
+@pytest.mark.parametrize(("before", "after"), [({}, {"parts": 2}), ({"parts": 2}, {})])
+async def test_every_kind_of_write_finds_a_database_that_was_made_anew_while_its_node_was_away(
+    before: dict[str, object], after: dict[str, object]
+) -> None:
+    async with World() as world:
+        await make_anew_without_n3(world, before, after)
+        await world.database("n1").create_collection(world.request(key="unwanted"), DB, "unwanted", {})
+        await put(world, "n1", "old", 1)
+        away = world.database("n3")
+        write = TransactionWrite(COLLECTION, BulkItem("d", insert("d", b'{"_id":"d"}'), None, 11))
+        patch = partial(away.patch_document, kind=ChangeKind.MERGE_PATCH, if_match=None, bytes_max=100)
+        writing = asyncio.gather(
+            put(world, "n3", "a", 1),
+            put(world, "n3", "b", 1, key="b"),
+            away.create_documents(world.request(), DB, COLLECTION, [("c", b'{"_id":"c"}')], atomic=False),
+            away.commit_transaction(world.request(), DB, [], [write], bytes_max=100),
+            patch(world.request(), DB, COLLECTION, "old", body={"v": 2}),
+            away.drop_collection(world.request(), DB, "unwanted"),
+            away.keep_changes(world.request(), DB, old=None, keep_ms=None),
+        )
+        await asyncio.sleep(0)
+        world.hub.heal()
+        await writing
+        collections = await away.collections(world.request(), DB)
+        assert [(info.name, info.document_count) for info in collections] == [(COLLECTION, 5)]
 
 
 async def test_a_drop_that_is_not_finished_in_time_says_that_it_took_effect() -> None:

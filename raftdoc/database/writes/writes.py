@@ -12,7 +12,7 @@ from raftdoc.database.access.permits import as_told, guarded
 from raftdoc.database.outcomes import applied, refuse_claim, result_of, result_of_items
 from raftdoc.database.places import Places
 from raftdoc.database.requests import Request
-from raftdoc.database.router import Router
+from raftdoc.database.router import Gone, Router
 from raftdoc.document import DocumentId, id_text
 from raftdoc.errors import Moved, NotFound, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
@@ -111,15 +111,28 @@ class Writes:
         names = (database, collection, document, items, refusal, is_sent_whole)
         if request.part is not None:
             return self._send(request, request.part, command, names)
+        # A whole document depends on nothing that was read before, so it also fits a database that was made anew.
+        # `in_newest` would cost each of these writes a task.
+        gone = partial(self._write_anew, request, command, names) if is_sent_whole else None
         replica = self._directory.replica(database)
         if replica is not None:
-            return self._send(request, replica.group, command, names)
+            return self._send(request, replica.group, command, names, gone=gone)
         if document != "" and (request.idempotency is None or request.is_key_fresh):
             replica = self._places.replica(request, database, collection, document)
             if replica is not None:
                 again = partial(self._write_in_parts, request, command, names)
-                return self._send(request, replica.group, command, names, moved=again)
+                return self._send(request, replica.group, command, names, moved=again, gone=gone)
+        if is_sent_whole:
+            return self._places.in_newest(request, database, partial(self._write_later, request, command, names))
         return self._write_later(request, command, names)
+
+    async def _write_anew(
+        self, request: Request, command: bytes, names: Names, group: GroupId, error: NotFound
+    ) -> Outcome:
+        """Send a command to the database that has got the name of the one that is gone; see `Places.in_newest`."""
+        if not await self._places.is_anew(request, names[0], group, error):
+            raise error
+        return await self._write_later(request, command, names)
 
     async def _write_later(self, request: Request, command: bytes, names: Names) -> Outcome:
         """Send a command to a group that has no replica here."""
@@ -133,8 +146,9 @@ class Writes:
             if error.what != "database":
                 raise
             # The name may belong to another group by now, and this node has not heard of it yet.
-            newer = await self._places.find(*names[:3], deadline_ns=request.deadline_ns, is_doubted=True)
-            if newer.group == place.group:
+            newer = await self._places.record(names[0], deadline_ns=request.deadline_ns, is_doubted=True)
+            # With parts, the whole operation has to begin again.
+            if newer.group == place.group or newer.parts:
                 raise
             return await self._send(request, newer.group, command, names)
 
@@ -171,6 +185,7 @@ class Writes:
         names: Names,
         *,
         moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None = None,
+        gone: Gone | None = None,
     ) -> asyncio.Future[Outcome]:
         return self._router.start(
             group,
@@ -179,6 +194,7 @@ class Writes:
             has_key=request.idempotency is not None,
             accept=partial(self._accept, request, group, names),
             moved=moved,
+            gone=gone,
             request=request,
         )
 
