@@ -40,6 +40,8 @@ from raftdoc.statemachine.update_steps import ChangeKind
 class DocumentBackend(DocumentStore, Protocol):
     """Documents. The bytes handed over and back are in normal form, `_id` first."""
 
+    access: Gate
+
     @property
     def level(self) -> int:
         """The cluster's (`raftdoc.levels`)."""

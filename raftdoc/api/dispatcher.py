@@ -190,10 +190,21 @@ class Dispatcher:
                 self._audit.note_unanswered(call)
             call.channel.abort()
             return
-        self._answer(call, self._attempt(call, lambda call: finish(call, future.result())))
+        self._answer(call, self._attempt(call, lambda call: finish(call, self._result(call, future))))
         if not self.waiting:
             # No other answer is about to be written in this turn of the loop.
             call.channel.flush()
+
+    def _result(self, call: Call, future: asyncio.Future[Any]) -> Any:
+        """Return what a call has waited for.
+
+        Raises:
+            LoginRequired: it is a read without a login, and this node has learned since that the cluster is locked.
+        """
+        result, route = future.result(), call.route
+        if not route.is_change and call.request.caller is None and route.needs is not Audience.EVERYBODY:
+            self._gate.renewed(None)
+        return result
 
     def _respond(self, call: Call, reply: Reply) -> None:
         length = reply.length if type(reply) is Streamed else None

@@ -106,6 +106,16 @@ class Dispatcher:
         row = self._rows.get(next(iter(message.body), ""))
         return row is not None and not CHANGES & {*_verbs(row, message.body)}
 
+    def check_open(self, message: Message, session: Session) -> None:
+        """Refuse the answer to a read without a login, if this node has learned meanwhile that the cluster is locked.
+
+        Raises:
+            LoginRequired: it has.
+        """
+        gate, command = self._database.access, session.command
+        if not gate.is_open and command is not None and command.request.caller is None and self.is_read(message):
+            gate.renewed(None)
+
     def answer(self, message: Message, session: Session, size: int) -> Answer:
         """Return the answer to a command.
 

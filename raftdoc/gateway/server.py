@@ -204,6 +204,7 @@ class GatewayServer:
         """Return an answer as the client gets it, when it is there."""
         try:
             body = await self._underway.settled(connection.session, answer)
+            self._dispatcher.check_open(message, connection.session)
         except Fatal:
             raise
         except RaftdocError as error:

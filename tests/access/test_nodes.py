@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 
 import pytest
 from world import World
 
+from raftdoc.api.server import HttpServer
 from raftdoc.database.members import status
 from raftdoc.database.router import Router
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.node.replica import Replica
+from tests.api.wire import Wire
 
 from .conftest import PASSWORD, Ask
 
@@ -195,6 +198,29 @@ async def test_a_node_that_takes_a_locked_cluster_for_open_writes_nothing(
     world.node(behind).touch(catalog)
     assert (await late).status == 401
     assert (await ask("GET", DOCUMENT, by="ada")).status == 404
+
+
+async def test_a_read_without_a_login_is_refused_if_the_cluster_was_locked_while_it_waited(
+    ask: Ask, world: World, held: set[Replica], serve: Callable[[str], Awaitable[HttpServer]]
+) -> None:
+    assert (await ask("PUT", "/v1/dbs/shop", {})).status == 201
+    await world.until(
+        "all have it", lambda: sum(bool(p.directory.replica("shop")) for p in world.processes.values()) > 2
+    )
+    replicas = {node: world.processes[node].directory.replica("shop") for node in world.ids}
+    behind, replica = next((node, it) for node, it in replicas.items() if it and not it.is_leader and node != "n1")
+    held.add(replica)
+    assert (await ask("PUT", DOCUMENT, {})).status == 201
+    wire = await Wire.open((await serve(behind)).port)
+    line = b'{"collection":"orders","get":"%b"}' % DOCUMENT.rpartition("/")[2].encode()
+    batch = asyncio.create_task(wire.call("POST", "/v1/dbs/shop/batch", line, Content_Type="application/x-ndjson"))
+    read = asyncio.create_task(ask("GET", DOCUMENT, on=behind))
+    await world.until("both wait", lambda: replica.reads.waiting_count == 2)
+    assert (await ask("PUT", "/v1/users/ada", {"password": PASSWORD, "roles": ["root"]})).status == 201
+    held.clear()
+    world.node(behind).touch(replica)
+    assert ((await read).status, (await batch).json()["status"]) == (401, 401)
+    await wire.close()
 
 
 def follower(world: World) -> str:

@@ -364,3 +364,18 @@ async def test_the_audit_says_where_a_bulk_writes_and_who_ends_a_request(world: 
         ("bulkWrite", "bank", "accounts"),
         ("killOp", "admin", None),
     ]
+
+
+async def test_a_read_without_a_login_is_refused_if_the_cluster_was_locked_while_it_waited(
+    world: World, orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await orders.insert_one({"n": 1})
+    run_query = world.database("n1").run_query
+
+    async def after_the_lock(*arguments: Any, **options: Any) -> Any:
+        await add_user(world, "ada", "root")
+        return await run_query(*arguments, **options)
+
+    monkeypatch.setattr(world.database("n1"), "run_query", after_the_lock)
+    with pytest.raises(OperationFailure, match="was locked since"):
+        await orders.find_one({"n": 1})

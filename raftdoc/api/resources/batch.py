@@ -36,7 +36,7 @@ from raftdoc.database.fingerprints import Fingerprint
 from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId, check_id, id_text, parse_json
-from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, shown, unknown_member
+from raftdoc.errors import InvalidRequest, LoginRequired, NotFound, RaftdocError, shown, unknown_member
 from raftdoc.limits import BODY_DEPTH_MAX
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import Mode
@@ -168,7 +168,7 @@ class Batches:
             filter_of(request, Verb.READ if line.is_read else Verb.WRITE, database, collection)
         if line.is_read:
             id_: Any = asked
-            return backend.get_document(request, database, collection, id_), partial(_document_line, id_)
+            return backend.get_document(request, database, collection, id_), partial(self._found_line, request, id_)
         if isinstance(asked, Put):
             written = backend.put_document(
                 request, database, collection, asked.id, asked.document, if_match=None, if_none_match=False
@@ -184,6 +184,15 @@ class Batches:
             bytes_max=self._settings.document_bytes_max,
         )
         return done, partial(_item_line, request, collection, asked)
+
+    def _found_line(self, request: Request, id: DocumentId, document: StoredDocument | None) -> bytes:
+        if request.caller is None:
+            # While the read waited, this node may have learned that the cluster is locked.
+            try:
+                self._backend.access.renewed(None)
+            except LoginRequired as error:
+                return _refusal(error)
+        return _document_line(id, document)
 
 
 class Answers:
