@@ -20,6 +20,7 @@ from raftdoc.database.calls import values as calls
 from raftdoc.database.database import Database
 from raftdoc.database.members import steward
 from raftdoc.database.parts.home import Home
+from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
@@ -960,3 +961,39 @@ async def test_a_write_is_done_in_a_database_that_is_made_anew_with_one_part_mea
     assert record is not None
     assert not record.parts
     assert await get(world, "n2", "ada") == {"_id": "ada", "n": 1}
+
+
+async def test_the_token_of_a_drop_names_every_part(world: World) -> None:
+    """Else a session would still read the documents, on a node that is behind."""
+    await put(world, "n1", IDS[0])
+    request = world.request()
+    await world.database("n1").drop_collection(request, "shop", "orders")
+    assert len(request.indexes) == 1 + PART_COUNT
+
+
+async def test_a_stale_read_with_the_token_of_a_write_finds_the_collection_that_it_has_created(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written, collections = world.request(), Reads.collections
+    await put(world, "n1", IDS[0], written)
+    home = (await world.database("n1").database_info(world.request(), "shop")).group
+
+    async def behind_at_home(reads: Reads, request: Request, database: str) -> Any:
+        found = await collections(reads, request, database)
+        return [] if request.part == home and request.consistency == "stale" else found
+
+    monkeypatch.setattr(Reads, "collections", behind_at_home)
+    request = world.request()
+    request.consistency, request.min_index = "stale", written.indexes
+    assert (await world.database("n1").collection_info(request, "shop", "orders")).document_count == 1
+
+
+async def test_a_read_as_of_one_moment_that_finds_no_collection_names_every_part(world: World) -> None:
+    """Else a transaction with that read could never be committed."""
+    request = world.request()
+    request.consistency = "snapshot"
+    asked = Asked.of(parse_aggregate({"pipeline": []}), aggregate_work)
+    with pytest.raises(NotFound):
+        await world.database("n1").run_query(request, "shop", "orders", asked, max_time_ms=None)
+    parts = (await world.database("n1").database_info(world.request(), "shop")).parts
+    assert {part.group for part in parts} <= {group for group, _ in request.indexes}

@@ -381,6 +381,16 @@ class Home:
         record = await self._places.record(database, deadline_ns=request.deadline_ns)
         await self._road.do_in_each(record.parts, COLLECTIONS, self._road.own_request(request.deadline_ns), database)
 
+    async def note_parts(self, request: Request, database: str) -> None:
+        """Have the answer to a request name the present state of every part.
+
+        Else a stale read with its token could find in a part what the request has dropped.
+        """
+        record = await self._places.record(database, deadline_ns=request.deadline_ns)
+        own = self._road.own_request(request.deadline_ns)
+        await self._road.do_in_each(record.parts, COLLECTIONS, own, database)
+        request.take_in(own)
+
     async def settle(self, database: str, deadline_ns: int) -> None:
         """Make the collections alike in every part, as they are in home now.
 

@@ -220,6 +220,8 @@ class PartQueries:
                 if request.cut is not None:
                     # Safety: one part may lack a collection that has documents in the others.
                     await self._cuts.check_settled(request, reading.database)
+                    # A transaction checks later that it is still missing in every part.
+                    self._note_joined(request, reading.database, [reading.collection])
                     raise
                 if await self._is_missing(request, reading.database, reading.collection, groups):
                     raise

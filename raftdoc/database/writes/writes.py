@@ -31,6 +31,8 @@ class Home(Protocol):
 
     async def settle(self, database: str, deadline_ns: int) -> None: ...
 
+    async def note_parts(self, request: Request, database: str) -> None: ...
+
     async def drop(
         self, request: Request, database: str, collection: str, drop: Callable[[], Awaitable[Outcome]]
     ) -> Outcome: ...
@@ -167,6 +169,9 @@ class Writes:
             outcome = await (self._home.drop(request, database, collection, act) if is_drop else act())
             with applied():
                 await self._home.settle(database, request.deadline_ns)
+                # A repetition gets its answer also while a part has no leader.
+                if not outcome.replayed:
+                    await self._home.note_parts(request, database)
             return outcome
         # What is not possible is refused before the key is used.
         self._places.known(*names[:3])
