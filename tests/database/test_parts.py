@@ -974,18 +974,29 @@ async def test_the_token_of_a_drop_names_every_part(world: World) -> None:
 async def test_a_stale_read_with_the_token_of_a_write_finds_the_collection_that_it_has_created(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    written, collections = world.request(), Reads.collections
+    written, collections, barrier = world.request(), Reads.collections, Reads.barrier
     await put(world, "n1", IDS[0], written)
     home = (await world.database("n1").database_info(world.request(), "shop")).group
 
-    async def behind_at_home(reads: Reads, request: Request, database: str) -> Any:
-        found = await collections(reads, request, database)
-        return [] if request.part == home and request.consistency == "stale" else found
+    behind = {home}
 
-    monkeypatch.setattr(Reads, "collections", behind_at_home)
+    async def none_at_home(reads: Reads, request: Request, database: str) -> Any:
+        if request.consistency != "stale":
+            behind.discard(request.part)
+        return [] if request.part in behind else await collections(reads, request, database)
+
+    async def missing_at_home(reads: Reads, request: Request, *arguments: Any) -> Any:
+        if request.part in behind and request.consistency == "stale":
+            raise NotFound("collection", "orders")
+        return await barrier(reads, request, *arguments)
+
+    monkeypatch.setattr(Reads, "collections", none_at_home)
+    monkeypatch.setattr(Reads, "barrier", missing_at_home)
     request = world.request()
     request.consistency, request.min_index = "stale", written.indexes
     assert (await world.database("n1").collection_info(request, "shop", "orders")).document_count == 1
+    behind.add(home)
+    assert await world.database("n1").list_indexes(request, "shop", "orders") == []
 
 
 async def test_a_read_as_of_one_moment_that_finds_no_collection_names_every_part(world: World) -> None:

@@ -210,8 +210,10 @@ class PartOperations:
     async def indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
         """Return the indexes of a collection. One is ready when it is ready in every group."""
         home, parts = await self._groups(request, database)
+        # This comes first: it waits for a replica of home that lacks the collection.
+        info = await self.collection(request, database, collection)
         at_home = await self._road.do_in(home, calls.INDEXES, request, database, collection)
-        if (await self.collection(request, database, collection)).options.get("whole"):
+        if info.options.get("whole"):
             return at_home
         in_parts = await together(self._indexes_in(part, request, database, collection) for part in parts)
         return [_built(status, [_same(status, statuses) for statuses in in_parts]) for status in at_home]
