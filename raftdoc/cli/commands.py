@@ -11,7 +11,7 @@ import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TextIO, TypeAlias
 
 from raftdoc.api.protocol.periods import period_of
 from raftdoc.errors import shown
@@ -73,8 +73,12 @@ def typed_again(more: Sequence[str]) -> str:
 
 def complain(*lines: str) -> None:
     """Write lines to standard error, where there are any."""
-    if lines:
-        print(*(f"raftdoc: {line}" for line in lines), sep="\n", file=sys.stderr, flush=True)
+    try:
+        if lines:
+            print(*(f"raftdoc: {line}" for line in lines), sep="\n", file=sys.stderr, flush=True)
+    except BrokenPipeError:
+        # `main` would end the command with exit code 0, and the exit code is all that still tells of a failure.
+        give_up_output(sys.stderr)
 
 
 def first_fault(problem: Mapping[str, Any] | None) -> Mapping[str, Any]:
@@ -84,9 +88,12 @@ def first_fault(problem: Mapping[str, Any] | None) -> Mapping[str, Any]:
 
 
 def tell(line: str) -> None:
-    """Print a line of a command that goes on, also while the disk of its log is full."""
+    """Print a line of a command that goes on, also while the disk of its log is full, or its reader has gone."""
     try:
         print(line, flush=True)
+    except BrokenPipeError:
+        # Ctrl-C also ends the `tee` behind a command that still has work to do then.
+        give_up_output()
     except OSError as error:
         if error.errno not in FULL:
             raise
@@ -114,9 +121,9 @@ def require_output() -> None:
         raise CannotRun("the standard output is closed, and this command has to write to it: nothing was done")
 
 
-def give_up_output() -> None:
-    """Write no more to the standard output: what is left in its buffer would fail once more at the end."""
-    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+def give_up_output(stream: TextIO | None = None) -> None:
+    """Write no more to a stream (None: the standard output): what is left in its buffer would fail again at the end."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), (stream or sys.stdout).fileno())
 
 
 def counted(count: int, what: str) -> str:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, TextIO, cast
 
 import orjson
 import pytest
@@ -141,6 +142,28 @@ async def test_a_copy_that_loses_its_database_gets_no_name_and_can_go_on(
         await _followed(Lost([], ["delete"], []), target)
     assert target.steps("delete", "note", "publish") == ["note end-1", "delete", "note end-2"]
     assert "the copy is still shop.restoring" in capsys.readouterr().err
+
+
+def _pipe_without_reader() -> TextIO:
+    reader, writer = os.pipe()
+    os.close(reader)
+    return os.fdopen(writer, "w")
+
+
+async def test_a_copy_gets_its_name_though_the_reader_of_its_output_has_gone() -> None:
+    """Ctrl-C ends a `tee` too. The command ended with exit code 0, without the last changes and without a name."""
+    with _pipe_without_reader() as pipe, redirect_stdout(pipe):
+        target = await _followed(Source([], [], ["delete"]))
+    assert target.steps("delete", "publish") == ["delete", "publish"]
+
+
+def test_a_copy_that_fails_has_exit_code_1_though_nobody_reads_its_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: Any) -> None:
+        raise Unreachable("no node answers")
+
+    monkeypatch.setattr(copy_database, "_copy", fail)
+    with _pipe_without_reader() as out, _pipe_without_reader() as err, redirect_stdout(out), redirect_stderr(err):
+        assert main(["copy", "shop", "shop-test"]) == 1
 
 
 async def test_a_note_behind_the_last_document_says_that_the_copy_has_all(monkeypatch: pytest.MonkeyPatch) -> None:
