@@ -379,7 +379,13 @@ class Taking:
         return End(state, positions, time_ms, tuple(collections), self._changes)
 
     async def positions_of(self, answer: Answer) -> dict[str, int]:
-        """Return the last position of each part in the state that an answer is of."""
+        """Return the last position of each part in the state that an answer is of.
+
+        Raises:
+            InvalidRequest: `database_replaced`: the answer is of another database than the earlier ones.
+        """
+        from raftdoc.client.errors import InvalidRequest
+
         if not self._places:
             info = (await self._client.call("GET", self._path, self._options)).object()
             self._created_ms = info["created_ms"]
@@ -391,6 +397,8 @@ class Taking:
             places = [HOME, *[str(span.lo) for span in spans(len(parts))]] if parts else [WHOLE]
             self._places = dict(zip(map(str, [info["group"], *parts]), places, strict=True))
         indexes = [each.partition(":") for each in answer.fields["Raftdoc-Index"].split(",")]
+        if any(group not in self._places for group, _, _ in indexes):
+            raise InvalidRequest(f"another database has got the name {self._database}", code="database_replaced")
         return {self._places[group]: ((int(index) + 1) << REVISION_ORDINAL_BITS) - 1 for group, _, index in indexes}
 
     async def cluster_id(self) -> str:

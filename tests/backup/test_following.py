@@ -20,7 +20,7 @@ from raftdoc.cli.new_database import NewDatabase, Refused
 from raftdoc.cli.progress import Progress
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import LoginRequired, Unreachable
+from raftdoc.client.errors import InvalidRequest, LoginRequired, Unreachable
 
 CHANGES = [parse_record(b'{"op":"delete","at":"0:%d","collection":"orders","_id":%d}' % (at, at)) for at in range(5)]
 DOCUMENTS = [change._replace(operation="insert", document=b'{"_id":%d}' % change.id) for change in CHANGES]
@@ -142,6 +142,16 @@ async def test_a_copy_that_loses_its_database_gets_no_name_and_can_go_on(
         await _followed(Lost([], ["delete"], []), target)
     assert target.steps("delete", "note", "publish") == ["note end-1", "delete", "note end-2"]
     assert "the copy is still shop.restoring" in capsys.readouterr().err
+
+
+async def test_a_copy_that_follows_says_that_its_database_was_replaced() -> None:
+    class Replaced(Source):
+        async def call(self, *others: Any, **named: Any) -> Answer:
+            answer = await super().call(*others, **named)
+            return Answer(200, {**answer.fields, "Raftdoc-Index": "9:1"}, answer.body) if self.round > 1 else answer
+
+    with pytest.raises(InvalidRequest, match="another database has got the name shop"):
+        await _followed(Replaced([], [], [], []))
 
 
 def _pipe_without_reader() -> TextIO:
