@@ -79,7 +79,11 @@ async def restore(
         ArchiveFault: a file is damaged, or the new database does not hold what the backup does.
         RaftdocError: of the cluster; `conflict`: there is a database of this name.
     """
-    goal, moment = _goal_left(archive, at_ms, parts, await new.left())
+    note = await new.left()
+    # Only the note of a copy says this.
+    if note is not None and note.get("has_all"):
+        new.refuse_to_replace("it may be newer than the backup")
+    goal, moment = _goal_left(archive, at_ms, parts, note)
     if is_drill and goal is not None and goal.base != archive.moment_at(None).chain.backups[0].name:
         # That chain may be damaged: each drill would fail at it, until it is too old to be kept.
         goal = moment = None

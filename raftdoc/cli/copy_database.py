@@ -58,7 +58,8 @@ RENAME: Final = "rename"
 REMAKING: Final = frozenset({"drop", RENAME})
 """Another collection has the name then, in the copy without what it has to have."""
 ENDING: Final = (signal.SIGINT, signal.SIGTERM)
-GONE: Final = frozenset({"compacted", "database_replaced", "invalid_cursor"})
+COMPACTED: Final = "compacted"
+GONE: Final = frozenset({COMPACTED, "database_replaced", "invalid_cursor"})
 """What follows the last note cannot be had."""
 
 
@@ -217,7 +218,7 @@ async def _first_copy(
     """Return a copy that is equal to a state of the database.
 
     An attempt that was broken off goes on, if the changes since then are still kept. One into parts begins anew when a
-    collection is renamed.
+    collection is renamed. One that has all documents gives way only to the database that it has them from.
     """
     from raftdoc.cli.backup_taking import Taking
     from raftdoc.cli.new_database import CannotFollow
@@ -227,8 +228,14 @@ async def _first_copy(
     note, taking = await new.left(), Taking(client, database)
     state = State(await taking.cluster_id(), database, parts)
     left = None
-    if note is not None and note.keys() == set(State._fields) and State(**note)[:3] == state[:3] and note["token"]:
-        left = State(**note)
+    if note is not None and note.keys() == set(State._fields) and note["token"]:
+        found = State(**note)
+        if found[:3] == state[:3]:
+            left = found
+        elif found.has_all and found[:2] == state[:2]:
+            new.refuse_to_replace("it was begun with " + (f"--parts {found.parts}" if found.parts else "no --parts"))
+        elif found.has_all:
+            new.refuse_to_replace(f"it is of the database {found.database} in the cluster {found.cluster}")
     while True:
         if left is None:
             end = await taking.end()
@@ -248,6 +255,8 @@ async def _first_copy(
         except RaftdocError as error:
             if left is None or error.code not in GONE:
                 raise
+            if copy.has_all and error.code != COMPACTED:
+                new.refuse_to_replace(f"{database} was created again or restored, or has lost changes")
             reason = error.detail
         complain(f"{reason}: the copy begins anew")
         left = None
@@ -269,6 +278,10 @@ class Copy:
         """Of the moment that was compared last."""
         self.changes: dict[str, Any] | None = None
         """The settings of the change log then."""
+
+    @property
+    def has_all(self) -> bool:
+        return self._state.has_all
 
     def _read_anew(self) -> Taking:
         from raftdoc.cli.backup_taking import Taking

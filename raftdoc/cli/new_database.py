@@ -15,7 +15,7 @@ from http import HTTPStatus
 from itertools import groupby
 from operator import attrgetter
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, Self
 
 import orjson
 
@@ -135,6 +135,17 @@ class NewDatabase:
                 raise Conflict(detail, code="conflict")
             return note
         return None
+
+    def refuse_to_replace(self, reason: str) -> NoReturn:
+        """Raise ArchiveFault in the place of `create`: a copy with all documents is there, and cannot go on.
+
+        It may be all that is left of its database, and a supervisor starts a command again without asking anybody.
+        """
+        raise ArchiveFault(
+            f"{self.stored_name} is a copy with all documents, and may be the only one that is left. It stays as it "
+            f"is, because {reason}. To use it, send POST {self._path}/rename with "
+            f'{{"to": "{self.name}"}} and the header {": ".join(RESTORING)}. To begin anew, delete it'
+        )
 
     async def create(
         self, index: int, note: Mapping[str, Any], collections: Collection[StoredCollection], parts: int

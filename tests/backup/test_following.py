@@ -12,9 +12,12 @@ from typing import Any, TextIO, cast
 import orjson
 import pytest
 
-from raftdoc.backup.manifest import StoredCollection, shown_time
+from raftdoc.backup.archive import Archive
+from raftdoc.backup.manifest import ArchiveFault, StoredCollection, shown_time
 from raftdoc.backup.records import Record, parse_record
+from raftdoc.backup.target import Folder
 from raftdoc.cli import copy_database, new_database
+from raftdoc.cli.backup_restoring import restore
 from raftdoc.cli.main import main
 from raftdoc.cli.new_database import NewDatabase, Refused
 from raftdoc.cli.progress import Progress
@@ -152,6 +155,53 @@ async def test_a_copy_that_follows_says_that_its_database_was_replaced() -> None
 
     with pytest.raises(InvalidRequest, match="another database has got the name shop"):
         await _followed(Replaced([], [], [], []))
+
+
+class Left(NewDatabase):
+    """What an earlier attempt has left."""
+
+    def __init__(self, state: copy_database.State) -> None:
+        super().__init__(cast("AsyncClient", None), "shop")
+        self._state = state
+
+    async def left(self) -> dict[str, Any]:
+        return self._state._asdict()
+
+    async def create(self, *_: Any) -> None:
+        raise ArchiveFault("it was deleted")
+
+
+@pytest.mark.parametrize("has_all", [True, False])
+@pytest.mark.parametrize(
+    ("origin", "code", "reason"),
+    [
+        (("old", "shop", None), "database_replaced", "shop was created again"),
+        (("old", "shop", None), "invalid_cursor", "shop was created again"),
+        (("lost", "shop", None), "", "in the cluster lost"),
+        (("old", "sales", None), "", "of the database sales"),
+        (("old", "shop", 2), "", "--parts 2"),
+        (("old", "shop", None), "compacted", None),
+    ],
+)
+async def test_a_copy_with_all_documents_gives_way_only_to_the_database_that_it_has_them_from(
+    origin: tuple[str, str, int | None], code: str, reason: str | None, *, has_all: bool
+) -> None:
+    """The old cluster was wiped, the application has created its database again, and a supervisor starts the copy."""
+
+    class Other(Source):
+        def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+            raise InvalidRequest("begin again", code=code)
+
+    new = Left(copy_database.State(*origin, "first", has_all=has_all))
+    told = f"stays as it is.*{reason}.*/v1/dbs/shop.restoring/rename" if has_all and reason else "it was deleted"
+    with pytest.raises(ArchiveFault, match=told):
+        await copy_database.fill(cast("AsyncClient", Other()), "shop", new, Progress("records"))
+
+
+async def test_a_restore_does_not_delete_a_copy_with_all_documents(tmp_path: Path) -> None:
+    new = Left(copy_database.State("old", "shop", None, "first", has_all=True))
+    with pytest.raises(ArchiveFault, match="it may be newer than the backup"):
+        await restore(Archive(Folder(tmp_path), "shop"), None, new, Progress("records"))
 
 
 def _pipe_without_reader() -> TextIO:
