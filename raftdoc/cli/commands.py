@@ -22,7 +22,7 @@ PROGRAM = "raftdoc"
 EXIT_BAD_NEWS = 1
 EXIT_USAGE = 2
 EXIT_READER_GONE: Final = 128 + signal.SIGPIPE
-"""Of commands whose output is data: who reads it has closed the pipe before its end. Shells say so of all programs."""
+"""The reader of the output has closed the pipe before the command was done. Shells say so of all programs."""
 FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO})
 """What a disk that takes no more says."""
 

@@ -13,7 +13,7 @@ from importlib import import_module
 from typing import Final, NoReturn
 
 import raftdoc
-from raftdoc.cli.commands import EXIT_BAD_NEWS, EXIT_USAGE, FULL, CannotRun, complain, give_up_output
+from raftdoc.cli.commands import EXIT_BAD_NEWS, EXIT_READER_GONE, EXIT_USAGE, FULL, CannotRun, complain, give_up_output
 from raftdoc.cli.connection import refusal, unavailable
 from raftdoc.client.errors import AccessDenied, LoginRequired, RaftdocError, Unreachable
 
@@ -55,6 +55,8 @@ raftdoc: a JSON document database that replicates every write with Raft.
   raftdoc bench --workload put   measure how much load the cluster can take
 """
 INTERRUPTED = 130
+SHOWING: Final = frozenset({"inspect", "shell", "status", "watch"})
+"""It is no failure if the reader of these leaves early. Other commands may have work or a verdict left."""
 
 
 class _Help(argparse.RawDescriptionHelpFormatter):
@@ -96,7 +98,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if arguments.command is None:
         parser.print_help()
         return 0
-    code: int = 0
+    code: int = 0 if arguments.command in SHOWING else EXIT_READER_GONE
     try:
         code = _run(arguments, argv)
         sys.stdout.flush()

@@ -153,6 +153,26 @@ def test_bad_news_is_no_good_news_because_nobody_reads_the_output() -> None:
         assert ended.wait(60) == 1
 
 
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        ("cluster replace n1 n4", 141),
+        ("backup verify place", 141),
+        ("simulate --seed 1", 141),
+        ("watch shop orders", 0),
+    ],
+)
+def test_a_command_that_its_reader_breaks_off_has_not_succeeded(
+    monkeypatch: pytest.MonkeyPatch, command: str, code: int
+) -> None:
+    def broken_off(*_: object) -> int:
+        raise BrokenPipeError
+
+    monkeypatch.setattr("raftdoc.cli.main._run", broken_off)
+    monkeypatch.setattr("raftdoc.cli.main.give_up_output", lambda: None)
+    assert main(command.split()) == code
+
+
 def test_dev_stdout_is_the_standard_output_and_not_the_file_that_it_leads_to() -> None:
     """`raftdoc export shop orders /dev/stdout >> all.ndjson` adds to the file, and does not replace it."""
     parser = build_parser(["export", "files"])
