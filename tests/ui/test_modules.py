@@ -523,3 +523,46 @@ def test_a_node_that_stays_silent_is_told_as_not_answering(run: Any) -> None:
         await asking;
         return seen;"""
     assert act(run, "core/api.js", script, {}) == [True, False, True]
+
+
+def test_rules_that_were_changed_meanwhile_are_replaced_only_after_a_warning(run: Any) -> None:
+    script = f"""await m.openRules(view, signal, {{database: "shop", name: "orders"}});
+        const saves = () => asked.filter(({{request}}) => request.startsWith("PATCH")).length;
+        answers["GET {ORDERS}"] = {{options: {{schema: {{required: ["a"]}}}}}};
+        press("Save the rules");
+        const first = [(await until(() => find(".problem")))?.textContent, saves()];
+        press("Save the rules");
+        await noted();
+        return [...first, saves()];"""
+    answers = {f"GET {ORDERS}": {"options": {}}, f"PATCH {ORDERS}": {"options": {}}}
+    told, *saves = act(run, "pages/data/rules.js", script, answers)
+    assert saves == [0, 1]
+    assert told.endswith('They are now: {"required":["a"]}')
+
+
+BOB = {"name": "bob", "roles": ["root"], "grants": []}
+CLERK = {"name": "clerk", "grants": []}
+ACCESS = {
+    "GET /v1/users": {"users": [BOB]},
+    "GET /v1/roles": {"roles": [CLERK]},
+    "GET /v1/users/bob": BOB,
+    "GET /v1/roles/clerk": CLERK,
+    "PATCH /v1/users/bob": {"pending": []},
+    "PUT /v1/roles/clerk": {"pending": []},
+}
+
+
+@pytest.mark.parametrize(("kind", "name"), [("user", "bob"), ("role", "clerk")])
+def test_rights_that_were_changed_meanwhile_are_replaced_only_after_a_warning(run: Any, kind: str, name: str) -> None:
+    script = f"""await m.open(view, signal);
+        const saves = () => asked.filter(({{request}}) => !request.startsWith("GET")).length;
+        find("[aria-label='Change the {kind} {name}']").click();
+        find("textarea").value = '[{{"verbs": ["admin"]}}]';
+        answers["GET /v1/{kind}s/{name}"].grants = [{{verbs: ["monitor"]}}];
+        await agree();
+        const first = [(await until(() => find(".problem")))?.textContent, saves()];
+        find("form")?.requestSubmit();
+        return [...first, await until(saves)];"""
+    told, *saves = act(run, "pages/operations/users.js", script, ACCESS)
+    assert saves == [0, 1]
+    assert told.endswith('They are now: [{"verbs":["monitor"]}]')

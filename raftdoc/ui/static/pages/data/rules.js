@@ -21,6 +21,7 @@ export async function openRules(view, signal, place) {
   const path = api.collectionPath(place.database, place.name);
   const stored = await api.callExact("GET", path, undefined, { signal });
   const options = stored.get("options");
+  let known = rulesIn(options);
   const schema = options.get("schema") ?? null;
   const trouble = h("div", { role: "alert" });
   const field = new JsonField({ label: "Rules as JSON Schema", text: schema === null ? "" : pretty(schema), rows: 18, onsubmit: () => form.requestSubmit() });
@@ -43,7 +44,13 @@ export async function openRules(view, signal, place) {
         if (!read) return;
         try {
           const options = read.value === null ? { schema: null } : { schema: read.value, on_violation: warns.checked ? "warn" : "refuse" };
-          await api.call("PATCH", path, options, { signal });
+          // The request has no condition, so a change within this moment is not seen.
+          const present = rulesIn((await api.get(path, { signal, exact: ["options"] })).options);
+          if (present !== known) {
+            known = present;
+            throw new Error(`The rules were changed meanwhile. Save again to replace them. They are now: ${present}`);
+          }
+          known = rulesIn((await api.call("PATCH", path, options, { signal, exact: ["options"] })).options);
           note(read.value !== null ? "The rules hold for all writes from now on." : "The collection has no rules any more.");
           drawViolations(violations, signal, place, read.value !== null);
         } catch (error) {
@@ -59,6 +66,12 @@ export async function openRules(view, signal, place) {
   );
   view.replaceChildren(form, violations);
   drawViolations(violations, signal, place, schema !== null);
+}
+
+/** Return the rules of a collection as a text. @param {Map<string, any>} options */
+function rulesIn(options) {
+  const schema = options.get("schema") ?? null;
+  return schema === null ? "none" : write(schema) + (options.get("on_violation") === "warn" ? " (only warn)" : "");
 }
 
 /**

@@ -112,6 +112,23 @@ async function add(kind, name, body) {
 }
 
 /**
+ * Refuse to replace rights that have changed since the page read them. The requests that change users and roles have no
+ * condition, so a change within this moment is not seen.
+ *
+ * @param {"users" | "roles"} kind
+ * @param {any} known takes the present rights: the next attempt replaces them
+ * @param {string[]} members those that are to be replaced
+ */
+async function requireUnchanged(kind, known, members) {
+  if (!members.length) return;
+  const present = await api.get(api.path(kind, known.name), { exact: ["grants"] });
+  const changed = members.filter((member) => !same(present[member], known[member]));
+  if (!changed.length) return;
+  for (const member of changed) known[member] = present[member];
+  throw new Error(`The rights were changed meanwhile. Press Change again to replace them. They are now: ${changed.map((member) => write(present[member])).join(" and ")}`);
+}
+
+/**
  * @param {any | null} user null: a new one
  * @param {boolean} isFirst
  * @param {Look} look
@@ -122,6 +139,7 @@ function editUser(user, isFirst, look) {
   const roles = h("input", { spellcheck: "false", value: isFirst ? "root" : (user?.roles.join(", ") ?? ""), readonly: isFirst });
   const grants = h("textarea", { rows: 3, spellcheck: "false" });
   grants.value = user?.grants.length ? write(user.grants) : "";
+  const known = { ...user };
   openForm({
     title: user ? `Change ${user.name}` : "Add a user",
     action: user ? "Change" : "Add",
@@ -136,6 +154,7 @@ function editUser(user, isFirst, look) {
       // Rights that were not edited are not sent: somebody else may have taken them since the list was read.
       const rights = Object.entries({ roles: namesIn(roles.value), grants: readGrants(grants.value) }).filter(([member, value]) => !user || !same(value, user[member]));
       const body = { ...Object.fromEntries(rights), ...(password.value ? { password: password.value } : {}) };
+      if (user) await requireUnchanged("users", known, rights.map(([member]) => member));
       tellPending(await (user ? api.call("PATCH", api.path("users", user.name), body) : add("user", name.value.trim(), body)));
       if (isFirst) store.set({ me: await api.get("/v1/me") });
       await look();
@@ -151,6 +170,7 @@ function editRole(role, look) {
   const name = h("input", { required: true, autocomplete: "off", spellcheck: "false", autofocus: !role });
   const grants = h("textarea", { rows: 5, required: true, spellcheck: "false", placeholder: '[{"database": "shop", "collection": "orders*", "verbs": ["read"]}]' });
   grants.value = role ? pretty(role.grants) : "";
+  const known = { ...role };
   openForm({
     title: role ? `Change ${role.name}` : "Add a role",
     action: role ? "Change" : "Add",
@@ -158,6 +178,7 @@ function editRole(role, look) {
     content: [!role && field("Name", name), field("Rights (JSON)", grants, GRANTS_HELP)],
     submit: async () => {
       const body = { grants: readGrants(grants.value) };
+      if (role) await requireUnchanged("roles", known, ["grants"]);
       tellPending(await (role ? api.call("PUT", api.path("roles", role.name), body) : add("role", name.value.trim(), body)));
       await look();
     },
