@@ -566,3 +566,15 @@ def test_rights_that_were_changed_meanwhile_are_replaced_only_after_a_warning(ru
     told, *saves = act(run, "pages/operations/users.js", script, ACCESS)
     assert saves == [0, 1]
     assert told.endswith('They are now: [{"verbs":["monitor"]}]')
+
+
+@pytest.mark.parametrize("name", ["user bob", "role clerk"])
+def test_a_list_that_cannot_be_read_is_no_failure_of_the_save_before_it(run: Any, name: str) -> None:
+    script = f"""await m.open(view, signal);
+        find("[aria-label='Change the {name}']").click();
+        answers["GET /v1/users"] = {json.dumps(REFUSED)};
+        await agree();
+        await until(() => !find("form"));
+        return find(".problem")?.textContent ?? await noted();"""
+    told = act(run, "pages/operations/users.js", script, ACCESS)
+    assert told == "That is done, but the list cannot be read: You may not."

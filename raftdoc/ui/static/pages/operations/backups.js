@@ -5,7 +5,7 @@ import * as store from "../../core/store.js";
 import { h, show } from "../../core/dom.js";
 import { ago, date } from "../../core/format.js";
 import { confirm, note, noteProblem, openDialog, openForm } from "../../widgets/dialog.js";
-import { field, listing, placeLink } from "./common.js";
+import { field, listing, lookAgain, placeLink } from "./common.js";
 
 const LOOK_MS = 5_000;
 
@@ -88,7 +88,7 @@ async function end({ database, to }, look) {
   try {
     await api.call("DELETE", api.path("dbs", database, "backup"));
     note(`${database} is not backed up any more.`);
-    await look();
+    await lookAgain(look);
   } catch (error) {
     noteProblem(error);
   }
@@ -120,7 +120,7 @@ async function askForBackup(backups, look) {
     submit: async () => {
       await api.call("PUT", api.path("dbs", database.value, "backup"), { to: to.value, keep: keep.value });
       note(`The first backup of ${database.value} is being written.`);
-      await look();
+      await lookAgain(look);
     },
   });
 }

@@ -29,6 +29,15 @@ export function tellPending({ pending }) {
   if (pending.length) note(`${pending.join(", ")} cannot be reached, and will learn of this within five minutes.`);
 }
 
+/** Read a list again after a change. If that fails, the change is done all the same. @param {() => Promise<void>} look */
+export async function lookAgain(look) {
+  try {
+    await look();
+  } catch (error) {
+    if (error instanceof Error && error.name !== "AbortError") note(`That is done, but the list cannot be read: ${error.message}`);
+  }
+}
+
 /**
  * A table that can be scrolled sideways. Columns whose title begins with `#` are numbers, with `~` they are left out
  * where there is little room.

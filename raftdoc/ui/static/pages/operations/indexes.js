@@ -5,7 +5,7 @@ import { h, show } from "../../core/dom.js";
 import { ago, bytes, count, date } from "../../core/format.js";
 import { confirm, note, noteProblem } from "../../widgets/dialog.js";
 import { whatEndsWith } from "../data/indexes.js";
-import { listing, missing, placeLink } from "./common.js";
+import { listing, lookAgain, missing, placeLink } from "./common.js";
 
 const LOOK_MS = 15_000;
 
@@ -65,7 +65,7 @@ async function drop(index, look) {
   try {
     await api.call("DELETE", api.collectionPath(database, collection, "indexes", name), undefined, { once: true });
     note(`The index ${name} is dropped.`);
-    await look();
+    await lookAgain(look);
   } catch (error) {
     noteProblem(error);
   }

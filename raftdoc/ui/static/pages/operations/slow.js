@@ -7,7 +7,7 @@ import { write } from "../../core/json.js";
 import { link } from "../../core/router.js";
 import { note, openForm, problemBox } from "../../widgets/dialog.js";
 import { planView, readsAll } from "../../widgets/plan.js";
-import { field, missing, placeLink, words } from "./common.js";
+import { field, lookAgain, missing, placeLink, words } from "./common.js";
 
 const LOOK_MS = 5_000;
 const EXPLAINED = ["filter", "sort", "projection", "limit", "skip", "hint", "pipeline"];
@@ -94,7 +94,7 @@ function askForBound(slowMs, look) {
     submit: async () => {
       await api.call("PATCH", "/v1/diagnostics/slow", { slow_ms: Number(input.value) });
       note(Number(input.value) ? `Requests are slow from ${count(Number(input.value))} ms on.` : "The slow log has ended.");
-      await look();
+      await lookAgain(look);
     },
   });
 }

@@ -5,7 +5,7 @@ import * as store from "../../core/store.js";
 import { h, show } from "../../core/dom.js";
 import { date } from "../../core/format.js";
 import { confirm, note, noteProblem, openDialog, openForm } from "../../widgets/dialog.js";
-import { field, listing, namesIn, tellPending } from "./common.js";
+import { field, listing, lookAgain, namesIn, tellPending } from "./common.js";
 
 const DAY_MS = 86_400_000;
 
@@ -61,7 +61,7 @@ async function remove(name, look) {
   try {
     tellPending(await api.call("DELETE", api.path("tokens", name)));
     note(`The token ${name} is deleted.`);
-    await look();
+    await lookAgain(look);
   } catch (error) {
     noteProblem(error);
   }
@@ -85,7 +85,7 @@ function askForToken(look) {
       const created = await api.call("PUT", api.path("tokens", name.value.trim()), body);
       // The token cannot be read again, so it does not wait for the list.
       showToken(created);
-      look().catch(noteProblem);
+      lookAgain(look);
     },
   });
 }

@@ -5,7 +5,7 @@ import * as store from "../../core/store.js";
 import { h, show } from "../../core/dom.js";
 import { parse, pretty, same, write } from "../../core/json.js";
 import { confirm, noteProblem, openForm } from "../../widgets/dialog.js";
-import { field, listing, namesIn, tellPending } from "./common.js";
+import { field, listing, lookAgain, namesIn, tellPending } from "./common.js";
 
 const PASSWORD_CHARS_MIN = 8;
 const ROLES_HELP = "root: everything. monitor: the state of the cluster. read, write, owner: all databases; read@shop: one.";
@@ -89,7 +89,7 @@ async function remove(kind, name, look) {
   if (!(await confirm({ title: `Delete ${name}?`, text: h("p", null, text), action: "Delete" }))) return;
   try {
     tellPending(await api.call("DELETE", api.path(kind, name)));
-    await look();
+    await lookAgain(look);
   } catch (error) {
     noteProblem(error);
   }
@@ -156,8 +156,10 @@ function editUser(user, isFirst, look) {
       const body = { ...Object.fromEntries(rights), ...(password.value ? { password: password.value } : {}) };
       if (user) await requireUnchanged("users", known, rights.map(([member]) => member));
       tellPending(await (user ? api.call("PATCH", api.path("users", user.name), body) : add("user", name.value.trim(), body)));
-      if (isFirst) store.set({ me: await api.get("/v1/me") });
-      await look();
+      await lookAgain(async () => {
+        if (isFirst) store.set({ me: await api.get("/v1/me") });
+        await look();
+      });
     },
   });
 }
@@ -180,7 +182,7 @@ function editRole(role, look) {
       const body = { grants: readGrants(grants.value) };
       if (role) await requireUnchanged("roles", known, ["grants"]);
       tellPending(await (role ? api.call("PUT", api.path("roles", role.name), body) : add("role", name.value.trim(), body)));
-      await look();
+      await lookAgain(look);
     },
   });
 }
