@@ -578,3 +578,13 @@ def test_a_list_that_cannot_be_read_is_no_failure_of_the_save_before_it(run: Any
         return find(".problem")?.textContent ?? await noted();"""
     told = act(run, "pages/operations/users.js", script, ACCESS)
     assert told == "That is done, but the list cannot be read: You may not."
+
+
+def test_an_export_tells_of_its_filter(run: Any) -> None:
+    script = """window.fetch = async () => new Response('{}\\n{}\\n{"$end": {"count": 2, "cursor": null}}\\n');
+        const exporting = m.exportDocuments({database: "shop", name: "orders"}, new Map([["a", 1]]));
+        window.fetch = fetch;
+        await exporting;
+        return find("[role=status]").textContent;"""
+    told = act(run, "pages/data/export.js", script, {})
+    assert told == '2 documents are in shop-orders-filtered.ndjson: only those that match {"a":1}.'

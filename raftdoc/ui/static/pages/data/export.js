@@ -19,8 +19,10 @@ export async function exportDocuments(place, filter) {
   const dialog = openDialog(`Export ${place.name}`, h("div", { class: "prose" }, told, footer), { onclose: () => stopping.abort() });
   try {
     const { blob, documents } = await collect(place, filter, stopping.signal, (seen, size) => (told.textContent = `${count(seen)} documents, ${bytes(size)}`));
-    save(blob, `${place.database}-${place.name}.ndjson`);
-    told.textContent = `${count(documents)} documents are in ${place.database}-${place.name}.ndjson.`;
+    // Nobody must take a part of the collection for a copy of it.
+    const name = `${place.database}-${place.name}${filter.size ? "-filtered" : ""}.ndjson`;
+    save(blob, name);
+    told.textContent = `${count(documents)} documents are in ${name}${filter.size ? `: only those that match ${write(filter)}` : ""}.`;
     footer.replaceChildren(h("button", { type: "button", class: "main", onclick: () => dialog.close() }, "Done"));
   } catch (error) {
     if (!stopping.signal.aborted) told.replaceChildren(problemBox(error));
