@@ -588,3 +588,23 @@ def test_an_export_tells_of_its_filter(run: Any) -> None:
         return find("[role=status]").textContent;"""
     told = act(run, "pages/data/export.js", script, {})
     assert told == '2 documents are in shop-orders-filtered.ndjson: only those that match {"a":1}.'
+
+
+def test_live_names_the_groups_whose_changes_come_later(run: Any) -> None:
+    script = """let feed;
+        const others = window.fetch, body = new ReadableStream({start: (controller) => feed = controller});
+        const tell = (line) => feed.enqueue(new TextEncoder().encode(`${JSON.stringify(line)}\\n`));
+        const warning = () => find(".warn:not([hidden])")?.textContent;
+        window.fetch = async (path, options) => path.includes("/changes") ? new Response(body) : others(path, options);
+        await m.open(view, signal, {path: ["shop", "orders"], query: {}});
+        tell({op: "token", token: "a", waits_for: [7]});
+        const told = await until(warning);
+        tell({op: "token", token: "b"});
+        return [told, await until(() => !warning())];"""
+    answers = {
+        "GET /v1/dbs": {"databases": [{"name": "shop"}]},
+        f"GET {SHOP}": {"changes": {}},
+        f"GET {SHOP}/collections": {"collections": [{"name": "orders"}]},
+        f"POST {ORDERS}/query": NOTHING,
+    }
+    assert act(run, "pages/live.js", script, answers) == ["Some changes come later: group 7 has no leader.", True]

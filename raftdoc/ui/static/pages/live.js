@@ -66,6 +66,7 @@ class Feed {
     this.waiting = [];
     this.following = new AbortController();
     this.status = h("p", { class: "muted", role: "status" });
+    this.late = h("p", { class: "warn", role: "status", hidden: true });
     this.list = h("ol", { class: "changes" });
     this.pauseButton = h("button", { type: "button", onclick: () => this.pause() }, "Pause");
     this.filter = new FilterField({ fields: this.fields, run: () => this.restart(), label: "Only changes of documents that match" });
@@ -99,7 +100,7 @@ class Feed {
   }
 
   open() {
-    this.content?.replaceChildren(h("div", { class: "tools" }, this.filter.element, h("button", { type: "button", onclick: () => this.filter.submit() }, "Filter"), this.pauseButton), this.status, this.list);
+    this.content?.replaceChildren(h("div", { class: "tools" }, this.filter.element, h("button", { type: "button", onclick: () => this.filter.submit() }, "Filter"), this.pauseButton), this.status, this.late, this.list);
     this.restart();
   }
 
@@ -115,6 +116,7 @@ class Feed {
     // Changes between the two feeds are not seen.
     this.known.clear();
     this.list.replaceChildren();
+    this.drawLate([]);
     this.follow(filter, AbortSignal.any([this.signal, this.following.signal]));
   }
 
@@ -134,6 +136,9 @@ class Feed {
           const problem = changes.find((change) => change.has("$error"))?.get("$error");
           if (problem) throw new api.Problem(problem.get("status") ?? 500, Object.fromEntries(problem));
           token = changes.at(-1).get("token");
+          // Only the lines without a change say which groups are missing.
+          const quiet = changes.findLast((change) => change.get("op") === "token");
+          if (quiet) this.drawLate(quiet.get("waits_for") ?? []);
           if (isLost) this.drawStatus();
           isLost = false;
           this.take(changes.filter((change) => change.get("op") !== "token"));
@@ -183,6 +188,13 @@ class Feed {
 
   drawStatus() {
     this.status.textContent = this.isPaused ? `${count(this.seen - this.seenBeforePause)} new since the pause` : `${count(this.seen)} seen since ${time(this.sinceMs)}`;
+  }
+
+  /** @param {number[]} groups those that have no leader */
+  drawLate(groups) {
+    const text = groups.length ? `Some changes come later: ${groups.length > 1 ? `groups ${groups.join(", ")} have` : `group ${groups[0]} has`} no leader.` : "";
+    this.late.hidden = !text;
+    if (this.late.textContent !== text) this.late.textContent = text;
   }
 
   pause() {
