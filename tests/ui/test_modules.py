@@ -608,3 +608,12 @@ def test_live_names_the_groups_whose_changes_come_later(run: Any) -> None:
         f"POST {ORDERS}/query": NOTHING,
     }
     assert act(run, "pages/live.js", script, answers) == ["Some changes come later: group 7 has no leader.", True]
+
+
+def test_a_column_of_uuids_is_as_wide_as_their_text(run: Any) -> None:
+    width = """async (m, text) => {
+        const {parse} = await import("/ui/core/json.js"), fields = new m.Fields();
+        fields.learn([parse(text)]);
+        return fields.all.get("a").width;
+    }"""
+    assert run("core/fields.js", width, json.dumps({"a": {"$binary": {"base64": "A" * 22 + "==", "subType": "04"}}})) == 36

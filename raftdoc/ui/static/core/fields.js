@@ -13,6 +13,7 @@
  */
 
 import { Exact, tagOf, write } from "./json.js";
+import { uuidText } from "./uuid.js";
 
 const VALUES_MAX = 24;
 const VALUE_LENGTH_MAX = 40;
@@ -96,7 +97,8 @@ export class Fields {
   note(field, value) {
     const text = write(value);
     const tag = tagOf(value);
-    field.width = Math.max(field.width, tag ? String(value.get(tag)).length : text.length);
+    const shown = tag === "$binary" ? (uuidText(value.get(tag)) ?? "binary") : tag ? value.get(tag) : text;
+    field.width = Math.max(field.width, (typeof shown === "string" ? shown : write(shown)).length);
     if (field.values.size < VALUES_MAX && text.length <= VALUE_LENGTH_MAX) field.values.set(text, value);
   }
 
