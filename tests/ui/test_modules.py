@@ -617,3 +617,11 @@ def test_a_column_of_uuids_is_as_wide_as_their_text(run: Any) -> None:
         return fields.all.get("a").width;
     }"""
     assert run("core/fields.js", width, json.dumps({"a": {"$binary": {"base64": "A" * 22 + "==", "subType": "04"}}})) == 36
+
+
+def test_the_command_that_imports_a_large_file_quotes_its_name(run: Any) -> None:
+    script = """m.acceptFiles(view, {database: "shop", name: "orders"}, signal, () => {});
+        const files = [{name: "orders (1).csv", size: 2 ** 30}];
+        dispatchEvent(Object.assign(new Event("drop"), {dataTransfer: {types: ["Files"], files}}));
+        return await noted();"""
+    assert act(run, "pages/data/import.js", script, {}).endswith("raftdoc import shop orders 'orders (1).csv'")

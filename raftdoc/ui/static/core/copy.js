@@ -10,6 +10,11 @@
 import { collectionPath } from "./api.js";
 import { tagOf, write } from "./json.js";
 
+/** Return a text as one word of a shell. @param {string} text */
+export function shellWord(text) {
+  return /^[\w/:.-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
+}
+
 /** @param {Asked} asked */
 export function asCurl({ database, collection, body }) {
   const operation = body.has("pipeline") ? "aggregate" : "query";

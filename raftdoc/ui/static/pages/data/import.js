@@ -1,6 +1,7 @@
 /** Files into a collection: dropped on the page, or chosen. NDJSON, a JSON list, or a table with names in its first line. */
 
 import * as api from "../../core/api.js";
+import { shellWord } from "../../core/copy.js";
 import { freshId, h } from "../../core/dom.js";
 import { ENCODINGS, tellingWord, textIn, unicodeText } from "../../core/file-text.js";
 import { bytes, count, things } from "../../core/format.js";
@@ -66,7 +67,7 @@ export function chooseFile(place, done) {
  */
 async function offerFile(place, file, done) {
   if (file.size > FILE_MAX) {
-    note(`${file.name} has ${bytes(file.size)}. Import files above ${bytes(FILE_MAX)} with: raftdoc import ${place.database} ${place.name} ${file.name}`);
+    note(`${file.name} has ${bytes(file.size)}. Import files above ${bytes(FILE_MAX)} with: raftdoc import ${place.database} ${place.name} ${shellWord(file.name)}`);
     return;
   }
   const data = await file.arrayBuffer();

@@ -2,6 +2,7 @@
 
 import * as api from "../../core/api.js";
 import * as store from "../../core/store.js";
+import { shellWord } from "../../core/copy.js";
 import { h, show } from "../../core/dom.js";
 import { ago, date } from "../../core/format.js";
 import { confirm, note, noteProblem, openDialog, openForm } from "../../widgets/dialog.js";
@@ -59,10 +60,9 @@ function until({ until_ms: untilMs, keep }) {
 
 /** A restore makes a new database, and is a command: it may run for hours. @param {any} backup */
 function showRestore({ database, to, until_ms: untilMs }) {
-  const place = /^[\w/:.-]+$/.test(to) ? to : `'${to.replaceAll("'", "'\\''")}'`;
   // The command refuses a moment after the end of the last backup.
   const at = untilMs ? ` --at "${new Date(untilMs).toISOString()}"` : "";
-  const command = `raftdoc backup restore ${database} ${place} \\\n    --as ${database}-restored${at}`;
+  const command = `raftdoc backup restore ${database} ${shellWord(to)} \\\n    --as ${database}-restored${at}`;
   const text = h("textarea", { class: "copied", rows: 3, readonly: true, "aria-label": "The command that restores the database" });
   text.value = command;
   openDialog(
