@@ -43,6 +43,7 @@ names the index that would help a query.
 """
 INDEXES = """\
 USED counts the queries on all nodes since the last node has started. An index that is not used slows down every write.
+An index with a RULE is needed also if no query uses it: the rule ends when the index is dropped.
 """
 ROOT: Final = "/v1/diagnostics"
 BAD_STATUS: Final = 400
@@ -155,20 +156,7 @@ def _slow(arguments: argparse.Namespace) -> int:
 
 def _indexes(arguments: argparse.Namespace) -> int:
     told = _ask(arguments, "indexes", database=arguments.database)
-    rows = [
-        (
-            f"{each['database']}.{each['collection']}",
-            each["name"],
-            each["state"],
-            each["entry_count"],
-            each["bytes"],
-            each["use_count"],
-            "never" if each["last_used_ms"] is None else _moment(each["last_used_ms"]),
-        )
-        for each in told["indexes"]
-    ]
-    head = ("COLLECTION", "INDEX", "STATE", "ENTRIES", "BYTES", "USED", "LAST")
-    _show(arguments, told, table(head, rows) if rows else "there are no indexes")
+    _show(arguments, told, describe_indexes(told["indexes"]))
     return 0
 
 
@@ -214,6 +202,32 @@ def describe_slow(slow: Mapping[str, Any]) -> str:
     if slow["query"] is not None:
         lines.append(f"  {json.dumps(slow['query'], ensure_ascii=False)}")
     return "\n".join(lines)
+
+
+def describe_indexes(indexes: Sequence[Mapping[str, Any]]) -> str:
+    """Return a table of indexes."""
+    rows = [
+        (
+            f"{each['database']}.{each['collection']}",
+            each["name"],
+            each["state"],
+            each["entry_count"],
+            each["bytes"],
+            each["use_count"],
+            "never" if each["last_used_ms"] is None else _moment(each["last_used_ms"]),
+            _rule(each),
+        )
+        for each in indexes
+    ]
+    head = ("COLLECTION", "INDEX", "STATE", "ENTRIES", "BYTES", "USED", "LAST", "RULE")
+    return table(head, rows) if rows else "there are no indexes"
+
+
+def _rule(index: Mapping[str, Any]) -> str:
+    """Return what an index does beside serving queries."""
+    seconds = index.get("expire_after_s")
+    rules = ["unique"] * index["unique"] + [f"expires after {seconds} s"] * (seconds is not None)
+    return ", ".join(rules) or "-"
 
 
 def _place(told: Mapping[str, Any]) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdoc.cli.diagnostics import describe_health, describe_history, describe_slow, plot
+from raftdoc.cli.diagnostics import describe_health, describe_history, describe_indexes, describe_slow, plot
 from raftdoc.cli.main import main
 from raftdoc.testing import LocalCluster
 
@@ -57,3 +57,10 @@ def test_the_commands_ask_a_running_node(raftdoc_cluster: LocalCluster, capsys: 
     assert capsys.readouterr().out == "requests are slow from 50 ms on\n"
     assert main(["diagnostics", "cancel", "n1-1", *url]) == 1
     assert "there is no request 'n1-1'" in capsys.readouterr().err
+
+
+def test_an_index_that_does_more_than_serve_queries_is_marked() -> None:
+    index = {"database": "shop", "collection": "orders", "name": "a_1", "state": "ready", "unique": False}
+    index |= {"entry_count": 1, "bytes": 1, "use_count": 0, "last_used_ms": None, "expire_after_s": None}
+    _, *rows = describe_indexes([index, index | {"unique": True}, index | {"expire_after_s": 0}]).splitlines()
+    assert [row.partition("never")[2].strip() for row in rows] == ["-", "unique", "expires after 0 s"]
