@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 
 from raftdoc.database.diagnostics.findings import Backup, Cluster, Group, Member, findings, worst
+from raftdoc.database.diagnostics.health import _backup
 from raftdoc.database.diagnostics.report import Report
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
+from raftdoc.statemachine.backup_schedules import BackupSchedule
 
 N1, N2, N3 = NODES = NodeId("n1"), NodeId("n2"), NodeId("n3")
 SHOP = GroupId(7)
@@ -213,3 +215,10 @@ def test_a_full_disk_asks_for_more_than_deletions_because_the_node_refuses_them(
 def test_a_node_that_does_not_answer_may_run() -> None:
     (found,) = findings(without(N2))
     assert found.help.startswith("Start it if it does not run. The end of its log says what is wrong")
+
+
+@pytest.mark.parametrize(("status", "verb"), [(b"{}", "is late"), (b'{"fault":"no folder"}', "fails")])
+def test_a_backup_that_was_never_written_has_no_age(status: bytes, verb: str) -> None:
+    schedule = BackupSchedule("shop", "/mnt", b"{}", WELL.now_ms - 60 * MINUTE_MS, status)
+    (found,) = findings(replace(WELL, backups=(_backup(schedule, Group(SHOP, NODES, "shop")),)))
+    assert found.text == f"The first backup of shop {verb}. It was scheduled 60 minutes ago."

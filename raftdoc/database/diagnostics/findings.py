@@ -72,6 +72,7 @@ class Backup(NamedTuple):
     """The last moment that they have; before the first one: when they began."""
     every_ms: int
     fault: str | None
+    has_first: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -346,12 +347,16 @@ def _backup_late(cluster: Cluster) -> Iterator[Finding]:
         if backup.fault is None and age_ms <= backup.every_ms + BACKUP_LATE_MS:
             continue
         name, age = backup.group.name, _age(age_ms)
+        if not backup.has_first:
+            text = f"The first backup of {name} {'fails' if backup.fault else 'is late'}. It was scheduled {age} ago."
+        elif backup.fault:
+            text = f"The backups of {name} fail. The newest is {age} old."
+        else:
+            text = f"The newest backup of {name} is {age} old."
         yield Finding(
             "warning",
             "backup_late",
-            f"The backups of {name} fail. The newest is {age} old."
-            if backup.fault
-            else f"The newest backup of {name} is {age} old.",
+            text,
             # The reason can have the name of the database.
             f"The last attempt failed: {backup.fault}"
             if backup.fault and backup.group.database

@@ -83,4 +83,4 @@ class ClusterHealth:
 def _backup(schedule: BackupSchedule, group: Group) -> Backup:
     status, settings = orjson.loads(schedule.status_json), orjson.loads(schedule.settings_json)
     until_ms = status.get("until_ms") or schedule.since_ms
-    return Backup(group, until_ms, settings.get("every_ms", 0), status.get("fault"))
+    return Backup(group, until_ms, settings.get("every_ms", 0), status.get("fault"), bool(status.get("until_ms")))
