@@ -83,5 +83,8 @@ def read_key(path: Path) -> bytes:
     except ValueError:
         key = b""
     if len(key) != KEY_BYTES:
-        raise InvalidRequest(f"{path} holds no key: `raftdoc backup key {path}` makes one")
+        raise InvalidRequest(
+            f"{path} holds no key. Encrypted backups need the key that they were written with; for new ones, "
+            "`raftdoc backup key NEW_FILE` makes one"
+        )
     return key

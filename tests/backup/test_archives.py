@@ -13,11 +13,12 @@ import pytest
 from raftdoc.backup.access import FOLDER, read_access, store_access
 from raftdoc.backup.chains import Chain
 from raftdoc.backup.manifest import MANIFEST, SEALED, ArchiveFault, Manifest, Unread
-from raftdoc.backup.sealed import KEY_BYTES, Sealed
+from raftdoc.backup.sealed import KEY_BYTES, Sealed, read_key
 from raftdoc.backup.target import Folder
 from raftdoc.backup.tidying import HOUR_MS, SPARE_MS, merge, mergeable, prune
 from raftdoc.backup.verify import verify
 from raftdoc.backup.writer import moment_name
+from raftdoc.errors import InvalidRequest
 
 from .archives import Failing, SmallArchive
 
@@ -488,3 +489,10 @@ def test_users_stay_if_a_folder_that_may_have_backups_cannot_be_listed(
         patch.setattr(os, "scandir", refusing)
         prune(archive, archive.listing(), 100, 1)
     assert _users(archive) == left
+
+
+def test_the_advice_for_a_file_without_a_key_does_not_write_to_that_file(tmp_path: Path) -> None:
+    """The command refuses a file that exists."""
+    (tmp_path / "key").write_text("damaged")
+    with pytest.raises(InvalidRequest, match="`raftdoc backup key NEW_FILE`"):
+        read_key(tmp_path / "key")
