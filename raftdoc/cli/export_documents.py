@@ -134,9 +134,15 @@ def _with_all_fields(file: IO[bytes], documents: Iterable[dict[str, Any]], separ
         columns = columns_of(kind)
         stored.seek(0)
         count = write_table(file, stored_documents(stored), columns, separator, plain=plain)
-    names = ",".join(".".join(path) for path in columns)
-    complain(f"the columns are all fields of the documents, as with --fields {shlex.quote(names)}")
+    complain(f"the columns are all fields of the documents{fields_advice(columns)}")
     return count
+
+
+def fields_advice(columns: Sequence[tuple[str, ...]]) -> str:
+    """Return the words that name the option for these columns; none if the option would name other fields."""
+    names = ",".join(".".join(path) for path in columns)
+    is_same = [tuple(name.strip().split(".")) for name in names.split(",")] == list(columns)
+    return f", as with --fields {shlex.quote(names)}" if is_same else ""
 
 
 def _to_folder(arguments: argparse.Namespace, fields: list[str] | None) -> int:

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdoc.cli.export_documents import looked_for, projection_of
+from raftdoc.cli.export_documents import fields_advice, looked_for, projection_of
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.columnar import store
 from raftdoc.cli.files.names import format_of
@@ -277,3 +277,9 @@ def test_a_table_quotes_the_texts_that_postgresql_would_take_for_null_or_for_the
 
 def test_an_object_whose_columns_would_be_read_as_a_list_is_one_column() -> None:
     assert columns({"_id": 1, "stars": {"1": 4, "0": 2}, "years": {"2024": 1}}) == ["_id", "stars", "years.2024"]
+
+
+@pytest.mark.parametrize("name", ["net, in euros", "price ", "no."])
+def test_fields_are_advised_only_if_the_option_can_name_them(name: str) -> None:
+    assert fields_advice([("_id",), ("a b", "c")]) == ", as with --fields '_id,a b.c'"
+    assert fields_advice([("_id",), (name,)]) == ""
