@@ -280,7 +280,7 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
     """
     from raftdoc.backup.target import sync_folder
     from raftdoc.cli.files.bad_file import BadFile
-    from raftdoc.cli.files.outputs import beside, open_alone
+    from raftdoc.cli.files.outputs import beside, keep_permissions, open_alone
 
     part = beside(path, f".{info.revision.strip(chr(34))}.part")
     try:
@@ -288,6 +288,7 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
     except BadFile as error:
         raise CannotRun(str(error)) from None
     with opened as file:
+        keep_permissions(path, file)
         at = file.seek(0, os.SEEK_END)
         if at < info.length:
             for piece in database.download(info.name, start=at, revision=info.revision):

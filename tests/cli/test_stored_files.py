@@ -188,3 +188,9 @@ def test_a_folder_that_cannot_be_read_is_an_error(tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(os, "scandir", refuse)
     with pytest.raises(PermissionError):
         files_in(tmp_path)
+
+
+def test_a_private_file_that_is_fetched_again_stays_private(tmp_path: Path) -> None:
+    (tmp_path / "a").touch(0o600)
+    assert _get_folder(fake("a"), "", tmp_path) == 0
+    assert ((tmp_path / "a").read_text(), (tmp_path / "a").stat().st_mode & 0o777) == ("a", 0o600)

@@ -7,9 +7,10 @@ import fcntl
 import gzip
 import os
 import shutil
+import stat
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final, cast
 
@@ -35,6 +36,14 @@ def beside(path: Path, ending: str) -> Path:
     return path.with_name(name + ending)
 
 
+def keep_permissions(target: Path, part: IO[bytes]) -> None:
+    """Give a file the permissions of the one that it will replace: that one may be private."""
+    # There may be none, and some file systems have no permissions.
+    with suppress(OSError):
+        # A command that goes on after an interruption has to write to it again.
+        os.fchmod(part.fileno(), target.stat().st_mode & 0o777 | stat.S_IWUSR)
+
+
 @contextmanager
 def open_output(name: str) -> Iterator[IO[bytes]]:
     """Open a file for writing, compressed as its name says. It gets its name when it is complete and durable; otherwise
@@ -58,6 +67,7 @@ def open_output(name: str) -> Iterator[IO[bytes]]:
     with open_alone(part) as stored:
         # What was left of a killed export is overwritten.
         stored.truncate()
+        keep_permissions(target, stored)
         try:
             with _compressed(stored, name.lower()) as file:
                 yield file

@@ -283,3 +283,10 @@ def test_an_object_whose_columns_would_be_read_as_a_list_is_one_column() -> None
 def test_fields_are_advised_only_if_the_option_can_name_them(name: str) -> None:
     assert fields_advice([("_id",), ("a b", "c")]) == ", as with --fields '_id,a b.c'"
     assert fields_advice([("_id",), (name,)]) == ""
+
+
+def test_a_private_file_that_is_written_again_stays_private(tmp_path: Path) -> None:
+    (tmp_path / "a").touch(0o600)
+    with open_output(str(tmp_path / "a")) as file:
+        file.write(b"secret")
+    assert (tmp_path / "a").stat().st_mode & 0o777 == 0o600
