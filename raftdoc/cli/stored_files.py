@@ -335,7 +335,7 @@ def run_rm(database: Database, arguments: argparse.Namespace) -> int:
         gone = list(_each(database.delete_file, names))
         if not any(gone):
             missing = True
-            complain(f"there is no file {name}")
+            complain(f"there are no files in the folder {name}" if arguments.recursive else f"there is no file {name}")
     return EXIT_BAD_NEWS if missing else 0
 
 

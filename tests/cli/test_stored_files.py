@@ -16,7 +16,7 @@ import pytest
 
 from raftdoc.cli import stored_files
 from raftdoc.cli.commands import CannotRun
-from raftdoc.cli.stored_files import _fetch, _get_folder, files_in, run_get
+from raftdoc.cli.stored_files import _fetch, _get_folder, files_in, run_get, run_rm
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.files import FileInfo
 from raftdoc.testing import LocalCluster
@@ -194,3 +194,11 @@ def test_a_private_file_that_is_fetched_again_stays_private(tmp_path: Path) -> N
     (tmp_path / "a").touch(0o600)
     assert _get_folder(fake("a"), "", tmp_path) == 0
     assert ((tmp_path / "a").read_text(), (tmp_path / "a").stat().st_mode & 0o777) == ("a", 0o600)
+
+
+def test_an_empty_folder_is_not_called_a_missing_file(capsys: pytest.CaptureFixture[str]) -> None:
+    """There may be a file of this name, and it stays."""
+    database = fake()
+    database.delete_file = None
+    assert run_rm(database, argparse.Namespace(names=["a"], recursive=True)) == 1
+    assert capsys.readouterr().err == "raftdoc: there are no files in the folder a\n"
