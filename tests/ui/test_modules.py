@@ -434,12 +434,13 @@ def test_an_index_that_does_more_than_serve_queries_is_not_called_unused(
     assert told in question
 
 
-def test_the_command_that_restores_names_a_moment_that_the_backups_have(run: Any) -> None:
+def test_the_command_that_restores_names_no_moment_that_the_backups_may_lack(run: Any) -> None:
+    """While nothing changes, `until_ms` goes on, and no backup is written."""
     backup = {"database": "shop", "to": "/ada's backups", "keep": "30d", "until_ms": 1_500}
     script = 'await m.open(view, signal); press("Restore"); return find("textarea").value;'
     command = act(run, "pages/operations/backups.js", script, {"GET /v1/backups": {"backups": [backup]}})
     words = shlex.split(command.replace("\\\n", ""))
-    assert words[3:] == ["shop", "/ada's backups", "--as", "shop-restored", "--at", "1970-01-01T00:00:01.500Z"]
+    assert words[3:] == ["shop", "/ada's backups", "--as", "shop-restored"]
 
 
 def test_the_schema_that_refuses_everything_is_a_rule(run: Any) -> None:

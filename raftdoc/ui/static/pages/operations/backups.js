@@ -59,10 +59,9 @@ function until({ until_ms: untilMs, keep }) {
 }
 
 /** A restore makes a new database, and is a command: it may run for hours. @param {any} backup */
-function showRestore({ database, to, until_ms: untilMs }) {
-  // The command refuses a moment after the end of the last backup.
-  const at = untilMs ? ` --at "${new Date(untilMs).toISOString()}"` : "";
-  const command = `raftdoc backup restore ${database} ${shellWord(to)} \\\n    --as ${database}-restored${at}`;
+function showRestore({ database, to }) {
+  // It has no --at: while nothing changes, `until_ms` goes on beyond the last backup, and the command refuses such a moment.
+  const command = `raftdoc backup restore ${database} ${shellWord(to)} \\\n    --as ${database}-restored`;
   const text = h("textarea", { class: "copied", rows: 3, readonly: true, "aria-label": "The command that restores the database" });
   text.value = command;
   openDialog(
@@ -70,7 +69,7 @@ function showRestore({ database, to, until_ms: untilMs }) {
     h(
       "div",
       { class: "prose" },
-      h("p", null, "This command brings a moment back as a new database. Nothing that exists is changed. Without ", h("code", null, "--at"), " it is the last one."),
+      h("p", null, "This command brings the last moment back as a new database. Nothing that exists is changed. For an earlier one, add ", h("code", null, "--at TIME"), ", written like 2026-12-19T22:15:00Z."),
       text,
       h("p", { class: "muted" }, "With ", h("code", null, "--only COLLECTION/ID"), " it puts single documents back into the living database."),
     ),
