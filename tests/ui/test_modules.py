@@ -617,7 +617,9 @@ def test_a_column_of_uuids_is_as_wide_as_their_text(run: Any) -> None:
         fields.learn([parse(text)]);
         return fields.all.get("a").width;
     }"""
-    assert run("core/fields.js", width, json.dumps({"a": {"$binary": {"base64": "A" * 22 + "==", "subType": "04"}}})) == 36
+    assert (
+        run("core/fields.js", width, json.dumps({"a": {"$binary": {"base64": "A" * 22 + "==", "subType": "04"}}})) == 36
+    )
 
 
 def test_the_command_that_imports_a_large_file_quotes_its_name(run: Any) -> None:
