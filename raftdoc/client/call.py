@@ -212,6 +212,9 @@ def make_call(
     """
     is_read = is_read or method in SAFE_METHODS
     has_body = bool(body) or make_body is not None or (source is not None and bool(media))
+    if source is not None:
+        # That of a file comes from the caller, who may have it from a stranger.
+        media = _field_value(media, "a content type")
     fields = f"Content-Type: {media}\r\n" if has_body else ""
     if accept is not None:
         fields += f"Accept: {accept}\r\n"
@@ -240,9 +243,9 @@ async def packed(call: Call) -> Call:
     return call._replace(packed_body=body) if len(body) < size else call
 
 
-def _field_value(text: object) -> str:
+def _field_value(text: object, what: str = "a revision or a key") -> str:
     if not isinstance(text, str) or not text.isascii() or not text.isprintable():
-        raise InvalidUse(f"a revision or a key must be printable ASCII, not {text!r:.60}")
+        raise InvalidUse(f"{what} must be printable ASCII, not {text!r:.60}")
     return str.__str__(text)
 
 

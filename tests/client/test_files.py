@@ -76,6 +76,15 @@ async def test_a_file_is_sent_from_whatever_has_its_bytes(tmp_path: Path) -> Non
         assert "idempotency-key" in request.fields
 
 
+@pytest.mark.parametrize("content_type", ["tëxt/€", "x/y\r\nIf-None-Match: *"])
+async def test_a_content_type_that_is_no_value_of_a_header_is_not_sent(content_type: str) -> None:
+    server = ScriptedServer(store)
+    async with running(server) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.InvalidUse, match="a content type must be printable ASCII"):
+            await client.database("d").upload("a", CONTENT, content_type=content_type)
+    assert not server.received
+
+
 async def test_a_file_that_grows_is_sent_as_long_as_the_node_was_told(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_bytes(CONTENT)
