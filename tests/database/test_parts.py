@@ -1008,3 +1008,21 @@ async def test_a_read_as_of_one_moment_that_finds_no_collection_names_every_part
         await world.database("n1").run_query(request, "shop", "orders", asked, max_time_ms=None)
     parts = (await world.database("n1").database_info(world.request(), "shop")).parts
     assert {part.group for part in parts} <= {group for group, _ in request.indexes}
+
+
+async def test_a_retry_of_a_bulk_gets_its_answer_if_the_first_attempt_creates_the_collection_meanwhile(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The retry has found no collection, and no key in home. Then the parts know the key, but nothing was dropped."""
+    items, remembered, first = [(id, orjson.dumps({"_id": id})) for id in IDS], Home._remembered, []
+    requests = [with_fresh_key(world, "k") for _ in range(2)]
+
+    async def be_overtaken(home: Home, *arguments: Any) -> Any:
+        fate = await remembered(home, *arguments)
+        monkeypatch.undo()
+        first.extend(await world.database("n1").create_documents(requests[0], "shop", "orders", items, atomic=False))
+        return fate
+
+    monkeypatch.setattr(Home, "_remembered", be_overtaken)
+    second = await world.database("n2").create_documents(requests[1], "shop", "orders", items, atomic=False)
+    assert [(each.revision, each.replayed) for each in second] == [(each.revision, True) for each in first]

@@ -246,19 +246,20 @@ class Home:
         if not request.is_key_fresh or request.idempotency is None:
             return False
         at_home = await self._remembered(request, database)
-        if at_home is not None and (is_claim(at_home.outcome.data) or is_decision(at_home.outcome.data)):
-            # Of a write of several groups, which `claim` judges, or of a transaction, which home decides again.
-            # Safety: its documents may all be in one part now, and that part may not know the key.
-            request.is_key_fresh = False
-            return False
-        if is_done(at_home):
-            self._places.learn(database, collection, Moved(is_whole=True))
-            return True
-        record = await self._places.record(database, deadline_ns=request.deadline_ns)
-        groups = {self._places.of_document(database, collection, id).group for id in ids}
-        others = [part for part in record.parts if {part} != groups]
-        if any(map(is_done, await together(self._remembered(request, database, part) for part in others))):
-            raise KeyExpired(CLAIMED_EARLIER)
+        if not _is_of_several_groups(at_home):
+            if is_done(at_home):
+                self._places.learn(database, collection, Moved(is_whole=True))
+                return True
+            record = await self._places.record(database, deadline_ns=request.deadline_ns)
+            groups = {self._places.of_document(database, collection, id).group for id in ids}
+            others = [part for part in record.parts if {part} != groups]
+            if not any(map(is_done, await together(self._remembered(request, database, part) for part in others))):
+                return False
+            # Another attempt may have created the collection and done the write since home was asked.
+            if not _is_of_several_groups(await self._remembered(request, database)):
+                raise KeyExpired(CLAIMED_EARLIER)
+        # Safety: its documents may all be in one part now, and that part may not know the key.
+        request.is_key_fresh = False
         return False
 
     async def prepare_transaction(self, request: Request, database: str, created: Iterable[str], home: GroupId) -> None:
@@ -436,3 +437,9 @@ class Home:
         replica = await self._router.read_barrier(request.part, request.deadline_ns)
         machine = database_machine(replica)
         return machine.applied_index, machine.unsettled(), machine.revisions_above
+
+
+def _is_of_several_groups(at_home: Fate | None) -> bool:
+    """Return whether a key is of a write of several groups, which `claim` judges, or of a transaction, which home
+    decides again."""
+    return at_home is not None and (is_claim(at_home.outcome.data) or is_decision(at_home.outcome.data))
