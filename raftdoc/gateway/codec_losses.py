@@ -4,9 +4,10 @@
   So a filter in Go may have two members for one field, and would find, or delete, more than it says.
 - **Old types.** A symbol would become a string, and undefined null. No driver makes them today, but old data may have
   them.
+- **Unknown options of a regular expression.** A filter with a mistyped one would find other documents than it means.
 
-Usually the codec would write the documents again as they came, so there is neither. Else they are gone through. Only
-lengths are read here; what they are of is for the codec.
+Usually the codec would write the documents again as they came, so nothing is lost. Else they are gone through. Only
+lengths and options are read here; the values are for the codec.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ _WITH_SIZE: Final = frozenset({0x03, 0x04, 0x0F})
 """Their size counts itself."""
 _BINARY: Final = 0x05
 _REGEX: Final = 0x0B
+_KEPT_OPTIONS: Final = b"ilmsux"
 _POINTER: Final = 0x0C
 _ID_BYTES: Final = 12
 
@@ -75,6 +77,8 @@ def find_loss(documents: bytes, decoded: Sequence[Mapping[str, Any]]) -> str | N
                 return f"the field {name.decode()!r} is twice in one object, of which only one could be kept"
             known.add(name)
         at = name_end + 1
+        if kind == _REGEX and (dropped := _dropped_options(documents, at)):
+            return f"there is no option {chr(dropped[0])!r} for regular expressions"
         if kind in _NESTED:
             ends.append(at + _size(documents, at))
             names.append(None if kind == _ARRAY else set())
@@ -82,6 +86,11 @@ def find_loss(documents: bytes, decoded: Sequence[Mapping[str, Any]]) -> str | N
         else:
             at += _value_size(documents, at, kind)
     return None
+
+
+def _dropped_options(documents: bytes, at: int) -> bytes:
+    start = documents.index(0, at) + 1
+    return documents[start : documents.index(0, start)].translate(None, _KEPT_OPTIONS)
 
 
 def _step_out(documents: bytes, at: int, ends: list[int]) -> int:

@@ -39,8 +39,8 @@ DEPTH_MAX: Final = 200
 _ALIKE: Final = frozenset({str, int, bool, type(None)})
 """Types of values that are the same in both."""
 
-_REGEX_OPTIONS: Final = ((2, "i"), (8, "m"), (16, "s"), (32, "u"), (64, "x"))
-"""By the flags of Python's `re`."""
+_REGEX_OPTIONS: Final = ((2, "i"), (4, "l"), (8, "m"), (16, "s"), (32, "u"), (64, "x"))
+"""By the flags of Python's `re`: all that the codec keeps. Queries refuse `l`."""
 
 _REFUSED: Final[Mapping[type, str]] = MappingProxyType(
     {

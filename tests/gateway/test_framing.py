@@ -183,3 +183,11 @@ def test_levels_without_end_are_refused() -> None:
     heads = [struct.pack("<i", 5 + 8 * below) + b"\3a\0" for below in range(count, 0, -1)]
     deep = b"".join(heads) + b"\5\0\0\0\0" + b"\0" * count
     assert "damaged" in str(parse_message(op_msg(b"\0" + deep)).fault)
+
+
+@pytest.mark.parametrize(("options", "unknown"), [(b"g", "g"), (b"mI", "I"), (b"smi", None), (b"", None)])
+def test_an_option_of_a_pattern_that_the_codec_would_drop_is_told(options: bytes, unknown: str | None) -> None:
+    """A deletion with `$not` and a mistyped `i` would delete what it was meant to spare."""
+    content = b"\x0ba\0^x\0" + options + b"\0"
+    message = parse_message(op_msg(b"\0" + struct.pack("<i", len(content) + 5) + content + b"\0"))
+    assert message.fault == (unknown and f"there is no option {unknown!r} for regular expressions")

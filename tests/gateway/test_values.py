@@ -81,6 +81,10 @@ def test_a_pattern_is_a_condition() -> None:
     assert encode_json(asked) == b'{"name":{"$regularExpression":{"pattern":"^t","options":"im"}}}'
 
 
+def test_a_pattern_keeps_an_option_that_queries_refuse() -> None:
+    assert json_of({"name": Regex("^t", "il")}) == {"name": {"$regularExpression": {"pattern": "^t", "options": "il"}}}
+
+
 def test_levels_without_end_are_refused() -> None:
     value: dict[str, Any] = {}
     for _ in range(900):
