@@ -716,3 +716,17 @@ async def test_the_chunks_of_a_driver_go_although_their_file_looks_like_one_that
         await world.database("n1").files.delete(world.request(), "shop", "logo")
         await make_due(world)
         assert not await documents(world, CHUNKS)
+
+
+@pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
+async def test_an_upload_makes_the_indexes_again_after_a_driver_has_dropped_the_bucket(content: bytes) -> None:
+    """A driver leaves `fs.upkeep`, with the turn of the name. It makes indexes only for a bucket without files."""
+    async with World(1) as world:
+        await world.create("shop")
+        database = world.database("n1")
+        await put(world, "logo", SMALL)
+        for collection in (FILES, CHUNKS):
+            await database.drop_collection(world.request(), "shop", collection)
+        await put(world, "logo", content)
+        for collection in (FILES, CHUNKS):
+            assert len(await database.list_indexes(world.request(), "shop", collection)) == 1

@@ -184,9 +184,9 @@ class Turns:
     ) -> Written:
         number = xxh3_64_intdigest(name.encode()) % TURNS
         turn = await get(self._store, self.step(request), database, UPKEEP, number)
-        if turn is None and file is not None:
-            await self.make_collections(request, database)
         present = await self.versions(self.step(request), database, name, VERSIONS_MAX + 1)
+        if file is not None and (turn is None or not present):
+            await self.make_collections(request, database)
         if not present and file is None:
             raise NotFound("file", name)
         if condition is not None:
@@ -272,14 +272,16 @@ class Turns:
             LimitReached: the database has no room for them.
         """
         try:
-            found = self._store.get_document(self.step(request), database, UPKEEP, 0)
-            if found is not None and not isinstance(found, StoredDocument):
-                await found
+            # A driver that drops the bucket leaves UPKEEP. A look at CHUNKS would need a part.
+            for collection in (UPKEEP, FILES):
+                found = self._store.get_document(self.step(request), database, collection, 0)
+                if found is not None and not isinstance(found, StoredDocument):
+                    await found
         except NotFound as error:
             if error.what != "collection":
                 raise
             has_parts = bool((await self._store.database_info(self.step(request), database)).parts)
-            # The one that is asked for comes last: so none is forgotten if this breaks off.
+            # Those that are asked for come last: so none is forgotten if this breaks off.
             try:
                 for collection in (CHUNKS, FILES, UPKEEP):
                     await self._make(request, database, collection, has_parts=has_parts)
