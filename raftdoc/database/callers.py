@@ -38,6 +38,9 @@ class Callers:
             return Caller(identity, Rights(identity.user, BUILT_IN["root"]), access.number)
         user = access.users.get(identity.user)
         if user is None:
+            if identity.credential == "certificate":
+                # Its holder learns only of the name that a CA has given it.
+                raise LoginRequired(f"the certificate names {identity.user!r}, but there is no such user")
             raise LoginRequired("the user or the password is wrong")
         rights = Rights(user.name, access.grants_of(user))
         if identity.credential == "token":

@@ -57,3 +57,9 @@ async def test_the_secret_of_the_cluster_gets_in_where_a_node_cannot_know_its_us
     assert (await locked("GET", "/v1/cluster", by="ada")).status == 503
     assert (await locked("GET", "/v1/cluster", by=sign(CLUSTER, claims, b"of another one"))).status == 401
     assert (await locked("GET", "/v1/cluster", by=sign(CLUSTER, claims, secret))).status == 200
+
+
+async def test_a_certificate_that_names_no_user_is_not_told_of_a_password(locked: Ask, world: World) -> None:
+    gate, deadline_ns = world.database("n1").access, world.node("n1").clock.now_ns() + 10**10
+    with pytest.raises(LoginRequired, match="the certificate names 'nobody', but there is no such user"):
+        gate.admit(Credential(certificate="nobody"), "127.0.0.1", deadline_ns)
