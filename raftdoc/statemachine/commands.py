@@ -95,6 +95,7 @@ from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.limits import COMMAND_BYTES_MAX, DOCUMENT_BYTES_MAX, NODE_GROUPS_MAX, REPLICAS
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.sharding.view import NodeState
+from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.checks import CHECKS_MAX, Check
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.update_steps import (
@@ -457,6 +458,15 @@ def decide(
         refusal,
         needs=2,
     )
+
+
+def refuse(code: str, data: Any = None, *, about: tuple[str, bytes] | None = None, idempotency: Idempotency) -> bytes:
+    """Have a key remember a refusal, unless it has an outcome already. This is a DECIDE that ends no transaction.
+
+    `about` is the collection and the id key of a document: a group that does not serve it answers moved.
+    """
+    writes = [] if about is None else [(about[0], update_steps.delete(about[1]))]
+    return decide(bytes(16), Part(writes=writes), refusal=(code, data), idempotency=idempotency)
 
 
 def finish(id: bytes, *, is_committed: bool) -> bytes:

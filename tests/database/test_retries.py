@@ -10,6 +10,7 @@ import pytest
 import pytest_asyncio
 from world import World
 
+from raftdoc.database.store import find
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import UpdateTask
 from raftdoc.errors import DeadlineExceeded, InvalidQuery, NotFound
@@ -134,3 +135,32 @@ async def test_an_upsert_that_met_a_document_that_refused_it_makes_none_on_a_ret
     await database.delete_document(world.request(), "shop", "c", "home", if_match=None)
     with pytest.raises(InvalidQuery):
         await change(world, "n2", wanted)
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_a_late_attempt_at_many_documents_finds_no_collection_if_its_retry_found_none(options: Any) -> None:
+    kinds: list[dict[str, Any]] = [
+        {"filter": {}, "update": {"$inc": {"n": 1}}},
+        {"filter": {}, "is_delete": True},
+        {"filter": {}, "is_delete": True, "atomic": True},
+        {"filter": {"_id": 1}, "is_delete": True},
+    ]
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", options)
+
+        async def attempt_all(*, is_late: bool) -> None:
+            for number, wanted in enumerate(kinds * 2):
+                request = world.request(key=f"k{number}")
+                request.is_key_fresh = number >= len(kinds)
+                with pytest.raises(NotFound, match="collection 'c'") as refusal:
+                    await database.change_documents(request, "shop", "c", Wanted(multi=True, **wanted))
+                assert refusal.value.replayed == is_late
+                fate = await database.request_outcome(world.request(), "shop", f"k{number}")
+                assert fate.outcome.code == "collection_not_found"
+
+        await attempt_all(is_late=False)
+        assert not await database.collections(world.request(), "shop")
+        await database.create_documents(world.request(), "shop", "c", [(1, b'{"_id":1,"n":0}')], atomic=False)
+        await attempt_all(is_late=True)
+        assert (await find(database, world.request(), "shop", "c", {}))[0] == [{"_id": 1, "n": 0}]

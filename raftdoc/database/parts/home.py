@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 
 from raftdoc.cluster.directory import Directory, database_machine
 from raftdoc.database.calls.values import COLLECTION, COLLECTIONS, REQUEST, UNSETTLED, Unsettled
-from raftdoc.database.outcomes import CLAIMED_EARLIER, not_applied, result_of
+from raftdoc.database.outcomes import CLAIMED_EARLIER, NO_COLLECTION, not_applied, result_of
 from raftdoc.database.places import Places
 from raftdoc.database.request_fates import Fate, has_succeeded, is_done
 from raftdoc.database.requests import Request
@@ -121,7 +121,9 @@ class Home:
             # Another request has made this node forget again that the collection was whole.
             raise KeyExpired(CLAIMED_EARLIER) from error
 
-    async def claim(self, request: Request, database: str, collection: str, whole: Whole | None = None) -> None:
+    async def claim(
+        self, request: Request, database: str, collection: str, whole: Whole | None = None, *, must_exist: bool = False
+    ) -> None:
         """Have home remember a caller's own key, before other groups do the write.
 
         `whole` describes a write of several groups.
@@ -129,6 +131,7 @@ class Home:
         Raises:
             KeyReused: it belongs to another request.
             KeyExpired: it belongs to a write to an earlier collection of this name.
+            NotFound: the collection `must_exist`, and is missing, or was for another attempt. The key remembers that.
         """
         key = request.idempotency
         if key is None or (request.is_key_fresh and whole is None):
@@ -143,7 +146,11 @@ class Home:
             return
         collection_id = 0 if info is None else info.id
         command = commands.claim(collection_id, key._replace(whole=whole))
-        outcome = result_of(await self._router.write(record.group, command, request.deadline_ns, has_key=True), {})
+        if info is None and must_exist:
+            await self._finish_drop(database, request.deadline_ns)
+            command = commands.refuse(NO_COLLECTION, idempotency=key)
+        outcome = await self._router.write(record.group, command, request.deadline_ns, has_key=True)
+        outcome = result_of(outcome, {"database": database, "collection": collection})
         claimed = outcome.data[CLAIMED] if is_claim(outcome.data) else None
         # The write that had the key first may have made a collection, which was spread in the ordinary way.
         has_made_it = claimed == 0 and (not outcome.replayed or info is None or "near" not in info.options)

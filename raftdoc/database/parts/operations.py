@@ -102,7 +102,7 @@ class PartOperations:
                 groups = self._groups_of(database, collection)
                 if len(groups) == 1:
                     raise
-        await self._home.claim(request, database, collection, Whole(len(groups), 0, is_ordered=False))
+        await self._home.claim(request, database, collection, Whole(len(groups), 0, is_ordered=False), must_exist=True)
         share = replace(wanted, is_share=True)
 
         async def change(group: GroupId) -> Changed:

@@ -49,8 +49,6 @@ NO_FINGERPRINT: Final = bytes(16)
 """Of a key that only this module knows."""
 KEPT: Final = "kept"
 """The code for a transaction that was not tried, because its part may have done it under the same key."""
-NO_TRANSACTION: Final = bytes(16)
-"""The id for a refusal, which ends none."""
 
 
 class GroupTransactions:
@@ -132,8 +130,7 @@ class GroupTransactions:
         if key is None:
             raise error
         home = (await self._places.record(database, deadline_ns=request.deadline_ns)).group
-        refusal = (error.code, reason_of(error))
-        command = commands.decide(NO_TRANSACTION, Part(), refusal=refusal, idempotency=key)
+        command = commands.refuse(error.code, reason_of(error), idempotency=key)
         outcome = await self._send(request, database, home, command, request.deadline_ns)
         _note(request, home, outcome)
         if not outcome.replayed and outcome.code == error.code:

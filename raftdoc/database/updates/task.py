@@ -491,11 +491,20 @@ class UpdateTask:
         """Make sure that an earlier attempt has decided what could not be looked for now, or not be worked out.
 
         Then any command under its key is answered as that one was: what has become of the documents since is no matter.
+        If the collection is missing from the start, the key remembers that. Else an attempt that comes late would
+        change what the caller has created since.
 
         Raises:
             RaftdocError: `error`, because nothing was decided, or no time is left to learn what.
         """
         key = chunk_key(self._request.idempotency, self._number)
+        # A part may only be behind home, which decides for all shares whether the collection is missing.
+        is_first = self._number == 0 and not self._plan.wanted.is_share
+        if key is not None and is_first and _is_no_collection(error) and self._writes.level >= 2:
+            placed_by = self._search.placed_by
+            about = None if placed_by is None else (self._collection, placed_by)
+            await self._write(commands.refuse(error.code, about=about, idempotency=key))
+            return
         is_gone = isinstance(error, NotFound) and error.what == "database"
         if key is None or is_gone or not await self._search.is_decided(key.key):
             raise error
