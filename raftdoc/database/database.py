@@ -140,7 +140,9 @@ class Database:
         self._places = places
         self.create_documents = places.newest(bulks.create)
         self.write_bulk = places.newest(bulks.write)
-        self.commit_transaction = places.newest(Transactions(self._writes, places, over_groups).commit)
+        transactions = Transactions(self._writes, places, over_groups)
+        self.commit_transaction = places.newest(transactions.commit)
+        self.refuse_write = transactions.refuse
         self.get_document = self._reads.get
         self.put_document = self._writes.put
         self.files = Files(self, random)

@@ -19,7 +19,7 @@ from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId
-from raftdoc.errors import NotFound
+from raftdoc.errors import NotFound, RaftdocError
 from raftdoc.query.reads.answers import Work, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_find
@@ -96,6 +96,9 @@ class DocumentStore(Protocol):
             TransactionConflict: some do not.
             RaftdocError: what refused a write; nothing was done.
         """
+
+    def refuse_write(self, request: Request, database: str, error: RaftdocError, /) -> Awaitable[None]:
+        """Raise an error, and have the key of the request remember it. Return if another attempt has decided first."""
 
 
 class QueryStore(Protocol):

@@ -225,3 +225,9 @@ class FakeUpdates:
 
         outcome = await self._write(request, database, apply)
         return BulkResult(decode_results(outcome.data["results"]), outcome.replayed, outcome.time_ms)
+
+    async def refuse_write(self, request: Request, database: str, error: RaftdocError) -> None:
+        def apply(_: Index) -> Outcome:
+            raise error
+
+        await self._write(request, database, apply)

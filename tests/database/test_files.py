@@ -325,6 +325,34 @@ async def test_a_retry_that_comes_while_the_first_is_done_is_told_what_that_did(
     assert await files.delete(world.request(), "shop", "film", key=gone) == deleted._replace(replayed=True)
 
 
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_a_late_deletion_finds_no_file_if_its_retry_found_none(
+    options: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The late one has looked for its key before the retry came."""
+    key, earlier = Idempotency("k1", bytes(16)), Turns.earlier
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", options)
+
+        async def be_overtaken(turns: Turns, *arguments: Any) -> Any:
+            found = await earlier(turns, *arguments)
+            monkeypatch.undo()
+            with pytest.raises(NotFound, match="file 'film'") as refusal:
+                await database.files.delete(world.request(), "shop", "film", key=key)
+            assert not refusal.value.replayed
+            assert not await database.collections(world.request(), "shop")
+            await put(world, "film", SMALL)
+            return found
+
+        monkeypatch.setattr(Turns, "earlier", be_overtaken)
+        with pytest.raises(NotFound) as late:
+            await database.files.delete(world.request(), "shop", "film", key=key)
+        assert (late.value.detail, late.value.replayed) == ("there is no file 'film'", True)
+        assert await content_of(world, "film") == SMALL
+        assert (await database.request_outcome(world.request(), "shop", key.key)).outcome.code == "file_not_found"
+
+
 async def test_lists_have_the_newest_version_of_each_name(world: World) -> None:
     for name in ("a", "b/1", "b/2", "b/ü", "b\U0010ffff", "c"):
         await put(world, name, name.encode())

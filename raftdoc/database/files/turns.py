@@ -17,7 +17,7 @@ import orjson
 from xxhash import xxh3_64_intdigest
 
 from raftdoc.database.files.layout import CHUNKS, FILES, OWN_INDEXES, UPKEEP, StoredFile, chunk_id, file_of
-from raftdoc.database.outcomes import error_of
+from raftdoc.database.outcomes import error_of, result_of
 from raftdoc.database.request_fates import OWN_ANSWER, attempt_key
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, fate_of, find, get
@@ -47,6 +47,7 @@ TURNS: Final = 1024
 VERSIONS_MAX: Final = 1000
 """Of one name, written by drivers: a change ends all of them in one transaction."""
 REST_S_MAX: Final = 0.2
+NO_FILE: Final = "file_not_found"
 
 Condition: TypeAlias = Callable[[StoredFile | None], None]
 """Raises PreconditionFailed if what a name has now is not what the caller demands."""
@@ -131,12 +132,16 @@ class Turns:
                 return done
             try:
                 return await self._attempt(request, database, name, file, condition, own, keyed)
-            except (PreconditionFailed, NotFound):
+            except (PreconditionFailed, NotFound) as error:
                 # The same request may have been done since it was looked for: then that is the reason.
-                _, done = await self.earlier(request, database, key)
-                if done is None:
+                keyed, done = await self.earlier(request, database, key)
+                if done is not None:
+                    return done
+                if keyed is None or error.code != NO_FILE:
                     raise
-                return done
+                # Safety: else an attempt that comes late would delete what the caller stores after this answer.
+                await self._store.refuse_write(replace(self.step(request), idempotency=keyed), database, error)
+                await self._rest(request, attempt, error)
             except _Overtaken as overtaken:
                 await self._rest(request, attempt, overtaken.cause)
             except Unavailable as error:
@@ -152,6 +157,7 @@ class Turns:
 
         Raises:
             KeyReused: the key belongs to another request.
+            NotFound: the earlier request found no file to delete.
         """
         if key is None:
             return None, None
@@ -160,6 +166,8 @@ class Turns:
             return key, None
         if fate.fingerprint != key.fingerprint:
             raise error_of(KeyReused.code, {})
+        if fate.outcome.code == NO_FILE:
+            result_of(fate.outcome._replace(replayed=True), {})
         if not fate.outcome.is_ok:
             number = int(fate.key.removeprefix(key.key).removeprefix(PART_MARK) or 0)
             return key._replace(key=attempt_key(key.key, number + 1)), None

@@ -71,6 +71,14 @@ class Transactions:
             outcome = await self._writes.write(request, database, command, refusal=refusal)
         return BulkResult(decode_results(outcome.data["results"]), outcome.replayed, outcome.time_ms)
 
+    async def refuse(self, request: Request, database: str, error: RaftdocError) -> None:
+        """Raise an error, and have the key of the request remember it. Return if another attempt has decided first."""
+        if self._writes.level < 2:
+            raise error
+        outcome = await self._over_groups.refuse(request, database, error)
+        if not outcome.replayed:
+            raise error_of(outcome.code, {"database": database}, outcome.data)
+
     def _refuse_strange_tokens(self, database: str, checks: Sequence[TransactionCheck]) -> None:
         """Refuse what can never hold, however often it is tried.
 
