@@ -132,8 +132,13 @@ async def test_a_list_ends_when_its_reader_is_locked_out(
     await fill(shop)
     backend.page_bytes_max = 50
 
-    def renewed(_caller: object) -> None:
-        raise LoginRequired("the token is not valid, or has expired")
+    looks = []
+
+    def renewed(caller: object) -> None:
+        looks.append(caller)
+        # The first look is before the first page: there the whole list would be refused.
+        if len(looks) > 1:
+            raise LoginRequired("the token is not valid, or has expired")
 
     monkeypatch.setattr(backend.access, "renewed", renewed)
     *documents, last = (await shop("GET", f"{DOCS}?limit=20", Accept=NDJSON)).lines()
