@@ -87,7 +87,8 @@ def _recover(path: Path, survivors: tuple[NodeId, ...], *, is_accepted: bool) ->
     for record in damaged:
         print(
             f"\n{record.name} loses whole parts, which begin anew, empty. Restore it from a backup under another name, "
-            "and delete this one. If it has a schedule of backups, that ends."
+            "and delete this one. If it has a schedule of backups, that ends. If its home group "
+            f"({record.group}) is lost, the documents of its other parts are deleted too: copy this directory first."
         )
     if len(survivors) > 1 and not is_accepted:
         print(COMPARE)
