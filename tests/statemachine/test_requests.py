@@ -78,6 +78,7 @@ KEYED = {
     commands.set_changes: (commands.ChangesAction.KEEP,),
     commands.begin_restore: (Index(7),),
     commands.close_database: ("shop",),
+    commands.refuse: ("collection_not_found",),
 }
 """Every command of a database that takes a key, with arguments that it can be done with."""
 MORE = {commands.create_many: {"atomic": False}, commands.write_many: {"mode": update_steps.Mode.ORDERED}}
