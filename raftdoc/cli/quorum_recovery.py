@@ -28,11 +28,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftdoc.cli.stopped_node import StoppedNode
+from raftdoc.cli.stopped_node import StoppedNode, configuration_of
 from raftdoc.document.place import spans
 from raftdoc.ids import CATALOG_GROUP, GroupId, Incarnation, Index, NodeId, Term
 from raftdoc.raft import Configuration
-from raftdoc.raft.membership import decode_configuration, encode_configuration
+from raftdoc.raft.membership import encode_configuration
 from raftdoc.raft.messages import Entry, EntryKind, HardState
 from raftdoc.raft.quorum import has_quorum
 from raftdoc.statemachine import commands
@@ -45,7 +45,6 @@ from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
 
 TERM_BLOCK: Final = 1 << 20
 """More elections than a cluster sees in its life."""
-ENTRIES_MAX: Final = 1 << 40
 LOST_MAX: Final = 1 << 28
 """More entries than a group writes while a survivor is behind."""
 ANEW_MAX: Final = 1 << 42
@@ -198,15 +197,6 @@ def first_configuration(plan: GroupPlan) -> Configuration:
     survivors = plan.survivors
     lost = tuple(voter for voter in plan.voters if voter not in survivors)[: max(0, len(survivors) - 2)]
     return Configuration(survivors, (*survivors, *lost) if lost and not plan.begins_anew else ())
-
-
-def configuration_of(node: StoppedNode, group: GroupId) -> Configuration:
-    """Return the newest configuration in a group's log, committed or not: it is the one in force."""
-    found = node.log.groups[group].configuration
-    for entry in node.entries(group, Index(1), ENTRIES_MAX):
-        if entry.kind == EntryKind.CONFIGURATION:
-            found = decode_configuration(entry.payload)
-    return found
 
 
 def rewrite(path: Path, todo: Iterable[GroupPlan], correction: bytes = b"") -> None:

@@ -14,6 +14,7 @@ from raftdoc.document import decode_key
 from raftdoc.errors import StateCorrupt
 from raftdoc.ids import CATALOG_GROUP, GroupId, Incarnation, Index, NodeId
 from raftdoc.node.incarnations import Incarnations
+from raftdoc.raft import Configuration
 from raftdoc.raft.membership import decode_configuration
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine.catalog_machine import CatalogMachine
@@ -131,21 +132,13 @@ class StoppedNode:
             database=self._database_of(group),
             term=log.hard_state.term,
             vote=log.hard_state.vote,
-            voters=self._voters(group),
+            voters=configuration_of(self, group).voters,
             first_index=Index(log.compacted_index + 1),
             last_index=log.last_index,
             applied_index=machine.applied_index,
             collections=len(collections),
             documents=sum(info.document_count for info in collections),
         )
-
-    def _voters(self, group: GroupId) -> tuple[NodeId, ...]:
-        """Return who votes by the newest configuration in the log: that one is in force."""
-        log = self.log.groups[group]
-        if not log.configuration_indexes:
-            return log.configuration.voters
-        (entry,) = self.entries(group, log.configuration_indexes[-1], 1)
-        return decode_configuration(entry.payload).voters
 
     def _machine(self, group: GroupId) -> CatalogMachine | DatabaseMachine:
         if group == CATALOG_GROUP:
@@ -171,6 +164,15 @@ class StoppedNode:
     def _database_of(self, group: GroupId) -> str | None:
         owner = self.catalog.owner_of(group)
         return None if owner is None else owner.name
+
+
+def configuration_of(node: StoppedNode, group: GroupId) -> Configuration:
+    """Return the newest configuration in a group's log, committed or not: it is the one in force."""
+    log = node.log.groups[group]
+    if not log.configuration_indexes:
+        return log.configuration
+    (entry,) = node.entries(group, log.configuration_indexes[-1], 1)
+    return decode_configuration(entry.payload)
 
 
 @contextmanager

@@ -295,7 +295,7 @@ def test_a_group_that_was_moving_goes_on_with_the_only_survivor_though_it_had_no
     node = stopped_node({"shop": [("n1", "n2", "n4", "n5")]})
     members = Configuration(lost, learners=(NodeId("n1"),)) if has_data else Configuration(())
     node.groups = lambda: [SimpleNamespace(group=GroupId(1), database="shop")]
-    node.log.groups[GroupId(1)] = SimpleNamespace(configuration=members, has_left=False)
+    node.log.groups[GroupId(1)] = SimpleNamespace(configuration=members, configuration_indexes=(), has_left=False)
     node.entries, node.has_reached = (lambda *_: iter(())), (lambda *_: True)
     (plan,) = plans(node, SURVIVORS)
     assert (plan.survivors, plan.is_rewritten, plan.begins_anew) == ((NodeId("n1"),), True, not has_data)
@@ -312,7 +312,7 @@ def test_the_catalog_goes_on_with_survivors_that_had_no_vote_in_it(voters: tuple
     node = stopped_node({})
     members = Configuration(voters, learners=tuple(each for each in LOST.voters if each not in voters))
     node.groups = lambda: [SimpleNamespace(group=CATALOG_GROUP, database=None)]
-    node.log.groups[CATALOG_GROUP] = SimpleNamespace(configuration=members, has_left=False)
+    node.log.groups[CATALOG_GROUP] = SimpleNamespace(configuration=members, configuration_indexes=(), has_left=False)
     node.entries = lambda *_: iter(())
     (plan,) = plans(node, SURVIVORS)
     assert (plan.survivors, plan.is_rewritten, plan.begins_anew) == (tuple(SURVIVORS), True, False)
@@ -324,7 +324,7 @@ def plan_of_shop(me: str, catalog: Configuration, shop: Configuration) -> GroupP
     node.identity.node = me
     node.groups = lambda: [SimpleNamespace(group=group, database=name) for group, name in enumerate((None, "shop"))]
     for group, members in enumerate((catalog, shop)):
-        node.log.groups[group] = SimpleNamespace(configuration=members, has_left=False)
+        node.log.groups[group] = SimpleNamespace(configuration=members, configuration_indexes=(), has_left=False)
     node.entries, node.has_reached = (lambda *_: iter(())), (lambda *_: True)
     return list(plans(node, SURVIVORS))[1]
 
