@@ -384,20 +384,22 @@ class Home:
         Raises:
             NoLeader, DeadlineExceeded: a part cannot be reached.
         """
-        if await self._remembered(request, database) is not None:
-            return
-        record = await self._places.record(database, deadline_ns=request.deadline_ns)
-        await self._road.do_in_each(record.parts, COLLECTIONS, self._road.own_request(request.deadline_ns), database)
+        if await self._remembered(request, database) is None:
+            await self._read_parts(database, request.deadline_ns)
 
     async def note_parts(self, request: Request, database: str) -> None:
         """Have the answer to a request name the present state of every part.
 
         Else a stale read with its token could find in a part what the request has dropped.
         """
-        record = await self._places.record(database, deadline_ns=request.deadline_ns)
-        own = self._road.own_request(request.deadline_ns)
+        request.take_in(await self._read_parts(database, request.deadline_ns))
+
+    async def _read_parts(self, database: str, deadline_ns: int) -> Request:
+        """Read in every part; return the request that did so, which names their states."""
+        record = await self._places.record(database, deadline_ns=deadline_ns)
+        own = self._road.own_request(deadline_ns)
         await self._road.do_in_each(record.parts, COLLECTIONS, own, database)
-        request.take_in(own)
+        return own
 
     async def settle(self, database: str, deadline_ns: int) -> None:
         """Make the collections alike in every part, as they are in home now.
