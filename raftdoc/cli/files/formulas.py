@@ -19,14 +19,12 @@ LINKS: Final = "xl/_rels/workbook.xml.rels"
 FORMULA: Final = re.compile(
     rb"<(?:\w+:)?c\b([^>]*)>\s*<(?:\w+:)?f\b[^>]*?(?:/>|>[^<]*</(?:\w+:)?f>)\s*(?:<(?:\w+:)?v>([^<]*))?"
 )
+# What stands between the start of a cell and its value: perhaps a formula.
+_UP_TO_VALUE: Final = rb"\s*(?:<(?:\w+:)?f\b[^>]*?(?:/>|>[^<]*</(?:\w+:)?f>)\s*)?<(?:\w+:)?v>"
 # A cell with an error: its attributes, and the error. It may have a formula.
-ERROR: Final = re.compile(
-    rb'<(?:\w+:)?c\b([^>]*\bt="e"[^>]*)>\s*(?:<(?:\w+:)?f\b[^>]*?(?:/>|>[^<]*</(?:\w+:)?f>)\s*)?<(?:\w+:)?v>([^<]+)'
-)
+ERROR: Final = re.compile(rb'<(?:\w+:)?c\b([^>]*\bt="e"[^>]*)>' + _UP_TO_VALUE + rb"([^<]+)")
 # A cell with a negative number: its column and its row. It may have a formula.
-NEGATIVE: Final = re.compile(
-    rb'<(?:\w+:)?c\b[^>]*\br="([A-Z]+)(\d+)"[^>]*>\s*(?:<(?:\w+:)?f\b[^>]*?(?:/>|>[^<]*</(?:\w+:)?f>)\s*)?<(?:\w+:)?v>-'
-)
+NEGATIVE: Final = re.compile(rb'<(?:\w+:)?c\b[^>]*\br="([A-Z]+)(\d+)"[^>]*>' + _UP_TO_VALUE + rb"-")
 PLACE: Final = re.compile(rb'\br="(\w+)"')
 TEXT: Final = re.compile(rb'\bt="str"')
 
