@@ -77,7 +77,7 @@ def complain(*lines: str) -> None:
         if lines:
             print(*(f"raftdoc: {line}" for line in lines), sep="\n", file=sys.stderr, flush=True)
     except BrokenPipeError:
-        # `main` would end the command with exit code 0, and the exit code is all that still tells of a failure.
+        # The command goes on to its own exit code, which is all that still tells of a failure.
         give_up_output(sys.stderr)
 
 
