@@ -172,14 +172,19 @@ async def test_what_another_node_has_asked_of_a_node_that_stops_is_done_and_answ
             assert answer.status == 200
         leader = await cluster.leader("shop")
 
+        async def first() -> Any:
+            status, document, _ = await cluster.request(leader, "GET", f"{DOCS}/0?id_type=json")
+            assert status == 200, document
+            return document
+
         async def begun() -> asyncio.Task[Any]:
             """Begin an update of all documents, and return it when the first one is changed."""
-            before = (await cluster.request(leader, "GET", f"{DOCS}/0"))[1]
+            before = await first()
             path, patience = DOCS.replace("docs", "update"), {"Raftdoc-Timeout": "60s"}
             updating = asyncio.create_task(cluster.request(away, "POST", path, body=change, headers=patience))
 
             async def has_begun() -> bool:
-                return updating.done() or (await cluster.request(leader, "GET", f"{DOCS}/0"))[1] != before
+                return updating.done() or await first() != before
 
             await wait_until("the first document is changed", has_begun)
             return updating
