@@ -8,6 +8,7 @@ import gc
 import hashlib
 import weakref
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from itertools import chain
 from random import Random
 from typing import Any
@@ -351,6 +352,36 @@ async def test_a_late_deletion_finds_no_file_if_its_retry_found_none(
         assert (late.value.detail, late.value.replayed) == ("there is no file 'film'", True)
         assert await content_of(world, "film") == SMALL
         assert (await database.request_outcome(world.request(), "shop", key.key)).outcome.code == "file_not_found"
+
+
+async def test_a_late_deletion_finds_no_file_also_if_one_part_has_all_that_it_writes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The collections are not whole if a driver has made them. Only home knows the answer of the retry."""
+    earlier = Turns.earlier
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 2})
+        for collection in (FILES, UPKEEP):
+            await database.create_collection(world.request(), "shop", collection, {})
+
+        async def be_refused() -> None:
+            request = replace(world.request(), is_key_fresh=True)
+            with pytest.raises(NotFound, match="file"):
+                await database.files.delete(request, "shop", name, key=Idempotency(name, bytes(16)))
+
+        async def be_overtaken(turns: Turns, *arguments: Any) -> Any:
+            found = await earlier(turns, *arguments)
+            monkeypatch.undo()
+            await be_refused()
+            file = StoredFile(name, name, 0, CHUNK_BYTES, 1, "image/png", "")
+            await database.create_documents(world.request(), "shop", FILES, [(name, file.document())], atomic=False)
+            return found
+
+        for name in "abcd":
+            monkeypatch.setattr(Turns, "earlier", be_overtaken)
+            await be_refused()
+            assert await content_of(world, name) == b""
 
 
 async def test_lists_have_the_newest_version_of_each_name(world: World) -> None:

@@ -209,7 +209,8 @@ class Turns:
             b"false" if present else b"true",
             b"null" if file is None else file.document(),
         )
-        asked = replace(self.step(request), idempotency=key, is_key_fresh=request.is_key_fresh)
+        # Safety: the key does not count as fresh, so home decides. A part does not know what other attempts did.
+        asked = replace(self.step(request), idempotency=key)
         try:
             done = await self._store.commit_transaction(
                 asked, database, [], writes, bytes_max=DOCUMENT_BYTES_MAX, answer=answer if key else None
