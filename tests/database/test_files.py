@@ -789,3 +789,27 @@ async def test_an_upload_makes_the_indexes_again_after_a_driver_has_dropped_the_
         await put(world, "logo", content)
         for collection in (FILES, CHUNKS):
             assert len(await database.list_indexes(world.request(), "shop", collection)) == 1
+
+
+async def test_an_upload_that_breaks_off_leaves_no_collection_without_its_index(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """After a driver has dropped the bucket, the next upload takes `fs.files` for proof that all is there."""
+    async with World(1) as world:
+        await world.create("shop")
+        database = world.database("n1")
+        await put(world, "logo", SMALL)
+        await database.drop_collection(world.request(), "shop", FILES)
+        create_index = database.create_index
+
+        async def break_off(request: Request, name: str, collection: str, index: Any) -> Any:
+            if collection == FILES:
+                monkeypatch.undo()
+                raise DeadlineExceeded("there is no time")
+            return await create_index(request, name, collection, index)
+
+        monkeypatch.setattr(database, "create_index", break_off)
+        with pytest.raises(DeadlineExceeded):
+            await put(world, "logo", SMALL)
+        await put(world, "logo", SMALL)
+        assert len(await database.list_indexes(world.request(), "shop", FILES)) == 1

@@ -302,9 +302,11 @@ class Turns:
 
     async def _make(self, request: Request, database: str, collection: str, *, has_parts: bool) -> None:
         options: dict[str, object] = {"whole": True} if has_parts and collection != CHUNKS else {}
-        with suppress(Conflict):
-            # A driver may have made it meanwhile, in another form.
-            await self._store.create_collection(self.step(request), database, collection, options)
+        # Without parts, the index creates its collection in one step. No later upload would notice a missing index.
+        if has_parts or collection not in OWN_INDEXES:
+            with suppress(Conflict):
+                # A driver may have made it meanwhile, in another form.
+                await self._store.create_collection(self.step(request), database, collection, options)
         if collection not in OWN_INDEXES:
             return
         index: dict[str, object] = {"fields": OWN_INDEXES[collection]}
