@@ -222,3 +222,12 @@ def test_a_backup_that_was_never_written_has_no_age(status: bytes, verb: str) ->
     schedule = BackupSchedule("shop", "/mnt", b"{}", WELL.now_ms - 60 * MINUTE_MS, status)
     (found,) = findings(replace(WELL, backups=(_backup(schedule, Group(SHOP, NODES, "shop")),)))
     assert found.text == f"The first backup of shop {verb}. It was scheduled 60 minutes ago."
+
+
+def test_a_node_that_has_given_all_its_replicas_is_drained() -> None:
+    """It keeps its vote in the catalog."""
+    members = (*WELL.members[:2], Member(N3, "draining"))
+    cluster = replace(WELL, members=members, groups=(WELL.groups[0], Group(SHOP, (N1, N2), "shop")))
+    (found,) = [finding for finding in findings(cluster) if finding.code == "node_draining"]
+    assert found.text == "n3 is drained: it has no replicas of databases."
+    assert found.help.endswith("raftdoc cluster drain n3 --undo")

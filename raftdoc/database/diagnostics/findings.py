@@ -187,6 +187,9 @@ def _node_moves(cluster: Cluster) -> Iterator[Finding]:
             help = "This goes on by itself."
             if member.state == "draining":
                 help = f"GET /v1/operations/drain-{member.id} shows how far it is, and what it waits for."
+                if not any(member.id in group.replicas for group in cluster.groups if group.id != CATALOG_GROUP):
+                    text = f"{member.id} is drained: it has no replicas of databases."
+                    help = f"To let it have replicas again: raftdoc cluster drain {member.id} --undo"
             yield Finding("notice", f"node_{member.state}", text, help, member.id)
 
 
