@@ -134,3 +134,24 @@ async def test_a_second_attempt_does_not_excuse_a_wrong_first_one(
     assert not await fault._back_up(world)
     await fault.seen(world)
     assert [endings[-1][1] in finding for finding in world.findings] == [True]
+
+
+@pytest.mark.parametrize(("mark", "finding"), [(1, None), (9, "brought back"), (None, "mark cannot be read")])
+async def test_a_restore_whose_mark_cannot_be_read_is_judged_on_the_healed_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mark: int | None, finding: str | None
+) -> None:
+    happened = script(monkeypatch, WORKS, (1, "raftdoc: there is a database copy0: choose another name"))
+    drop, answer = chores._ask, (503, "no leader")
+
+    async def ask(world: Any, method: str, path: str) -> tuple[int, str]:
+        return answer if method == "GET" else await drop(world, method, path)
+
+    monkeypatch.setattr(chores, "_ask", ask)
+    monkeypatch.setattr(chores, "REST_S", 0)
+    world, fault = world_in(tmp_path), Chores("chores")
+    assert not await fault._do(world, fault._into_copy("backup", "restore")._replace(marks=(1, 2)))
+    assert (happened, world.findings) == (["copy0"], [])
+    if mark is not None:
+        answer = 200, json.dumps({"mark": mark})
+    await fault.seen(world)
+    assert [finding in found for found in world.findings] == ([] if finding is None else [True])

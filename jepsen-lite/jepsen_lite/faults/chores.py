@@ -29,6 +29,7 @@ NEVER_PRINTED = ("Traceback", "does not hold what it has to")
 FIELDS = {"value": 1, "n": -1}
 MARK = f"{DATABASE}/collections/marks/docs/last"
 MARKS = 6
+MARK_TRIES = 5
 MOMENT_TRIES = 40
 """How often a moment is looked for, before the chore is given up."""
 RULE = {"schema": {"type": "object", "properties": {"_id": {"type": "string"}}}}
@@ -58,7 +59,7 @@ class Chores(Plain):
     mark_count: int = 0
     is_over: bool = False
     owed: Job | None = None
-    """The command that has failed."""
+    """The command that has failed, or whose result could not be judged."""
     last_output: str = ""
     unwanted: list[str] = field(default_factory=list)
     """Restored databases that may still exist."""
@@ -159,11 +160,10 @@ class Chores(Plain):
             world.findings.append(f"{job} printed: {self.last_output}")
         # An attempt that ended early may have given the database its name.
         is_done = code == 0 or (job == self.owed and f"there is a database {job.copy}:" in self.last_output)
+        if is_done and job.marks and not await _judge_mark(world, job):
+            # The database stays, so the next attempt finds it, and judges it.
+            is_done, self.last_output = False, f"it has made {job.copy}, whose mark cannot be read"
         self.owed = None if is_done or UpgradeUnfinished.code in self.last_output else job
-        if is_done and job.marks:
-            status, text = await _ask(world, "GET", MARK.replace(DATABASE, f"/v1/dbs/{job.copy}"))
-            if status == 404 or (status == 200 and json.loads(text)["mark"] not in job.marks):
-                world.findings.append(f"{job} brought back {text}, and not one of the marks {job.marks}")
         if self.owed is None and job.copy is not None:
             self.unwanted += [job.copy, f"{job.copy}.restoring"]
             await self._drop_unwanted(world)
@@ -174,6 +174,18 @@ class Chores(Plain):
         for name in tuple(self.unwanted):
             if (await _ask(world, "DELETE", f"/v1/dbs/{name}"))[0] in {200, 204, 404}:
                 self.unwanted.remove(name)
+
+
+async def _judge_mark(world: World, job: Job) -> bool:
+    """Note a finding if a restored database is of the wrong moment. Return whether its mark could be read."""
+    for _ in range(MARK_TRIES):
+        status, text = await _ask(world, "GET", MARK.replace(DATABASE, f"/v1/dbs/{job.copy}"))
+        if status in {200, 404}:
+            if status == 404 or json.loads(text)["mark"] not in job.marks:
+                world.findings.append(f"{job} brought back {text}, and not one of the marks {job.marks}")
+            return True
+        await asyncio.sleep(REST_S)
+    return False
 
 
 def _folder(cluster: Cluster) -> Path:
