@@ -10,7 +10,7 @@ from typing import Any
 import orjson
 import pytest
 import pytest_asyncio
-from world import World
+from world import DEADLINE_S, World
 
 from raftdoc.database.transactions.found import FoundChanges
 from raftdoc.database.updates import rivals
@@ -211,11 +211,12 @@ async def test_upserts_at_once_all_count_on_nodes_that_do_not_know_yet_that_the_
     await database.drop_collection(world.request(), "work", "jobs")
     await database.create_collection(world.request(), "work", "jobs", {"whole": True})
     await database.create_index(world.request(), "work", "jobs", {"fields": {"n": 1}, "unique": True})
-    while True:
-        (index,) = await database.list_indexes(world.request(), "work", "jobs")
-        if index.info.definition.state == "ready":
-            break
-        await asyncio.sleep(0.01)
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            (index,) = await database.list_indexes(world.request(), "work", "jobs")
+            if index.info.definition.state == "ready":
+                break
+            await asyncio.sleep(0.01)
     wanted: Any = {"filter": {"n": 77}, "update": {"$inc": {"hits": 1}}, "upsert": True, "answer": Answer.AFTER}
     changes = await asyncio.gather(*(change(world, f"n{n % 2 + 2}", f"k{n}", new_id=n, **wanted) for n in range(4)))
     assert sorted(orjson.loads(changed.document or b"")["hits"] for changed in changes) == [1, 2, 3, 4]

@@ -178,16 +178,12 @@ async def test_files_that_cannot_be_used_stop_the_start(place: Place) -> None:
         place.open()
 
 
-@pytest.mark.parametrize(
-    ("right", "wrong"),
-    [("a003020102", "a003020101"), ("0603551d0f", "0603551d13"), ("82026e31", "a3020500")],
-    ids=["version 2", "an extension twice", "an address of X.400"],
-)
-async def test_a_certificate_of_a_rare_form_is_refused_and_ends_no_node(place: Place, right: str, wrong: str) -> None:
+async def test_a_certificate_of_a_rare_form_is_refused_and_ends_no_node(place: Place) -> None:
+    """This one has version 2. `tests/tls` shows that the other rare forms are refused with the same error."""
     certificates = place.open()
     file = place.directory / "http.crt"
     der = ssl.PEM_cert_to_DER_cert(file.read_text())
-    file.write_text(ssl.DER_cert_to_PEM_cert(der.replace(bytes.fromhex(right), bytes.fromhex(wrong), 1)))
+    file.write_text(ssl.DER_cert_to_PEM_cert(der.replace(bytes.fromhex("a003020102"), bytes.fromhex("a003020101"), 1)))
     assert not certificates.look()
     assert certificates.refused_count == 1
 
