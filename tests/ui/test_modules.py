@@ -343,7 +343,7 @@ ACTING = """async (m, answers) => {
     window.fetch = async (path, options) => {
         const request = `${options.method} ${path}`;
         if (!(request in answers)) return fetch(path, options);
-        asked.push({ request, signal: options.signal });
+        asked.push({ request, signal: options.signal, body: options.body });
         if (answers[request] === null) throw new TypeError("network error");
         return Response.json(answers[request], { status: answers[request].status ?? 200 });
     };
@@ -628,3 +628,16 @@ def test_the_command_that_imports_a_large_file_quotes_its_name(run: Any) -> None
         dispatchEvent(Object.assign(new Event("drop"), {dataTransfer: {types: ["Files"], files}}));
         return await noted();"""
     assert act(run, "pages/data/import.js", script, {}).endswith("raftdoc import shop orders 'orders (1).csv'")
+
+
+def test_after_the_warning_a_user_can_get_back_the_rights_that_the_form_began_with(run: Any) -> None:
+    script = """await m.open(view, signal);
+        find("[aria-label='Change the user bob']").click();
+        find("textarea").value = '[{"verbs": ["admin"]}]';
+        answers["GET /v1/users/bob"].grants = [{verbs: ["monitor"]}];
+        await agree();
+        await until(() => find(".problem"));
+        find("textarea").value = "";
+        find("form").requestSubmit();
+        return (await until(() => asked.find(({request}) => request.startsWith("PATCH")))).body;"""
+    assert act(run, "pages/operations/users.js", script, ACCESS) == '{"grants":[]}'

@@ -152,7 +152,8 @@ function editUser(user, isFirst, look) {
     ],
     submit: async () => {
       // Rights that were not edited are not sent: somebody else may have taken them since the list was read.
-      const rights = Object.entries({ roles: namesIn(roles.value), grants: readGrants(grants.value) }).filter(([member, value]) => !user || !same(value, user[member]));
+      // After the warning of such a change, the form replaces them, also with what it began with.
+      const rights = Object.entries({ roles: namesIn(roles.value), grants: readGrants(grants.value) }).filter(([member, value]) => !user || !same(value, user[member]) || known[member] !== user[member]);
       const body = { ...Object.fromEntries(rights), ...(password.value ? { password: password.value } : {}) };
       if (user) await requireUnchanged("users", known, rights.map(([member]) => member));
       tellPending(await (user ? api.call("PATCH", api.path("users", user.name), body) : add("user", name.value.trim(), body)));
