@@ -26,6 +26,7 @@ from raftdoc.tls.certificates import common_name
 from raftdoc.transport.descriptors import FEW_LEFT, takes_reserved
 from raftdoc.transport.door import TLS_HANDSHAKE
 from raftdoc.transport.entrance import ClientTls
+from raftdoc.transport.links import end_with_reset
 from raftdoc.wire.http_answers import WITHOUT_BODY
 from raftdoc.wire.http_bodies import NO_BODY, Body
 from raftdoc.wire.http_fields import read_header
@@ -300,7 +301,13 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """Send the answer piece by piece, no faster than the client reads. Ends early if the client is gone."""
         is_chunked = length is None and call.message.version != "1.0"
-        is_last = self._is_last(call) or (length is None and not is_chunked)
+        ends_with_connection = length is None and not is_chunked
+        is_last = self._is_last(call) or ends_with_connection
+        if ends_with_connection and self._transport is not None:
+            # Safety: only a reset tells a client of HTTP/1.0, such as nginx, that the answer is incomplete. That holds
+            # until the system has the last byte, so each piece is waited for.
+            end_with_reset(self._transport)
+            self._transport.set_write_buffer_limits(high=1)
         if length is not None:
             fields += f"Content-Length: {length}\r\n"
         elif is_chunked:
@@ -323,6 +330,8 @@ class Connection(asyncio.Protocol):
                 head += b"0\r\n\r\n"
         if self._transport is not None:
             self._transport.write(head)
+            if ends_with_connection:
+                end_with_reset(self._transport, is_wanted=False)
             # The server may have begun to close since the answer began.
             self._answered(is_last or self._host.is_closing)
 

@@ -84,7 +84,7 @@ class OutboundLink(asyncio.Protocol):
     def abort(self, reason: str) -> None:
         """Close at once. An open link ends with a reset: an orderly end would tell the peer that nothing was lost."""
         if self.is_open and self._transport is not None:
-            _end_with_reset(self._transport)
+            end_with_reset(self._transport)
         self.reason = reason
         self._set_closed()
         if self._transport is not None:
@@ -355,11 +355,12 @@ def _certified(transport: asyncio.Transport) -> frozenset[str] | None:
     return certified_names(transport.get_extra_info("peercert"))
 
 
-def _end_with_reset(transport: asyncio.Transport) -> None:
+def end_with_reset(transport: asyncio.Transport, *, is_wanted: bool = True) -> None:
+    """Let the other side see an error when the connection ends, also if this process is killed."""
     sock = transport.get_extra_info("socket")
     # Below TLS, the socket is closed a turn of the loop before the link learns of it.
     if sock is not None and sock.fileno() != -1:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_wanted, 0))
 
 
 def configure_socket(transport: asyncio.Transport, settings: TcpSettings) -> None:

@@ -42,6 +42,30 @@ async def test_http_1_0_gets_a_stream_without_chunks(shop: Api, wire: Wire) -> N
     assert answer.lines()[-1]["$end"]["count"] == 1
 
 
+async def ask_without_chunks(wire: Wire, backend: FakeBackend) -> None:
+    """Ask in HTTP/1.0 for a stream of 8 MB, which is more than the connection holds, and read its head."""
+    await backend.create_collection(Request(0), await database(backend), "orders", {})
+    large = StoredDocument(1, 1, b'{"_id":"0","a":"' + b"x" * 100_000 + b'"}')
+    backend.written["shop"].collections["orders"].documents.update((b"%d" % n, large) for n in range(80))
+    await wire.send(f"GET {DOCS} HTTP/1.0\r\nAccept: application/x-ndjson\r\n\r\n".encode())
+    await wire.until(b"\r\n\r\n")
+
+
+async def test_a_long_stream_without_chunks_arrives_whole(wire: Wire, backend: FakeBackend) -> None:
+    await ask_without_chunks(wire, backend)
+    assert (await wire.rest()).splitlines()[-1].startswith(b'{"$end":{"count":80')
+
+
+async def test_a_stream_without_chunks_that_breaks_off_does_not_end_like_a_whole_one(
+    wire: Wire, backend: FakeBackend, server: HttpServer
+) -> None:
+    # nginx asks in HTTP/1.0, and would give its client the last chunk.
+    await ask_without_chunks(wire, backend)
+    server.dispatcher.cancel()
+    with pytest.raises(ConnectionResetError):
+        await wire.rest()
+
+
 async def test_connection_close_is_obeyed(wire: Wire) -> None:
     answer = await wire.call("GET", "/livez", Connection="close")
     assert answer["Connection"] == "close"
