@@ -12,7 +12,8 @@ What rocksdict 0.3.29 does that shapes this module (measured, CPython 3.11):
   runs to its end asks an RdictIter of the same moment, which tells, whether this was the end.
 - Every iterator shows the moment it was made, those of its `Snapshot` too, which should show the snapshot's. So a
   snapshot here is one iterator, made when it is asked for.
-- It raises nothing but bare `Exception`; `_Translated` makes ours of them, by the words RocksDB uses.
+- It raises bare `Exception`, and `OSError` if it cannot open a file of its own; `_Translated` makes ours of them, by
+  their words.
 - `set_iterate_lower_bound` has no effect: reverse scans stop by comparing.
 """
 
@@ -81,7 +82,7 @@ _GAUGES: Final = {
 
 
 class _Translated:
-    """Turn RocksDB's errors, which come as bare Exception, into ours; let everything else through."""
+    """Turn RocksDB's errors, which come as bare Exception or OSError, into ours; let everything else through."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -92,7 +93,7 @@ class _Translated:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is Exception:
+        if kind is Exception or isinstance(error, OSError):
             raise self.translate(str(error)) from error
 
     def translate(self, text: str) -> Exception:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdoc.errors import DiskFull, StateCorrupt
+from raftdoc.errors import DiskFailed, DiskFull, StateCorrupt
 from raftdoc.limits import KIB, MIB
 from raftdoc.storage.engine import EngineBusy
 from raftdoc.storage.rocksdb import BLOCK_BYTES, RocksEngine
@@ -202,6 +202,13 @@ def test_a_missing_table_is_refused(tmp_path: Path) -> None:
     table.unlink()
     with pytest.raises(StateCorrupt, match="join again"):
         small_rocks(tmp_path / "state")
+
+
+def test_a_file_that_the_binding_cannot_open_is_a_failure_of_the_disk(tmp_path: Path) -> None:
+    # As on a volume that is read-only or belongs to another user, but also for root.
+    (tmp_path / "rocksdict-config.json").mkdir()
+    with pytest.raises(DiskFailed, match=f"the state in {tmp_path}"):
+        small_rocks(tmp_path)
 
 
 def test_a_stalled_engine_refuses_at_once_and_nothing_is_written(tmp_path: Path) -> None:
