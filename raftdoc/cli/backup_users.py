@@ -25,9 +25,10 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
 
     Raises:
         ArchiveFault: there is nothing, or nobody who could go on: the cluster is open.
-        Refused: the first refusal of a role, a user or a token, after all others were set.
+        Refused: the first refusal of a role, a user, a token or a schedule, after all others were set.
     """
     state, before = access_at(target, arguments.at)
+    moment = shown_time(state["time_ms"])
     refusals: list[Refused] = []
     async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
         me = (await client.whoami())["user"]
@@ -36,9 +37,9 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
         roles = [role for role in state["roles"] if await _put(client, "role", role, refusals)]
         users = [user for user in state["users"] if user["name"] != me and await _put(client, "user", user, refusals)]
         tokens = [token for token in state["tokens"] if await _has_token(client, token, refusals)]
-        schedules = [each for each in state["schedules"] if await _has_schedule(client, each)]
+        schedules = [each for each in state["schedules"] if await _has_schedule(client, each, moment, refusals)]
     counts = f"{len(roles)} roles, {len(users)} users, {len(tokens)} tokens, {len(schedules)} schedules"
-    print(f"{counts}, as they were at {shown_time(state['time_ms'])}")
+    print(f"{counts}, as they were at {moment}")
     if before and arguments.at is None:
         # A new cluster may have written its own there already.
         complain(f"this is the newest copy in {arguments.place}: {before}")
@@ -47,7 +48,7 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
         complain(f"{len(without)} users have no password, because these backups are not encrypted: set new ones")
     if refusals:
         # The schedules run again, so the newest copy will soon be one without what was refused.
-        complain(f"not all was restored: to try again, use --at {shown_time(state['time_ms'])}")
+        complain(f"not all was restored: to try again, use --at {moment}")
         raise refusals[0]
 
 
@@ -60,8 +61,8 @@ async def _has_token(client: AsyncClient, token: dict[str, Any], refusals: list[
     return await _put(client, "token", token | {"ttl_ms": ttl_ms}, refusals)
 
 
-async def _has_schedule(client: AsyncClient, schedule: dict[str, Any]) -> bool:
-    """Schedule the backups of a database that is there; return whether it is."""
+async def _has_schedule(client: AsyncClient, schedule: dict[str, Any], moment: str, refusals: list[Refused]) -> bool:
+    """Schedule the backups of a database, and return whether the cluster took it. `moment` is that of the copy."""
     database = schedule.pop("database")
     periods = {
         name.removesuffix("_ms"): f"{ms // 1000}s" for name, ms in schedule.items() if name.endswith("_ms") and ms
@@ -69,7 +70,12 @@ async def _has_schedule(client: AsyncClient, schedule: dict[str, Any]) -> bool:
     try:
         await client.schedule_backup(database, schedule["to"], **periods)
     except NotFound:
-        complain(f"there is no database {database}: restore it, then run this again for its schedule")
+        # The other schedules run again, so the newest copy will soon be one without this schedule.
+        complain(f"there is no database {database}: restore it, then run this again with --at {moment} to schedule it")
+        return False
+    except InvalidRequest as error:
+        complain(f"the schedule of {database} is not restored: {error.detail}")
+        refusals.append(error)
         return False
     return True
 

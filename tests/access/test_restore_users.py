@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -13,7 +14,8 @@ from raftdoc.backup.access import store_access
 from raftdoc.backup.target import Folder
 from raftdoc.cli.backup_users import restore_users
 from raftdoc.cli.connection import add_connection
-from raftdoc.client.errors import Refused
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import Refused, error_of_problem
 from raftdoc.limits import OPTIONS_BYTES_MAX
 
 from .conftest import PASSWORD, Ask
@@ -51,3 +53,39 @@ async def test_a_user_who_is_refused_is_named_and_keeps_no_other_from_coming_bac
     for what in ("user long", "user late", "token of-late"):
         assert f"the {what} is not restored" in err
     assert "to try again, use --at 1970-01-01T00:00:00.005Z" in err
+
+
+@pytest.fixture
+async def arguments(
+    ask: Ask, serve: Callable[[str], Awaitable[HttpServer]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> argparse.Namespace:
+    """Those of an administrator who has logged in."""
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    await ask("PUT", "/v1/users/ada", {"password": PASSWORD, "roles": ["root"]})
+    monkeypatch.setenv("RAFTDOC_TOKEN", (await ask("POST", "/v1/login", by="ada")).json()["session"])
+    parser = argparse.ArgumentParser()
+    add_connection(parser)
+    parser.set_defaults(at=None)
+    return parser.parse_args(["--url", f"http://127.0.0.1:{(await serve('n1')).port}"])
+
+
+async def test_a_schedule_that_is_not_restored_is_named_with_the_copy_that_has_it(
+    arguments: argparse.Namespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The other schedules soon write a newer copy, which lacks it."""
+    problems = {"far": (400, "invalid_request"), "missing": (404, "database_not_found")}
+
+    async def schedule_backup(client: AsyncClient, database: str, to: str, **periods: Any) -> None:
+        if database in problems:
+            status, code = problems[database]
+            raise error_of_problem(status, {"code": code, "detail": "no", "outcome": "not_applied"})
+
+    monkeypatch.setattr(AsyncClient, "schedule_backup", schedule_backup)
+    schedules = [{"database": name, "to": "/backups"} for name in (*problems, "shop")]
+    store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, 5)
+    with pytest.raises(Refused):
+        await restore_users(arguments, Folder(tmp_path))
+    out, err = capsys.readouterr()
+    assert out.startswith("0 roles, 0 users, 0 tokens, 1 schedules")
+    assert "the schedule of far is not restored: no\n" in err
+    assert "no database missing: restore it, then run this again with --at 1970-01-01T00:00:00.005Z" in err
