@@ -38,12 +38,15 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
         users = [user for user in state["users"] if user["name"] != me and await _put(client, "user", user, refusals)]
         tokens = [token for token in state["tokens"] if await _has_token(client, token, refusals)]
         schedules = [each for each in state["schedules"] if await _has_schedule(client, each, moment, refusals)]
+        without = {user["name"] for user in users if "keys" not in user}
+        if without:
+            # A user who was there already keeps his password.
+            without -= {user["name"] for user in await client.users() if user["has_password"]}
     counts = f"{len(roles)} roles, {len(users)} users, {len(tokens)} tokens, {len(schedules)} schedules"
     print(f"{counts}, as they were at {moment}")
     if before and arguments.at is None:
         # A new cluster may have written its own there already.
         complain(f"this is the newest copy in {arguments.place}: {before}")
-    without = [user for user in users if "keys" not in user]
     if without:
         complain(f"{len(without)} users have no password, because these backups are not encrypted: set new ones")
     if refusals:
@@ -85,6 +88,7 @@ async def _put(client: AsyncClient, kind: str, record: dict[str, Any], refusals:
 
     A refusal is told and added to `refusals`: one record must not keep all later ones from coming back.
     """
+    record = dict(record)
     name = record.pop("name")
     terms: dict[str, Any] = {"is_write": True, "key": None, "is_repeatable": True}
     try:

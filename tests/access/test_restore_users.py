@@ -89,3 +89,13 @@ async def test_a_schedule_that_is_not_restored_is_named_with_the_copy_that_has_i
     assert out.startswith("0 roles, 0 users, 0 tokens, 1 schedules")
     assert "the schedule of far is not restored: no\n" in err
     assert "no database missing: restore it, then run this again with --at 1970-01-01T00:00:00.005Z" in err
+
+
+async def test_a_user_who_keeps_his_password_is_not_told_to_have_none(
+    ask: Ask, arguments: argparse.Namespace, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await ask("PUT", "/v1/users/bob", {"password": PASSWORD}, by="ada")
+    users = [{"name": "bob"}, {"name": "eve"}]
+    store_access(Folder(tmp_path), {"roles": [], "users": users, "tokens": [], "schedules": []}, 5)
+    await restore_users(arguments, Folder(tmp_path))
+    assert "1 users have no password" in capsys.readouterr().err
