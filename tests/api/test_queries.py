@@ -91,6 +91,9 @@ async def test_list_takes_a_query_as_parameters(shop: Api) -> None:
         ("sort=", "invalid_request"),
         ("fields=a,b,a", "invalid_request"),
         ("fields=", "invalid_request"),
+        ("fields=[%22a%22,%22b%22]", "invalid_request"),
+        ("sort=[{%22a%22:%22desc%22}]", "invalid_request"),
+        ("sort=%22a%22", "invalid_request"),
     ],
 )
 async def test_parameter_that_is_wrong_is_a_400(shop: Api, query: str, code: str) -> None:

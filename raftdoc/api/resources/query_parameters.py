@@ -48,15 +48,24 @@ def _object_or(name: str, text: str, read: Callable[[list[str]], dict[str, int]]
     """Return the object that a parameter is, or what `read` makes of the names in it.
 
     Raises:
-        InvalidRequest: a name is empty, or stands there twice: one of the two would be passed over.
+        InvalidRequest: a name is empty, or stands there twice: one of the two would be passed over. Or the parameter
+            is a JSON array or string.
     """
     if text.lstrip().startswith("{"):
         return _json(name, text)
+    if _is_array_or_string(text):
+        # Its brackets and quotes would become part of the names, and no document has such fields.
+        raise InvalidRequest(f"{name} must be names with commas between them, or a JSON object, not {shown(text)}")
     parts = text.split(",")
     names = read(parts)
     if "" in names or len(names) < len(parts):
         raise InvalidRequest(f"{name} must be different names with commas between them, not {shown(text)}")
     return names
+
+
+def _is_array_or_string(text: str) -> bool:
+    """Return whether a text is written as JSON. A name such as `[kg]` is not."""
+    return text.lstrip().removeprefix("[").lstrip().startswith(('"', "{", "["))
 
 
 def _sort(parts: list[str]) -> dict[str, int]:
