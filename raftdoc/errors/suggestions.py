@@ -22,6 +22,8 @@ _OTHER_WORDS: Final = {
     "select": "projection",
     "order": "sort",
     "orderby": "sort",
+    "bookmark": "cursor",
+    "useindex": "hint",
     "new": "return",
     "returndocument": "return",
     "u": "update",

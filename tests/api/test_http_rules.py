@@ -124,6 +124,8 @@ async def test_the_root_tells_where_to_go_on(shop: Api) -> None:
         ({"fliter": {}}, "use 'filter'"),
         ({"maxTimeMS": 5}, "use 'max_time_ms'"),
         ({"fields": {"a": 1}}, "use 'projection'"),
+        ({"bookmark": "x"}, "use 'cursor'"),
+        ({"use_index": "x"}, "use 'hint'"),
     ],
 )
 async def test_a_member_that_does_not_exist_is_answered_with_the_one_that_was_meant(
