@@ -112,12 +112,12 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
         twice = [name for name, count in Counter(table.schema_arrow.names).items() if count > 1]
         if twice:
             raise BadFile(f"the Parquet file has several columns with the name {twice[0]!r}, and a document has one")
-        schema = pyarrow.schema([field.with_type(_without_nanoseconds(field.type)) for field in table.schema_arrow])
+        schema = pyarrow.schema([field.with_type(_for_python(field.type)) for field in table.schema_arrow])
         changed = {old.name: old.type for old, new in zip(table.schema_arrow, schema, strict=True) if old != new}
         for batch in table.iter_batches(ROWS_OF_GROUP // 10):
             for row in pyarrow.Table.from_batches([batch]).cast(schema, safe=False).to_pylist():
                 number += 1
-                row.update({name: _with_nanoseconds(row[name], kind) for name, kind in changed.items()})
+                row.update({name: _with_dates(row[name], kind) for name, kind in changed.items()})
                 yield record_of(_encoded(row, number, ignore_blanks=ignore_blanks), number)
     except BadFile:
         raise
@@ -125,30 +125,33 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
         raise BadFile(f"the Parquet file cannot be read after row {number}: {error}") from None
 
 
-def _without_nanoseconds(kind: pyarrow.DataType) -> pyarrow.DataType:
-    """Return a type that Python can hold: a moment in nanoseconds is a number, other times have microseconds."""
+def _for_python(kind: pyarrow.DataType) -> pyarrow.DataType:
+    """Return a type that Python can hold: its times have microseconds, and the years 1 to 9999.
+
+    So a moment in nanoseconds is a number, and so is one in milliseconds, as documents have them for any year.
+    """
     import pyarrow
     from pyarrow import types
 
-    if types.is_timestamp(kind) and kind.unit == "ns":
+    if types.is_timestamp(kind) and kind.unit in ("ms", "ns"):
         return pyarrow.int64()
     if types.is_time64(kind):
         return pyarrow.time64("us")
     if types.is_duration(kind) and kind.unit == "ns":
         return pyarrow.duration("us")
     if types.is_map(kind):
-        key, item = _without_nanoseconds(kind.key_type), _without_nanoseconds(kind.item_type)
+        key, item = _for_python(kind.key_type), _for_python(kind.item_type)
         return kind if (key, item) == (kind.key_type, kind.item_type) else pyarrow.map_(key, item)
     if isinstance(kind, pyarrow.ListType | pyarrow.LargeListType | pyarrow.FixedSizeListType):
-        element = _without_nanoseconds(kind.value_type)
+        element = _for_python(kind.value_type)
         return kind if element == kind.value_type else pyarrow.large_list(kind.value_field.with_type(element))
     if types.is_struct(kind):
-        return pyarrow.struct([field.with_type(_without_nanoseconds(field.type)) for field in kind])
+        return pyarrow.struct([field.with_type(_for_python(field.type)) for field in kind])
     return kind
 
 
-def _with_nanoseconds(value: Any, kind: pyarrow.DataType) -> Any:
-    """Return a value with dates in the place of the numbers that `_without_nanoseconds` made of this type."""
+def _with_dates(value: Any, kind: pyarrow.DataType) -> Any:
+    """Return a value with dates in the place of the numbers that `_for_python` made of this type."""
     import pyarrow
 
     if value is None:
@@ -156,12 +159,17 @@ def _with_nanoseconds(value: Any, kind: pyarrow.DataType) -> Any:
     if isinstance(kind, pyarrow.TimestampType) and kind.unit == "ns":
         microseconds, nanoseconds = divmod(value, 1000)
         return _date(EPOCH + datetime.timedelta(microseconds=microseconds), nanoseconds)
+    if isinstance(kind, pyarrow.TimestampType) and kind.unit == "ms":
+        try:
+            return _date(EPOCH + datetime.timedelta(milliseconds=value))
+        except OverflowError:
+            return {"$date": {"$numberLong": str(value)}}
     if isinstance(kind, pyarrow.MapType):
-        return [(_with_nanoseconds(key, kind.key_type), _with_nanoseconds(item, kind.item_type)) for key, item in value]
+        return [(_with_dates(key, kind.key_type), _with_dates(item, kind.item_type)) for key, item in value]
     if isinstance(kind, pyarrow.ListType | pyarrow.LargeListType | pyarrow.FixedSizeListType):
-        return [_with_nanoseconds(element, kind.value_type) for element in value]
+        return [_with_dates(element, kind.value_type) for element in value]
     if isinstance(kind, pyarrow.StructType):
-        return {field.name: _with_nanoseconds(value[field.name], field.type) for field in kind}
+        return {field.name: _with_dates(value[field.name], field.type) for field in kind}
     return value
 
 

@@ -118,6 +118,7 @@ def test_times_of_96_bits_and_in_nanoseconds_are_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("unit", "number", "text"),
     [
+        ("ms", -1, "1969-12-31T23:59:59.999Z"),
         ("us", 1_500, "1970-01-01T00:00:00.001500Z"),
         ("ns", 1_000_000, "1970-01-01T00:00:00.001Z"),
         ("ns", 1_000_001, "1970-01-01T00:00:00.001000001Z"),
@@ -186,3 +187,10 @@ def test_a_folder_without_files_is_refused(tmp_path: Path) -> None:
 def test_a_date_that_only_the_database_can_read_is_written(tmp_path: Path) -> None:
     path = wrote(tmp_path / "a.parquet", [{"at": {"$date": "2024-03-05T10:00+01:"}}])
     assert read(path) == [{"at": {"$date": "2024-03-05T09:00:00.000Z"}}]
+
+
+@pytest.mark.parametrize("ms", [253_402_300_800_000, -62_135_596_800_001, 2**63 - 1, -(2**63)])
+def test_a_date_outside_of_the_years_1_to_9999_comes_back(tmp_path: Path, ms: int) -> None:
+    far, last = {"$date": {"$numberLong": str(ms)}}, {"$date": "9999-12-31T23:59:59.999Z"}
+    documents = [{"at": far, "inner": {"all": [last, far, None]}}]
+    assert read(wrote(tmp_path / "a.parquet", documents)) == documents
