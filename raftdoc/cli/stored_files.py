@@ -30,6 +30,7 @@ from raftdoc.cli.commands import (
 from raftdoc.cli.connection import add_connection, client_of
 from raftdoc.cli.files.names import is_device, is_standard_input, output_name
 from raftdoc.cli.progress import Progress
+from raftdoc.limits import FILE_NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from raftdoc.client.blocking import Database
@@ -58,7 +59,8 @@ With --recursive, SOURCE is a folder, and NAME stands for it in the names of its
 and are the same, are not sent again: so the same command goes on after an interruption. Links to folders are not
 followed; they are named.
 
-Exit code 1: the cluster refused or was lost. 2: a file cannot be read. 77: it needs a login.
+Exit code 1: a file was left out because of its name, or the cluster refused or was lost. 2: a file cannot be read. 77:
+it needs a login.
 """
 GET = """\
 Writes a file to TARGET, or to its own name in the current folder. TARGET - is the standard output. A TARGET that ends
@@ -148,14 +150,25 @@ def _put_folder(database: Database, source: Path, name: str | None) -> int:
     found, others = files_in(source)
     _tell_left_out("there is no file behind the name, or a link to a folder", others)
     stored = {info.name: info for info in database.files(f"{prefix}/")}
+    targets = {path: f"{prefix}/{path.relative_to(source).as_posix()}" for path in found}
+    unfit = [os.fsencode(path).decode(errors="backslashreplace") for path in found if not _can_be_name(targets[path])]
+    _tell_left_out(f"a name must be UTF-8, of at most {FILE_NAME_BYTES_MAX} bytes", unfit)
+    found = [path for path in found if _can_be_name(targets[path])]
 
     def put(path: Path) -> int | None:
-        target = f"{prefix}/{path.relative_to(source).as_posix()}"
+        target = targets[path]
         if _is_same(path, stored.get(target)):
             return None
         return database.upload(target, path).length
 
-    return _report("stored", _each(put, found), len(found))
+    return _report("stored", _each(put, found), len(found)) or (EXIT_BAD_NEWS if unfit else os.EX_OK)
+
+
+def _can_be_name(name: str) -> bool:
+    try:
+        return len(name.encode()) <= FILE_NAME_BYTES_MAX
+    except UnicodeEncodeError:
+        return False
 
 
 def _tell_left_out(reason: str, names: Sequence[object]) -> None:

@@ -16,7 +16,7 @@ import pytest
 
 from raftdoc.cli import stored_files
 from raftdoc.cli.commands import CannotRun
-from raftdoc.cli.stored_files import _fetch, _get_folder, files_in, run_get, run_rm
+from raftdoc.cli.stored_files import _fetch, _get_folder, _put_folder, files_in, run_get, run_rm
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.files import FileInfo
 from raftdoc.testing import LocalCluster
@@ -202,3 +202,16 @@ def test_an_empty_folder_is_not_called_a_missing_file(capsys: pytest.CaptureFixt
     database.delete_file = None
     assert run_rm(database, argparse.Namespace(names=["a"], recursive=True)) == 1
     assert capsys.readouterr().err == "raftdoc: there are no files in the folder a\n"
+
+
+@pytest.mark.parametrize(("name", "shown"), [("b\udce9", "b\\xe9"), ("b" * 1024, "b" * 1024)], ids=["latin-1", "long"])
+def test_a_name_that_no_stored_file_can_have_does_not_keep_the_others_away(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], name: str, shown: str
+) -> None:
+    # Not every file system takes such names.
+    monkeypatch.setattr(stored_files, "files_in", lambda folder: ([folder / each for each in ("a", name, "c")], []))
+    database, sent = fake(), list[str]()
+    database.upload = lambda target, path: sent.append(target) or SimpleNamespace(length=1)
+    assert _put_folder(database, tmp_path, "x") == 1
+    assert sorted(sent) == ["x/a", "x/c"]
+    assert capsys.readouterr().err.endswith(f"{tmp_path}/{shown}\n")
