@@ -6,10 +6,13 @@ import argparse
 import hashlib
 import json
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import groupby
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -43,6 +46,8 @@ TIMEOUT_S: Final = 60.0
 PIECE_BYTES: Final = 1024 * 1024
 LEFT_OUT_SHOWN: Final = 5
 MIB: Final = 1024 * 1024
+PART_ENDING: Final = re.compile(r"\.[0-9a-f]{32}\.part\Z")
+"""Of a file that `_fetch` has not completed: it names the version."""
 T = TypeVar("T")
 
 DESCRIPTION = """\
@@ -235,6 +240,7 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
     with Progress("MiB") as shown:
         path = (target / own_name if target.is_dir() else target).resolve()
         _fetch(database, info, path, lambda at: shown.show(at // MIB, at / info.length if info.length else None))
+    _delete_old_parts({path})
     print(f"{path}: {info.length} bytes written")
     return 0
 
@@ -249,9 +255,10 @@ def _get_folder(database: Database, name: str, target: Path) -> int:
     beside_folders = [info.name for info in infos if info.name in folders]
     _tell_left_out("a folder has the same name; fetch it by itself, to another name", beside_folders)
     infos = [info for info in infos if info.name not in folders]
+    paths = {info.name: target / info.name[len(name) + 1 if name else 0 :] for info in infos}
 
     def get(info: FileInfo) -> int | None:
-        path = target / info.name[len(name) + 1 if name else 0 :]
+        path = paths[info.name]
         if not path.resolve().is_relative_to(target.resolve()):
             # A driver can give a file any name.
             raise CannotRun(f"{info.name} would be written outside of {target}: fetch it by itself")
@@ -261,7 +268,9 @@ def _get_folder(database: Database, name: str, target: Path) -> int:
         _fetch(database, info, path, lambda at: None)
         return info.length
 
-    return _report("written", _each(get, infos), len(infos)) or (EXIT_BAD_NEWS if beside_folders else os.EX_OK)
+    code = _report("written", _each(get, infos), len(infos))
+    _delete_old_parts(set(paths.values()))
+    return code or (EXIT_BAD_NEWS if beside_folders else os.EX_OK)
 
 
 def _check_letters(infos: Sequence[FileInfo], target: Path) -> None:
@@ -316,6 +325,21 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
         # Before it is closed: another command would go on writing to the file that has its name by then.
         part.replace(path)
     sync_folder(path.parent)
+
+
+def _delete_old_parts(paths: set[Path]) -> None:
+    """Delete what interrupted commands have fetched of other versions of these files: no command goes on with it."""
+    from raftdoc.cli.files.bad_file import BadFile
+    from raftdoc.cli.files.outputs import beside, open_alone
+
+    for folder, files in groupby(sorted(paths, key=lambda path: path.parent), lambda path: path.parent):
+        # The files are there. A folder that cannot be listed does not make that a failure.
+        with suppress(OSError):
+            endings = {found[0] for name in os.listdir(folder) if (found := PART_ENDING.search(name))}
+            for part in {beside(path, ending) for path in files for ending in endings} - paths:
+                if part.is_file():
+                    with suppress(BadFile), open_alone(part):
+                        part.unlink()
 
 
 # ls, rm -------------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ import pytest
 
 from raftdoc.cli import stored_files
 from raftdoc.cli.commands import CannotRun
+from raftdoc.cli.files.outputs import open_alone
 from raftdoc.cli.stored_files import _fetch, _get_folder, _put_folder, files_in, run_get, run_rm
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.files import FileInfo
@@ -215,3 +216,22 @@ def test_a_name_that_no_stored_file_can_have_does_not_keep_the_others_away(
     assert _put_folder(database, tmp_path, "x") == 1
     assert sorted(sent) == ["x/a", "x/c"]
     assert capsys.readouterr().err.endswith(f"{tmp_path}/{shown}\n")
+
+
+@pytest.mark.parametrize("is_recursive", [False, True])
+def test_what_has_come_of_an_earlier_version_is_deleted_when_the_file_is_there(
+    tmp_path: Path, is_recursive: bool
+) -> None:
+    old, busy, of_other = f"a.{'0' * 32}.part", f"a.{'2' * 32}.part", f"b.{'0' * 32}.part"
+    for name in (old, of_other, "a.1.part"):
+        (tmp_path / name).touch()
+    arguments = argparse.Namespace(name="" if is_recursive else "a", target=str(tmp_path), recursive=is_recursive)
+    with open_alone(tmp_path / busy):
+        assert run_get(fake("a"), arguments) == 0
+    assert set(os.listdir(tmp_path)) == {"a", "a.1.part", busy, of_other}
+
+
+def test_a_stored_file_with_the_name_of_a_part_stays(tmp_path: Path) -> None:
+    names = ["a", f"a.{'0' * 32}.part"]
+    assert _get_folder(fake(*names), "", tmp_path) == 0
+    assert sorted(os.listdir(tmp_path)) == names
