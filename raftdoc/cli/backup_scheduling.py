@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import argparse
-from typing import Any
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
 
 from raftdoc.cli.commands import EXIT_BAD_NEWS, complain, table
 from raftdoc.cli.connection import client_of
 
+if TYPE_CHECKING:
+    from raftdoc.client.blocking import Client
+
+LOOK_S: Final = 0.2
+LOOKS_MAX: Final = 50
+"""A node tries a place within seconds. All documents may take hours."""
 PERIODS = {
     "every": "how much may be lost (default: 10s)",
     "base": "write all documents so often (default: 7d)",
@@ -36,14 +44,44 @@ def schedule(arguments: argparse.Namespace) -> int:
             print(f"{arguments.database}: no more backups" if is_ended else f"{arguments.database} had no schedule")
             return 0
         if arguments.place:
-            client.schedule_backup(arguments.database, arguments.place, **periods)
-            print(f"{arguments.database}: the cluster writes backups to {arguments.place}")
-            return 0
+            begun = client.schedule_backup(arguments.database, arguments.place, **periods)
+            return _tell_start(_first_news(client, begun), arguments.place)
         found = [each for each in client.backups() if arguments.database in (None, each["database"])]
     print(table(("database", "to", "keep", "up to", "verified up to", "node"), [_row(each) for each in found]))
     faults = [f"{each['database']}: {each['fault']}" for each in found if each["fault"]]
     complain(*faults)
     return EXIT_BAD_NEWS if faults else 0
+
+
+def _first_news(client: Client, begun: dict[str, Any]) -> dict[str, Any]:
+    """Return a schedule when its backups work or fail, or after some seconds. Only the nodes can try the place."""
+    from raftdoc.client.errors import RaftdocError
+
+    backup = begun
+    # The schedule is set, also if the cluster does not say more.
+    with suppress(RaftdocError):
+        for _ in range(LOOKS_MAX):
+            works = backup["until_ms"] and not backup["fault"]
+            # The cause of a fault from before may be gone by now.
+            if works or backup["fault"] not in (None, begun["fault"]):
+                break
+            time.sleep(LOOK_S)
+            backup = next((each for each in client.backups() if each["database"] == begun["database"]), backup)
+    return backup
+
+
+def _tell_start(backup: dict[str, Any], place: str) -> int:
+    database = backup["database"]
+    if backup["fault"]:
+        complain(
+            f"{database}: the schedule is set, but its backups fail: {backup['fault']}",
+            "the cluster tries again by itself: `raftdoc backup schedule` shows when they work",
+        )
+        return EXIT_BAD_NEWS
+    print(f"{database}: the cluster writes backups to {place}")
+    if not backup["until_ms"]:
+        print("the first one is not complete yet: `raftdoc backup schedule` shows how far they have come")
+    return 0
 
 
 def _row(backup: dict[str, Any]) -> tuple[object, ...]:
