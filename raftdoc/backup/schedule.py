@@ -33,7 +33,7 @@ class Status(NamedTuple):
     """How far the backups of a database have come. Times are in milliseconds since 1970; None: not yet."""
 
     until_ms: int | None = None
-    """The last moment that can be brought back."""
+    """The backups have all changes up to then. While nothing changes, the last one ends earlier."""
     verified_until_ms: int | None = None
     """The same, of what was read and compared."""
     verified_ms: int | None = None

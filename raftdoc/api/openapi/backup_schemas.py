@@ -27,7 +27,7 @@ BACKUP_SCHEMAS: Final[dict[str, Schema]] = {
             "database": TEXT,
             **_SETTINGS,
             "node": {"type": ["string", "null"], "description": "The node that writes the backups."},
-            "until_ms": _TIME_MS | {"description": "The last moment that can be restored; null: none yet."},
+            "until_ms": _TIME_MS | {"description": "The backups have all changes up to then; null: no backup yet."},
             "verified_until_ms": _TIME_MS | {"description": "The same, of what was read and compared."},
             "drilled_ms": _TIME_MS | {"description": "When a restore was tried last."},
             "fault": {"type": ["string", "null"], "description": "Why the last backup failed; null: it did not."},
