@@ -10,8 +10,8 @@ from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_group, complain, table, whole_number
-from raftdoc.cli.connection import add_action, control_of
-from raftdoc.client.errors import error_of_problem
+from raftdoc.cli.connection import add_action, control_of, refusal
+from raftdoc.client.errors import RaftdocError, error_of_problem
 
 DESCRIPTION = """\
   raftdoc diagnostics health                 say what is wrong, and what helps
@@ -108,7 +108,13 @@ def _show(arguments: argparse.Namespace, told: Mapping[str, Any], text: str) -> 
 
 
 def _health(arguments: argparse.Namespace) -> int:
-    health = _ask(arguments, "health")
+    try:
+        health = _ask(arguments, "health")
+    except RaftdocError as error:
+        if error.code != "no_leader" or arguments.secret_file:
+            raise
+        complain(refusal(arguments, error), "to ask this node, add --secret-file with the secret of the cluster")
+        return EXIT_BAD_NEWS
     _show(arguments, health, describe_health(health))
     return 0 if health["status"] == "ok" else EXIT_BAD_NEWS
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from raftdoc.cli.diagnostics import describe_health, describe_history, describe_indexes, describe_slow, plot
@@ -64,3 +66,13 @@ def test_an_index_that_does_more_than_serve_queries_is_marked() -> None:
     index |= {"entry_count": 1, "bytes": 1, "use_count": 0, "last_used_ms": None, "expire_after_s": None}
     _, *rows = describe_indexes([index, index | {"unique": True}, index | {"expire_after_s": 0}]).splitlines()
     assert [row.partition("never")[2].strip() for row in rows] == ["-", "unique", "expires after 0 s"]
+
+
+def test_a_node_that_lets_no_user_in_is_told_to_take_the_secret(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """It says to ask another node, but it may be the last one."""
+    answer = SimpleNamespace(status=503, json=lambda: {"code": "no_leader", "detail": "ask another one"})
+    monkeypatch.setattr("raftdoc.cli.diagnostics.control_of", lambda _: SimpleNamespace(ask=lambda *_: answer))
+    assert main(["diagnostics", "health"]) == 1
+    assert "--secret-file" in capsys.readouterr().err
