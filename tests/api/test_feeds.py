@@ -239,7 +239,8 @@ async def test_who_goes_away_leaves_nothing_behind(connect: Connect, server: Htt
     ("query", "status", "code", "pointer"),
     [
         ("since=x", 400, "invalid_cursor", "/since"),
-        ("since=", 200, "", ""),
+        ("since=", 400, "invalid_cursor", "/since"),
+        ("since=now", 200, "", ""),
         ("snapshot=yes", 400, "invalid_request", None),
         ("snapshot=true&since=start", 400, "invalid_request", None),
         ("filter={", 400, "malformed_json", "/filter"),

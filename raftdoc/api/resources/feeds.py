@@ -148,9 +148,12 @@ class Feeds:
             InvalidRequest: it is asked to begin at two places.
             InvalidCursor: the token was not given by this cluster for this database.
         """
-        since = call.fields.get(b"last-event-id", b"").decode("latin-1") or call.query.get("since", "")
+        since = call.fields.get(b"last-event-id", b"").decode("latin-1") or call.query.get("since", "now")
         has_snapshot = read_flag(call.query, "snapshot", default=False)
-        if since in ("", "now"):
+        if not since:
+            # A token that was lost: to begin now would hide the changes in between.
+            raise InvalidCursor("since is empty: give now, start, or a token", pointer="/since")
+        if since == "now":
             return "documents" if has_snapshot else "now"
         if since == "start":
             if has_snapshot:
