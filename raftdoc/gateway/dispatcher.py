@@ -203,13 +203,14 @@ class Dispatcher:
         if is_writing(command.body.get("pipeline")):
             raise CommandRefused("$out and $merge cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
         place = _place_of(command)
-        if command.body.get("startTransaction"):
-            await self._commits.prepare(command, *place)
+        # Before any wait: the next command of the transaction may be here already.
         transaction = self.transactions.of(command, place[0])
         async with self._turn(command, transaction):
             # One of them may have ended it.
             transaction.check_open()
             try:
+                if command.body.get("startTransaction"):
+                    await self._commits.prepare(command, *place)
                 answer = await settled(row.handle(command))
             except RaftdocError as error:
                 if is_transient(error):

@@ -268,13 +268,15 @@ def _key_of(error: DuplicateKey) -> dict[str, Any]:
 
 def _labels(error: RaftdocError, command: Body) -> list[str]:
     labels = [*getattr(error, "labels", ())]
+    # What a transaction has done before its commit is nothing; all else is remembered under its number.
+    is_held = command.get("autocommit") is False and "commitTransaction" not in command
     if error.retryable and "txnNumber" in command:
-        # What a transaction has done before its commit is nothing; all else is remembered under its number.
-        is_held = command.get("autocommit") is False and "commitTransaction" not in command
         labels.append(TRANSIENT if is_held else "RetryableWriteError")
     if isinstance(error, OverBudget):
         labels.append("SystemOverloadedError")
-        if "txnNumber" in command or (error.outcome == "not_applied" and not _has_several_writes(command)):
+        is_safe = "txnNumber" in command or (error.outcome == "not_applied" and not _has_several_writes(command))
+        # Safety: the error has ended the transaction. Another node would begin it again with this command alone.
+        if is_safe and not is_held:
             labels.append("RetryableError")
     return labels
 

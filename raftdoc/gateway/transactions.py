@@ -50,6 +50,8 @@ PENDING: Final = "/pending/"
 class Transaction:
     key: str
     """The idempotency key of its commit."""
+    number: int
+    """In its session: each one has a higher number than those before it."""
     database: str
     started_ns: int
     checks: dict[tuple[str, bytes], TransactionCheck] = field(default_factory=dict)
@@ -69,7 +71,7 @@ class Transaction:
     byte_count: int = 0
     """Of the documents that it is to write."""
     is_over: bool = False
-    """It took too long, or its session has begun another one."""
+    """It was aborted, it took too long, or its session has begun another one."""
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Its commands are done one after the other: each works out its writes from what the ones before have left."""
 
@@ -125,7 +127,7 @@ class Transaction:
 
 
 class Transactions:
-    """The open ones of this node, and those that were committed just now: one for each session."""
+    """The open ones of this node, and those that have ended just now: one for each session."""
 
     def __init__(self, now_ns: Callable[[], int]) -> None:
         self._now_ns = now_ns
@@ -140,14 +142,18 @@ class Transactions:
     def of(self, command: Command, database: str) -> Transaction:
         """Return the transaction that a command belongs to; the first one begins it.
 
+        Safety: a number is begun only once. Several commands may say that they are the first, if a driver sends them at
+        once. To begin anew would lose the writes of the others, which the client takes for done.
+
         Raises:
             CommandRefused: there is no such transaction any more, or it is of another database.
         """
         session, key = _session(command), key_of(command)
         if key is None:
             raise CommandRefused("a command of a transaction must have an lsid and a txnNumber", ILLEGAL_OPERATION)
-        if command.body.get("startTransaction"):
-            return self._begin(session, key, database)
+        number, known = command.body["txnNumber"], self._known.get(session)
+        if command.body.get("startTransaction") and (known is None or known.number < number):
+            return self._begin(session, Transaction(key, number, database, self._now_ns()))
         found = self.find(command)
         if found is None:
             raise gone(key)
@@ -156,11 +162,11 @@ class Transactions:
         return found
 
     def find(self, command: Command) -> Transaction | None:
-        """Return the transaction of a session, if it has the number that the command names."""
+        """Return the transaction of a session, if it has the number that the command names, and is not over."""
         if "autocommit" not in command.body:
             return None
         found = self._known.get(_session(command))
-        return found if found is not None and found.key == key_of(command) else None
+        return found if found is not None and found.key == key_of(command) and not found.is_over else None
 
     def hold(self, transaction: Transaction, writes: Collection[TransactionWrite]) -> None:
         """Have a transaction do more writes at its end.
@@ -189,9 +195,11 @@ class Transactions:
         transaction.is_committed = True
 
     def end(self, command: Command) -> None:
-        """Forget the transaction of a command, and with it all that it was to write."""
-        if self.find(command) is not None:
-            self._forget(_session(command))
+        """End the transaction of a command. Only its number is kept, so that no late command begins it again."""
+        found = self.find(command)
+        if found is not None:
+            self._let_go(found)
+            found.is_over = True
 
     def fail(self, command: Command, failure: str) -> None:
         """End the transaction of a command by an error that would come again."""
@@ -207,11 +215,11 @@ class Transactions:
             if transaction.started_ns < oldest_ns:
                 self._forget(session)
 
-    def _begin(self, session: tuple[str, str], key: str, database: str) -> Transaction:
+    def _begin(self, session: tuple[str, str], begun: Transaction) -> Transaction:
         self._forget(session)
         if len(self._known) >= TRANSACTIONS_MAX:
             raise OverBudget("too many transactions are open")
-        begun = self._known[session] = Transaction(key, database, self._now_ns())
+        self._known[session] = begun
         return begun
 
     def _forget(self, session: tuple[str, str]) -> None:

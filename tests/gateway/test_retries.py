@@ -137,6 +137,8 @@ async def test_a_number_is_of_one_command(wire: Wire, orders: Any) -> None:
         ({"update": "orders", "updates": [{"multi": True}, {}]}, "not_applied", False),
         ({"update": "orders", "updates": [{}, {}], "txnNumber": 1}, "unknown", True),
         ({"dropIndexes": "orders", "index": ["a", "b"]}, "not_applied", False),
+        ({"insert": "orders", "txnNumber": 1, "autocommit": False, "startTransaction": True}, "not_applied", False),
+        ({"commitTransaction": 1, "txnNumber": 1, "autocommit": False}, "unknown", True),
     ],
 )
 def test_a_driver_sends_again_what_a_busy_node_refused_only_if_nothing_is_done_twice(

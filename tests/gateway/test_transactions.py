@@ -540,6 +540,45 @@ async def test_a_commit_that_got_lost_is_never_done(
     assert await shop.orders.count_documents({}) == 0
 
 
+def first(id: int, number: int = 1) -> dict[str, Any]:
+    """Return an insert that says that it begins a transaction."""
+    return {"insert": "orders", "documents": [{"_id": id}], "startTransaction": True, **numbered(number)}
+
+
+def numbered(number: int) -> dict[str, Any]:
+    return {"lsid": SESSION, "txnNumber": bson.Int64(number), "autocommit": False}
+
+
+async def test_all_commands_that_begin_the_same_transaction_belong_to_it(wires: tuple[Wire, Wire], shop: Any) -> None:
+    """The driver for Node.js says it in every command until it has an answer, as with `Promise.all`."""
+    wire, _ = wires
+    for id in (1, 2):
+        assert (await wire.command(**first(id)))["n"] == 1
+    assert (await wire.command("admin", commitTransaction=1, **numbered(1)))["ok"]
+    assert await shop.orders.distinct("_id") == [1, 2]
+
+
+async def test_a_transaction_that_has_ended_is_not_begun_again_without_its_writes(
+    wires: tuple[Wire, Wire], shop: Any
+) -> None:
+    wire, _ = wires
+    assert (await wire.command(**first(1)))["ok"]
+    assert (await wire.command("admin", abortTransaction=1, **numbered(1)))["ok"]
+    assert (await wire.command(**first(2))).get("errorLabels") == [TRANSIENT]
+    assert (await wire.command("admin", commitTransaction=1, **numbered(1)))["errorLabels"] == [TRANSIENT]
+    assert await shop.orders.count_documents({}) == 0
+
+
+async def test_a_late_command_does_not_end_the_next_transaction_of_its_session(
+    wires: tuple[Wire, Wire], shop: Any
+) -> None:
+    wire, _ = wires
+    assert (await wire.command(**first(2, number=2)))["ok"]
+    assert (await wire.command(**first(1))).get("code") == 251
+    assert (await wire.command("admin", commitTransaction=1, **numbered(2)))["ok"]
+    assert await shop.orders.distinct("_id") == [2]
+
+
 async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_many(client: Any, shop: Any) -> None:
     length = 1_000_000
     await shop.scans.insert_many([{"image": "x" * length} for _ in range(LIST_BYTES_MAX // length + 2)])
