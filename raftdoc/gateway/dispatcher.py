@@ -212,6 +212,8 @@ class Dispatcher:
                 if command.body.get("startTransaction"):
                     await self._commits.prepare(command, *place)
                 answer = await settled(row.handle(command))
+                # If it has ended meanwhile, the command may not have seen its writes.
+                transaction.check_open()
             except RaftdocError as error:
                 if is_transient(error):
                     self.transactions.end(command)

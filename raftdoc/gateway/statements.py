@@ -117,7 +117,7 @@ class Statements:
         return results
 
     def _goes_with_others(self, command: Command) -> Callable[[Statement | RaftdocError], bool]:
-        if self._transactions.find(command) is not None:
+        if self._transactions.around(command) is not None:
             return lambda _: False
         return lambda each: isinstance(each, Statement) and each.item is not None
 
@@ -180,7 +180,7 @@ class Statements:
 
     async def change(self, command: Command, collection: str, wanted: Wanted, request: Request) -> Changed:
         """Do one update or deletion; within a transaction, hold it."""
-        transaction = self._transactions.find(command)
+        transaction = self._transactions.around(command)
         if transaction is not None:
             return await self._held.change(transaction, command, collection, wanted)
         if not wanted.multi:

@@ -161,6 +161,19 @@ class Transactions:
         found.check_database(database)
         return found
 
+    def around(self, command: Command) -> Transaction | None:
+        """Return the transaction of a command that is under way; None: the command is of no transaction.
+
+        Raises:
+            CommandRefused: it has ended meanwhile. The command must not go on as if it had come by itself.
+        """
+        if not command.is_in_transaction:
+            return None
+        found = self.find(command)
+        if found is None:
+            raise gone(key_of(command) or "")
+        return found
+
     def find(self, command: Command) -> Transaction | None:
         """Return the transaction of a session, if it has the number that the command names, and is not over."""
         if "autocommit" not in command.body:

@@ -24,6 +24,7 @@ from raftdoc.gateway.pending import FEW
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import LIST_BYTES_MAX
+from raftdoc.node.parser import Parser
 from raftdoc.statemachine.checks import CHECKS_MAX
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
@@ -461,6 +462,27 @@ async def test_a_transaction_that_ends_by_its_time_within_the_commit_is_not_told
         with pytest.raises(OperationFailure) as refused:
             await session.commit_transaction()
         assert refused.value.has_error_label(TRANSIENT)
+
+
+@pytest.mark.parametrize("write", [InsertOne({}), UpdateOne({}, {"$inc": {"qty": 1}}), DeleteOne({})])
+async def test_a_write_is_not_done_by_itself_if_its_transaction_ends_while_it_is_parsed(
+    client: Any, shop: Any, gateway: GatewayServer, monkeypatch: pytest.MonkeyPatch, write: Any
+) -> None:
+    before, run = await shop.stock.find({}).to_list(), Parser.run
+
+    async def run_long(*arguments: Any, **options: Any) -> Any:
+        gateway._dispatcher.transactions.close_old()
+        return await run(*arguments, **options)
+
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await shop.orders.insert_one({"_id": 1}, session=session)
+        monkeypatch.setattr(transactions, "LIFE_S_MAX", -1)
+        monkeypatch.setattr(Parser, "run", run_long)
+        with pytest.raises(OperationFailure) as refused:
+            await shop.stock.bulk_write([write], session=session)
+        assert refused.value.has_error_label(TRANSIENT)
+    assert await shop.stock.find({}).to_list() == before
 
 
 async def test_a_snapshot_session_is_refused_with_what_to_use(client: Any, shop: Any) -> None:

@@ -199,7 +199,7 @@ class Catalog:
         # Not as Python compares them: a schema for 1 is not that for true.
         if found is not None and encode_json(_shown_options(found.options)) == encode_json(wanted):
             return {"ok": 1.0}
-        if found is None and (transaction := self._transactions.find(command)) is not None:
+        if found is None and (transaction := self._transactions.around(command)) is not None:
             transaction.make_later(self.create, command)
             return {"ok": 1.0}
         if found is not None or not await self._make(command, collection, options):
@@ -296,7 +296,7 @@ class Catalog:
         except NotFound:
             found, is_new = [], True
         before = len(found) + 1
-        if (transaction := self._transactions.find(command)) is not None:
+        if (transaction := self._transactions.around(command)) is not None:
             missing = _missing(specifications, found)
             if missing and not is_new:
                 await self._check_empty(command, collection)

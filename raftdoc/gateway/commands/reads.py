@@ -96,7 +96,7 @@ class Reads:
             filter_ = command.variables(self._database.wall_ms()).in_filter(filter_)
         limit = command.integer("limit", 0)
         id = _id_alone(command, filter_)
-        if id is not None and "collation" not in command.body and self._transactions.find(command) is None:
+        if id is not None and "collation" not in command.body and self._transactions.around(command) is None:
             return self._find_by_id(command, collection, id)
         return self._find(command, collection, filter_, limit)
 
@@ -139,7 +139,7 @@ class Reads:
         self, command: Command, database: str, collection: str, request: ReadRequest[Q], work: Callable[[Q], Work[T]]
     ) -> T | None:
         """Return the answer to a query; None: there is no such collection, or no such database."""
-        transaction = self._transactions.find(command)
+        transaction = self._transactions.around(command)
         try:
             with seeing(0 if transaction is None else len(transaction.writes)):
                 return await self._database.run_query(
@@ -171,7 +171,7 @@ class Reads:
             command.request.deadline_ns,
             at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX,
         )
-        transaction = self._transactions.find(command)
+        transaction = self._transactions.around(command)
         if transaction is None:
             return request
         writes, id = transaction.writes, named_id(body.get("filter"))
@@ -243,7 +243,7 @@ class Reads:
             "hint": await self._hints.name(command, collection),
         }
         found = await self._run_pipeline(command, collection, body)
-        if found is None and self._transactions.find(command) is not None:
+        if found is None and self._transactions.around(command) is not None:
             # The collections that it joins may have held writes, and may exist by these only.
             for joined in dict.fromkeys(joined_by(pipeline)):
                 found = await self._run_pipeline(command, joined, {"pipeline": taking_nothing(pipeline)})
