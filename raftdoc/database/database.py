@@ -355,6 +355,11 @@ class Database:
         await self._status.spread(outcome.entry_index, request.deadline_ns)
         return outcome, info
 
+    def home_of(self, database: str) -> GroupId | None:
+        """Return the home group of a database, as this node knows it. A later database of this name has another one."""
+        record = self._directory.database(database)
+        return None if record is None else record.group
+
     def refuse_unfinished(self, database: str) -> None:
         """Refuse the use of a database that is being restored.
 

@@ -23,7 +23,7 @@ from raftdoc.errors import NotFound, RaftdocError, TooLarge
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import Transaction, Transactions, encode_pending, refused_write, seeing
+from raftdoc.gateway.transactions import Transaction, Transactions, encode_pending, overtaken, refused_write, seeing
 from raftdoc.limits import LIST_BYTES_MAX, MIB
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
@@ -115,6 +115,9 @@ class HeldWrites:
             with seeing(before):
                 await self._database.run_query(command.step(), command.database, collection, asked, max_time_ms=None)
         except RaftdocError as error:
+            if isinstance(error, NotFound) and error.what == "database":
+                # It was dropped. The next transaction creates it again.
+                raise overtaken(error) from None
             position = refused_write(error)
             if position is None:
                 raise

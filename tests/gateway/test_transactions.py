@@ -485,6 +485,39 @@ async def test_a_write_is_not_done_by_itself_if_its_transaction_ends_while_it_is
     assert await shop.stock.find({}).to_list() == before
 
 
+@pytest.mark.parametrize("is_created", [False, True])
+async def test_a_transaction_gets_through_after_its_database_was_dropped(client: Any, is_created: bool) -> None:
+    async with client.start_session() as session:
+        for _ in range(2):
+            await client.drop_database("shop")
+            if is_created:
+                await client.shop.stock.insert_one({})
+            async with await session.start_transaction():
+                await client.shop.orders.update_one({"_id": 1}, {"$inc": {"n": 1}}, upsert=True, session=session)
+    assert await client.shop.orders.find({}).to_list() == [{"_id": 1, "n": 1}]
+
+
+@pytest.mark.parametrize("is_created", [False, True])
+async def test_a_function_is_run_again_if_its_database_is_dropped_meanwhile(client: Any, is_created: bool) -> None:
+    run_count = 0
+
+    async def function(session: Any) -> None:
+        nonlocal run_count
+        run_count += 1
+        assert run_count <= 2
+        await client.shop.stock.find_one({}, session=session)
+        if run_count == 1:
+            await client.drop_database("shop")
+        await client.shop.orders.find_one({}, session=session)
+        if run_count == 1 and is_created:
+            await client.shop.orders.insert_one({"_id": 0})
+        await client.shop.orders.insert_one({"_id": run_count}, session=session)
+
+    async with client.start_session() as session:
+        await session.with_transaction(function)
+    assert await client.shop.orders.distinct("_id") == ([0, 2] if is_created else [2])
+
+
 async def test_a_snapshot_session_is_refused_with_what_to_use(client: Any, shop: Any) -> None:
     async with client.start_session(snapshot=True) as session:
         with pytest.raises(OperationFailure, match=r"no snapshot sessions.*in a transaction"):

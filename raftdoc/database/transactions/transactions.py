@@ -89,7 +89,8 @@ class Transactions:
             if kind != CheckKind.SINCE:
                 continue
             owners = {self._places.owner(group) for group, _ in argument}
-            if not owners & {None, database}:
+            # A read of a missing database has no token. Its check fails at apply.
+            if owners and not owners & {None, database}:
                 detail = f"since must come from an answer of database {database}, not of {min(filter(None, owners))}"
                 raise InvalidRequest(detail, pointer=f"/checks/{position}/since")
 

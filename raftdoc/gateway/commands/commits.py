@@ -31,7 +31,7 @@ from raftdoc.gateway.framing import Body
 from raftdoc.gateway.retries import RETENTION_MS, key_of
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions, gone, overtaken
-from raftdoc.ids import CATALOG_GROUP, Index
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import NS_PER_MS
 from raftdoc.statemachine import checks
 from raftdoc.statemachine.outcome import Idempotency
@@ -51,8 +51,8 @@ class Commits:
         self._database = database
         self._settings = settings
         self._transactions = transactions
-        self._followed: dict[str, int] = {}
-        """Until when each database is known to keep its changes."""
+        self._followed: dict[str, tuple[GroupId | None, int]] = {}
+        """By name: the home group of a database, and until when that database is known to keep its changes."""
 
     def rows(self) -> Mapping[str, Row]:
         fields = frozenset({TOKEN})
@@ -66,11 +66,12 @@ class Commits:
 
         It would begin by itself with the first check, but refuse that one.
         """
-        now_ns = self._database.now_ns()
-        if self._followed.get(database, 0) > now_ns:
+        now_ns, home = self._database.now_ns(), self._database.home_of(database)
+        followed, until_ns = self._followed.get(database, (None, 0))
+        if home is not None and home == followed and until_ns > now_ns:
             return
         await in_database(self._database, command, partial(self._follow, command, database, collection), name=database)
-        self._followed[database] = now_ns + FOLLOWED_MS * NS_PER_MS
+        self._followed[database] = self._database.home_of(database), now_ns + FOLLOWED_MS * NS_PER_MS
 
     async def _follow(self, command: Command, database: str, collection: str) -> None:
         long_ago = ((CATALOG_GROUP, Index(0)),)
