@@ -337,14 +337,18 @@ class Attempts:
 
         Its reads may then fit each other as little as the data ever did. One read alone always fits.
 
+        A run is also overtaken if another call with its key was committed meanwhile: it may have met those writes.
+
         Raises:
             TransactionConflict: it had, and there is no time for another run.
         """
         run = transaction.run
         run.is_over = True
-        if not run.checks or run.moment_count < 2:
-            return False
         try:
+            if self._options.idempotency_key is not None and run.moment_count and await self._is_done(run):
+                return True
+            if not run.checks or run.moment_count < 2:
+                return False
             options = run.left().changed({"idempotency_key": None})
             await commit(self._caller, self._database, options, [], list(run.checks.values()))
         except TransactionConflict as conflict:

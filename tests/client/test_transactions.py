@@ -181,6 +181,21 @@ async def test_a_run_that_another_call_with_the_key_forestalled_is_looked_up(the
     assert len(shop.sent) == 1
 
 
+async def test_a_function_that_fails_because_another_call_with_the_key_did_it_all_returns_what_that_one_did() -> None:
+    shop = Remembering({})
+
+    async def sold_out(txn: AsyncTransaction) -> int:
+        shop.decided["k"] = {"outcome": "applied", "answer": {"returned": 5}}
+        await txn["stock"].get("ink")
+        raise LookupError("sold out")
+
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        assert await client["shop"].with_options(idempotency_key="k").transaction(sold_out) == 5
+        with pytest.raises(LookupError):
+            await client["shop"].with_options(idempotency_key="other").transaction(sold_out)
+    assert shop.sent == []
+
+
 async def test_what_a_function_returned_without_a_write_is_kept_under_an_own_key_too() -> None:
     async def look(txn: AsyncTransaction) -> str:
         ink = await txn["stock"].get("ink")
