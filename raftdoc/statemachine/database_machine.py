@@ -82,6 +82,8 @@ SWEEP_PER_ENTRY_MAX: Final = 256
 _WITH_SIZE: Final = frozenset((Op.CREATE_MANY, Op.WRITE_MANY, Op.TRANSACTION, Op.PREPARE, Op.DECIDE))
 """The commands whose number of documents `bulk_size` knows."""
 _OF_MANY_DOCUMENTS: Final = _WITH_SIZE - {Op.CREATE_MANY} | {Op.GUARDED}
+_WITH_OLD: Final = frozenset((Op.PUT, Op.PUT_IF, Op.DELETE))
+"""The commands that end one document, whatever it holds."""
 
 
 class DatabaseMachine:
@@ -213,16 +215,23 @@ class DatabaseMachine:
         """Return the size of a command for the division of entries: its bytes, and those of the document that it
         changes.
 
-        A small change of a large document takes as long as the document. A bulk has an entry of its own.
+        A small change of a large document takes as long as the document. So does its replacement or its deletion, if
+        the change log keeps old documents. A bulk has an entry of its own.
         """
         op, size = command[1], len(command)
         if op in _OF_MANY_DOCUMENTS or (op == Op.CREATE_MANY and self.estimate(command)):
             return max(size, ENTRY_BYTES_MAX)
-        if op != Op.MODIFY or size >= ENTRY_BYTES_MAX:
+        if size >= ENTRY_BYTES_MAX:
             return size
-        fields = Modify(*msgpack.unpackb(command))
-        collection = self._collections.get(fields.collection)
-        stored = None if collection is None else self._engine.get(collection.prefix + fields.step[1])
+        if op == Op.MODIFY:
+            fields = Modify(*msgpack.unpackb(command))
+            name, id_key = fields.collection, fields.step[1]
+        elif self._log is not None and self._log.first_old is not None and op in _WITH_OLD:
+            name, id_key = msgpack.unpackb(command)[3:5]
+        else:
+            return size
+        collection = self._collections.get(name)
+        stored = None if collection is None else self._engine.get(collection.prefix + id_key)
         return size + len(stored or b"")
 
     def estimate(self, command: bytes) -> int:

@@ -112,6 +112,20 @@ def test_a_command_weighs_as_much_as_the_document_that_it_changes(runner: Runner
     assert machine.weight(commands.put("c", "a", b'{"_id":"a"}')) == len(commands.put("c", "a", b'{"_id":"a"}'))
 
 
+def test_a_command_weighs_as_much_as_the_old_document_that_the_change_log_keeps(runner: Runner) -> None:
+    """Else one entry could put 256 of the largest documents into the log, and every replica holds them in memory."""
+    revision = runner.one(commands.put("c", "a", orjson.dumps({"_id": "a", "text": "x" * ENTRY_BYTES_MAX}))).revision
+    short = [
+        commands.delete("c", "a"),
+        commands.put("c", "a", b'{"_id":"a"}'),
+        commands.put("c", "a", b'{"_id":"a"}', if_match=revision),
+    ]
+    runner.one(commands.set_changes(commands.ChangesAction.KEEP, old=False))
+    assert list(map(runner.machine.weight, short)) == list(map(len, short))
+    runner.one(commands.set_changes(commands.ChangesAction.KEEP, old=True))
+    assert min(map(runner.machine.weight, short)) > ENTRY_BYTES_MAX
+
+
 def test_two_patches_do_not_overwrite_each_other(runner: Runner) -> None:
     changed(runner, ChangeKind.MERGE_PATCH, {"m": {"x": 1}, "tags": None})
     changed(runner, ChangeKind.JSON_PATCH, [{"op": "add", "path": "/m/y", "value": 2}])
