@@ -124,6 +124,11 @@ class Cursors:
             self._close(id)
         return killed, [id for id in ids if id not in killed]
 
+    def close_unsent(self, answer: dict[str, Any]) -> None:
+        """Forget the cursor of an answer that cannot be sent: its next batch would leave these documents out."""
+        if "cursor" in answer:
+            self._close(answer["cursor"]["id"])
+
     def close_idle(self) -> None:
         """Forget the cursors that nobody has asked for a batch for long."""
         oldest_ns = self._now_ns() - IDLE_S_MAX * NS_PER_S

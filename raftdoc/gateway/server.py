@@ -241,6 +241,7 @@ class GatewayServer:
         except (BSONError, OverflowError) as error:
             # Values of HTTP clients, as `distinct` finds them, may have what BSON has not: a name with a NUL.
             refusal = CommandRefused(f"the answer cannot be written as BSON: {str(error)[:200]}")
+        self._dispatcher.cursors.close_unsent(body)
         return encode_answer(message, describe(refusal, message.body))
 
     def _operation_time(self) -> Timestamp:

@@ -117,6 +117,19 @@ async def test_an_answer_that_no_driver_would_take_is_an_error_that_says_so(
     assert refused.value.code == 10334
 
 
+async def test_a_cursor_does_not_go_on_behind_a_batch_that_was_refused(
+    orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await orders.insert_many([{"_id": 1}, {"_id": 2, "list": [1] * 5000}, {"_id": 3}])
+    monkeypatch.setattr("raftdoc.gateway.server.MONGO_MESSAGE_BYTES_MAX", 48_000)
+    cursor = (await orders.database.command("find", orders.name, batchSize=1))["cursor"]
+    more = {"getMore": cursor["id"], "collection": orders.name, "batchSize": 1}
+    with pytest.raises(OperationFailure, match="limit of 48000 bytes"):
+        await orders.database.command(more)
+    with pytest.raises(OperationFailure, match="not found"):
+        await orders.database.command(more)
+
+
 async def test_a_change_that_was_made_is_not_told_as_refused(world: World, orders: Any) -> None:
     """The document has a name with a NUL, which an HTTP client has written, and BSON cannot have."""
     await orders.insert_one({"_id": 1})
