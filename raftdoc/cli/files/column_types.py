@@ -21,6 +21,8 @@ NAMES_MAX: Final = 1000
 EXACT_INTEGER_MAX: Final = 2**53
 """Above it a double loses digits."""
 DECIMAL_DIGITS_MAX: Final = 38
+PARQUET_LEVELS_MAX: Final = 100
+"""Of the schema of a file: pyarrow writes a deeper one, but does not read it."""
 
 
 class Kind(NamedTuple):
@@ -95,6 +97,17 @@ def merged(one: Kind, other: Kind) -> Kind:
     for name, kind in other.members:
         members[name] = merged(members.get(name, NULL), kind)
     return Kind(one.name, tuple(members.items())) if len(members) <= NAMES_MAX else JSON
+
+
+def for_parquet(kind: Kind) -> Kind:
+    """Return the type of documents in which the columns that are too deep for Parquet are text."""
+    members = [(name, member if _levels(member) < PARQUET_LEVELS_MAX else JSON) for name, member in kind.members]
+    return kind._replace(members=tuple(members))
+
+
+def _levels(kind: Kind) -> int:
+    """Return the levels that a type takes in the schema of a Parquet file."""
+    return (2 if kind.name == "list" else 1) + max([_levels(member) for _, member in kind.members], default=0)
 
 
 def arrow_type(kind: Kind) -> pyarrow.DataType:

@@ -18,7 +18,17 @@ import orjson
 import zstandard
 
 from raftdoc.cli.files.bad_file import BadFile, Record
-from raftdoc.cli.files.column_types import JSON, NAMES_MAX, NULL, Kind, arrow_type, cell_of, kind_of, merged
+from raftdoc.cli.files.column_types import (
+    JSON,
+    NAMES_MAX,
+    NULL,
+    Kind,
+    arrow_type,
+    cell_of,
+    for_parquet,
+    kind_of,
+    merged,
+)
 from raftdoc.cli.files.json_documents import record_of
 
 if TYPE_CHECKING:
@@ -83,6 +93,7 @@ def write_stored(stored: IO[bytes], kind: Kind, file: IO[bytes]) -> None:
 
     if kind == JSON:
         raise BadFile(f"the documents have more than {NAMES_MAX} fields: choose some with --fields")
+    kind = for_parquet(kind)
     # Readers refuse a table without columns, and every document has an `_id`.
     members = kind.members or (("_id", Kind("text")),)
     schema = pyarrow.schema([(name, arrow_type(member)) for name, member in members])

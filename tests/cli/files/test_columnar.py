@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import decimal
+import json
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +54,14 @@ def test_duckdb_reads_it_in_one_line(tmp_path: Path) -> None:
         ("c", None, None, "pen", None, "[5]"),
     ]
     assert duckdb.sql(f"SELECT sum(price) FROM '{path}'").fetchall() == [(decimal.Decimal("1254.40"),)]
+
+
+@pytest.mark.parametrize(("start", "end", "count"), [('{"a":', "}", 98), ("[", "]", 49)])
+def test_a_column_that_is_too_deep_for_readers_is_text(tmp_path: Path, start: str, end: str, count: int) -> None:
+    deepest = start * count + "1" + end * count
+    deeper = start + deepest + end
+    document = {"_id": 1, "deepest": json.loads(deepest), "deeper": json.loads(deeper)}
+    assert read(wrote(tmp_path / "deep.parquet", [document])) == [document | {"deeper": deeper}]
 
 
 @given(documents=DOCUMENTS_OF_ALL_KINDS)
