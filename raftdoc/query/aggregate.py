@@ -84,6 +84,11 @@ class Pipeline:
         return bool(self.stages) and isinstance(self.stages[0], plain.Documents)
 
     @property
+    def is_short(self) -> bool:
+        """Whether only the stages look into the documents. A longer pipeline does so too, to pause at large ones."""
+        return len(self.stages) <= _SHORT
+
+    @property
     def filter(self) -> Filter | None:
         """The leading `$match`. The caller may omit documents that do not match it."""
         return self.stages[0].filter if self.stages and isinstance(self.stages[0], Match) else None
@@ -114,7 +119,7 @@ class Pipeline:
         # Everything is done with a document before the next one is requested, so the count shows where documents come
         # from.
         flowing: Iterator[Document | None] = eased(documents, context)
-        if len(self.stages) <= _SHORT:
+        if self.is_short:
             return _through(self.stages, flowing, context)
         starts = range(0, len(self.stages), _STAGES_IN_A_SECTION)
         sections = [self.stages[start : start + _STAGES_IN_A_SECTION] for start in starts]

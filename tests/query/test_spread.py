@@ -322,6 +322,12 @@ def test_a_pipeline_with_a_limit_reads_little_more_than_it_needs(numbers: Pair) 
     assert ask(numbers.many, "aggregate", {"pipeline": pipeline}).stats.documents_examined < 250
 
 
+@pytest.mark.parametrize("count", [8, 9, 1000])
+def test_a_pipeline_may_only_skip_and_limit_however_long_it_is(numbers: Pair, count: int) -> None:
+    pipeline = [{"$skip": 1}, *[{"$limit": 3}] * (count - 1)]
+    assert len(numbers.check("aggregate", {"pipeline": pipeline})) == 3
+
+
 @pytest.mark.parametrize("bounds", [[{"$skip": 3}], [{"$limit": 700}], [{"$skip": 3}, {"$limit": 700}]], ids=str)
 @pytest.mark.parametrize("count", [{"$count": "n"}, {"$group": {"_id": 1, "n": {"$sum": 1}}}], ids=str)
 def test_documents_that_are_only_counted_are_not_sent(numbers: Pair, bounds: list[Body], count: Body) -> None:

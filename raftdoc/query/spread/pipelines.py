@@ -298,7 +298,7 @@ def _finish(rest: tuple[Stage, ...], form: str, answers: Answers, context: Conte
     left = _after(rest)
     if form in OF_DOCUMENTS:
         written = (None if row is None else row[1] for row in rows)
-        if all(isinstance(stage, Limit | Skip) for stage in left):
+        if Pipeline(left).is_short and all(isinstance(stage, Limit | Skip) for stage in left):
             # Nothing looks into the documents any more.
             yield from whole_answer(Pipeline(left).run(written, context), lambda: stats, bytes)
             return
