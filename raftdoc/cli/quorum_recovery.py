@@ -8,26 +8,25 @@ A group without any survivor is lost. A database of such groups only is taken ou
 others, its lost groups begin anew on survivors, empty, so that they can agree to the end of the database.
 Whatever only the lost nodes had is gone, acknowledged or not. That is why nothing here runs by itself.
 
-Each survivor is recovered for itself, and each appends to a log of its own length. The survivor whose log was most up
-to date has to win the first election: it has every acknowledged write that is left. So the terms of the new entries are
-that of the last one before them, raised by the next multiple of TERM_BLOCK, and by twice as much. Survivors compare as
-they did before, because each has both entries. Two of them can have an entry of one index and term only if their logs
-are the same up to there; then the new entries are the same, too. Elections go on above all of these terms.
+`recovery_agreement` makes one plan for all survivors from their reports. Several survivors without reports use `plans`:
+each plans by its own log and catalog, and appends to a log of its own length. The terms of the new entries are that of
+the last one before them, raised by the next multiple of TERM_BLOCK, and by twice as much. Survivors compare as they did
+before, because each has both entries. Two of them can have an entry of one index and term only if their logs are the
+same up to there; then the new entries are the same, too. This is not safe if a survivor was down while a group moved or
+a database was dropped: a rewritten log beats one that was not.
 
 A majority of three survivors could elect a leader before the third one has started, which may be the only one with the
 newest writes. So the new configuration is joint. Its second half also has lost nodes, as many as it takes for a
 majority to need all survivors. The first leader leaves it by itself.
-
-A survivor plans by its own log and catalog. If it was down while a group moved or a database was dropped, its plan
-contradicts those of the others. Only the operator sees all plans, so the command asks him to compare them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
+from raftdoc.cli.recovery_reports import FENCE, LIFE_LEVEL, TERM_BLOCK, CatalogReport
 from raftdoc.cli.stopped_node import StoppedNode, configuration_of
 from raftdoc.document.place import spans
 from raftdoc.ids import CATALOG_GROUP, GroupId, Incarnation, Index, NodeId, Term
@@ -43,15 +42,13 @@ from raftdoc.storage.data_directory import DataDirectory
 from raftdoc.storage.log.group_log import GroupLog
 from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
 
-TERM_BLOCK: Final = 1 << 20
-"""More elections than a cluster sees in its life."""
 LOST_MAX: Final = 1 << 28
 """More entries than a group writes while a survivor is behind."""
 ANEW_MAX: Final = 1 << 42
 """The same for a group that begins anew: nobody knows how many lives it had. The revisions of others begin by the time
 (`DatabaseSlice`), and are above this in 2060."""
-LIFE_LEVEL: Final = 2
-"""A database below it has no feeds and no backups, and older nodes may have to read its log."""
+
+Catalog: TypeAlias = CatalogMachine | CatalogReport
 
 
 class GroupPlan(NamedTuple):
@@ -71,6 +68,16 @@ class GroupPlan(NamedTuple):
     """Only of a lost group that begins anew on this node."""
     begins_anew: bool = False
     """The survivors have nothing of the group."""
+    newest: NodeId | None = None
+    """In a plan for all: whose log goes on."""
+    fenced: tuple[NodeId, ...] = ()
+    """In a plan for all: who has to wait for that one."""
+    term: Term = Term(0)
+    """In a plan for all: the highest that a survivor has seen."""
+    end: tuple[Term, Index] | None = None
+    """In this node's share of a plan for all: where its log ends by its report. What follows is replaced."""
+    is_fenced: bool = False
+    """In that share: this node gets a fence instead of the two entries."""
 
 
 def plans(node: StoppedNode, survivors: Sequence[NodeId]) -> Iterator[GroupPlan]:
@@ -109,10 +116,10 @@ def plans(node: StoppedNode, survivors: Sequence[NodeId]) -> Iterator[GroupPlan]
         begins_anew, payload = bool(left) and not voters, b""
         if begins_anew:
             owner = node.catalog.owner_of(report.group)
-            payload = _beginning(owner, report.group) if owner and node.catalog.level >= LIFE_LEVEL else b""
+            payload = beginning(owner, report.group) if owner and node.catalog.level >= LIFE_LEVEL else b""
         # Not by the level of the catalog: survivors may know different ones.
         elif is_rewritten and report.group != CATALOG_GROUP and node.has_reached(report.group, LIFE_LEVEL):
-            payload = commands.batch([commands.begin_life(LOST_MAX)], LIFE_LEVEL)
+            payload = continuation()
         yield GroupPlan(report.group, report.database, voters, left, is_rewritten, payload, begins_anew=begins_anew)
     hosted = {group for group, log in node.log.groups.items() if not log.has_left}
     gone = {record.name for record in lost_databases(node.catalog, survivors)}
@@ -120,41 +127,44 @@ def plans(node: StoppedNode, survivors: Sequence[NodeId]) -> Iterator[GroupPlan]
         record, owner = node.catalog.groups[group], node.catalog.owner_of(group)
         if group in hosted or owner is None:
             continue
-        founders = () if owner.name in gone else _founders(node.catalog, record, survivors)
+        founders = () if owner.name in gone else founders_of(node.catalog, record, survivors)
         replicas = tuple(sorted(record.replicas))
         plan = GroupPlan(group, owner.name, replicas, founders, me in founders, begins_anew=bool(founders))
         if plan.is_rewritten:
-            plan = plan._replace(payload=_beginning(owner, group), incarnation=node.fresh_incarnation(group))
+            plan = plan._replace(payload=beginning(owner, group), incarnation=node.fresh_incarnation(group))
         yield plan
 
 
-def lost_groups(catalog: CatalogMachine, survivors: Iterable[NodeId]) -> list[GroupId]:
+def lost_groups(catalog: Catalog, survivors: Iterable[NodeId]) -> list[GroupId]:
     """Return the groups of databases that no survivor has a replica of."""
     left = set(survivors)
     return [group for group, record in sorted(catalog.groups.items()) if not left & set(record.replicas)]
 
 
-def lost_databases(catalog: CatalogMachine, survivors: Iterable[NodeId]) -> list[DatabaseRecord]:
+def lost_databases(catalog: Catalog, survivors: Iterable[NodeId]) -> list[DatabaseRecord]:
     """Return the databases of which no survivor has anything."""
     lost = set(lost_groups(catalog, survivors))
     return [record for _, record in sorted(catalog.databases.items()) if lost.issuperset((record.group, *record.parts))]
 
 
-def damaged_databases(catalog: CatalogMachine, survivors: Iterable[NodeId]) -> list[DatabaseRecord]:
+def damaged_databases(catalog: Catalog, survivors: Iterable[NodeId]) -> list[DatabaseRecord]:
     """Return the databases that have lost some of their groups, but not all."""
     lost = set(lost_groups(catalog, survivors))
     groups = {name: {record.group, *record.parts} for name, record in catalog.databases.items()}
     return [record for name, record in sorted(catalog.databases.items()) if lost & groups[name] and groups[name] - lost]
 
 
-def correction(catalog: CatalogMachine, survivors: Sequence[NodeId]) -> bytes:
+def correction(
+    catalog: Catalog, survivors: Sequence[NodeId], places: Mapping[GroupId, Sequence[NodeId]] | None = None
+) -> bytes:
     """Return the payload of the entry that takes lost databases out of the catalog, and says where lost groups begin
     anew. Empty: none was lost. A database that has lost groups is not backed up any more.
 
     Nobody could do that later: a group has to agree to its end, and to each move. And no node could be removed that a
-    lost group still lies on.
+    lost group still lies on. `places` says of further groups on which nodes they go on.
     """
     steps: list[bytes] = []
+    places = dict(places or {})
     for database in lost_databases(catalog, survivors):
         steps += commands.drop_database(database.name), commands.forget_database(database.name, database.group)
     lost = set(lost_groups(catalog, survivors))
@@ -163,26 +173,32 @@ def correction(catalog: CatalogMachine, survivors: Sequence[NodeId]) -> bytes:
             # Safety: else the newest backup is soon one without the lost parts, and a restore takes that one.
             steps.append(commands.set_backup(database.name, None))
         for group in sorted(lost.intersection((database.group, *database.parts))):
-            record = catalog.groups[group]
-            steps.append(commands.place_group(group, record.generation, _founders(catalog, record, survivors)))
-            steps.append(commands.settle_group(group, record.generation + 1))
+            places.setdefault(group, founders_of(catalog, catalog.groups[group], survivors))
+    for group, nodes in places.items():
+        generation = catalog.groups[group].generation
+        steps += commands.place_group(group, generation, nodes), commands.settle_group(group, generation + 1)
     return commands.batch(steps, catalog.level) if steps else b""
 
 
-def _hosts(catalog: CatalogMachine, group: GroupId, survivors: Iterable[NodeId]) -> tuple[NodeId, ...]:
+def _hosts(catalog: Catalog, group: GroupId, survivors: Iterable[NodeId]) -> tuple[NodeId, ...]:
     """Return the survivors that can have a replica of a database's group, sorted."""
     record = catalog.groups.get(group)
     return () if record is None else tuple(sorted(set(record.replicas).intersection(survivors)))
 
 
-def _founders(catalog: CatalogMachine, record: GroupRecord, survivors: Sequence[NodeId]) -> tuple[NodeId, ...]:
+def founders_of(catalog: Catalog, record: GroupRecord, survivors: Sequence[NodeId]) -> tuple[NodeId, ...]:
     """Return the survivors that a lost group begins anew on: every survivor has to come to the same."""
     # The catalog places nothing on a node that is joining.
     hosts = [node for node, known in catalog.nodes.items() if node in survivors and known.state in HOSTS]
     return tuple(sorted(hosts)[: record.replica_count])
 
 
-def _beginning(owner: DatabaseRecord, group: GroupId) -> bytes:
+def continuation() -> bytes:
+    """Return the payload of the entry with which a group goes on that may have lost the end of its log."""
+    return commands.batch([commands.begin_life(LOST_MAX)], LIFE_LEVEL)
+
+
+def beginning(owner: DatabaseRecord, group: GroupId) -> bytes:
     """Return the payload of the entry with which a group begins anew: if its database has parts, which it serves."""
     steps = [commands.begin_life(ANEW_MAX)]
     if owner.parts:
@@ -233,15 +249,20 @@ def rewrite(path: Path, todo: Iterable[GroupPlan], correction: bytes = b"") -> N
 def _record(log: SharedLog, plan: GroupPlan, payload: bytes) -> LogRecord:
     # A lost group has no log here. An earlier replica may have left promises, which the new terms are above.
     recovered = log.group(plan.group) or GroupLog(plan.group).recovered()
-    block = (recovered.hard_state.term // TERM_BLOCK + 1) * TERM_BLOCK
-    last_index, last_term = recovered.last_index, recovered.last_term
+    block = (max(recovered.hard_state.term, plan.term) // TERM_BLOCK + 1) * TERM_BLOCK
+    last_term, last_index = plan.end or (recovered.last_term, recovered.last_index)
     configuration = encode_configuration(first_configuration(plan))
     kind = EntryKind.COMMANDS if payload else EntryKind.NOOP
     # Without a time of their own: on every survivor the entries have to be the same.
-    entries = (
+    entries: tuple[Entry, ...] = (
         Entry(Index(last_index + 1), Term(block + last_term), EntryKind.CONFIGURATION, 0, configuration),
         Entry(Index(last_index + 2), Term(2 * block + last_term), kind, 0, payload),
     )
+    if plan.is_fenced:
+        entries = (entries[0]._replace(term=Term(block - 1), payload=encode_configuration(FENCE)),)
+    replaced = entries[0].index if last_index < recovered.last_index else None
     # The last term is below the block, on every survivor.
     hard_state = HardState(Term(3 * block), None, recovered.hard_state.commit)
-    return log_record(plan.group, entries=entries, hard_state=hard_state, incarnation=plan.incarnation)
+    return log_record(
+        plan.group, truncate_from=replaced, entries=entries, hard_state=hard_state, incarnation=plan.incarnation
+    )

@@ -12,8 +12,8 @@ from raftdoc.errors import Fatal
 from raftdoc.ids import CATALOG_GROUP, NodeId
 
 if TYPE_CHECKING:
-    from raftdoc.cli.quorum_recovery import GroupPlan
-    from raftdoc.cli.stopped_node import StoppedNode
+    from raftdoc.cli.quorum_recovery import Catalog, GroupPlan
+    from raftdoc.cli.recovery_reports import Report
 
 DESCRIPTION = """\
 THIS LOSES DATA. Use it only if groups have lost a majority of their nodes for good. As long as a lost
@@ -23,19 +23,20 @@ Data that only the lost nodes had is gone, including acknowledged writes. Writes
 appear. The cluster refuses a lost node that is started again only after the node was removed (step 3).
 
 1. Stop every node that is left, and make sure that no lost node starts again.
-2. On each survivor, with the same list of survivors (without --accept-data-loss it only shows what it would do):
+2. With one survivor (without --accept-data-loss it only shows what it would do):
      raftdoc cluster recover /var/lib/raftdoc/n1 --survivors n1 --accept-data-loss
-   With several survivors, compare what it shows on each before you accept on any.
+   With several, write a report on each, copy all reports to all survivors, and run the second line on each:
+     raftdoc cluster recover /var/lib/raftdoc/n1 --write-report n1.report
+     raftdoc cluster recover /var/lib/raftdoc/n1 --survivors n1,n2 --reports n1.report n2.report --accept-data-loss
 3. Start all survivors: they elect leaders together. Remove every lost node:      raftdoc cluster remove n2
 4. Add new nodes in their place:                     raftdoc serve --node n4 --join URL ...
 
 The command refuses to run while any other node of the cluster answers, and if no quorum is lost. Exit code 0: done.
 1: refused, or only shown. 65, 78: the directory cannot be used.
 """
-COMPARE = """
-Compare the plans of all survivors before you accept one. If they differ about the catalog, about the voters of a group
-or about who continues it, one survivor has missed a change, and can undo newer writes. Leave it out of the list: it is
-the one whose log of group 0 ends first in `raftdoc inspect`."""
+WITHOUT_REPORTS = """
+WARNING: without reports, each survivor plans by what it knows. One that has missed a change can undo newer writes of
+the others. Use --write-report on every survivor, and then --reports: see --help."""
 ASK_TIMEOUT_S = 10.0
 """A node that is only busy must not be taken for a lost one."""
 
@@ -45,8 +46,11 @@ def add_parser(commands: Subparsers) -> None:
         commands, "recover", run, summary="continue after the loss of a quorum; LOSES DATA", description=DESCRIPTION
     )
     parser.add_argument("data", type=Path, metavar="DIR", help="data directory of a survivor; its node must be stopped")
+    task = parser.add_mutually_exclusive_group(required=True)
+    task.add_argument("--survivors", metavar="ID,...", help="every node that is left, this one included")
+    task.add_argument("--write-report", type=Path, metavar="FILE", help="only write what this node has, for --reports")
     parser.add_argument(
-        "--survivors", required=True, metavar="ID,...", help="every node that is left, this one included"
+        "--reports", type=Path, nargs="+", metavar="FILE", help="the report of every survivor, this one included"
     )
     parser.add_argument(
         "--accept-data-loss",
@@ -58,9 +62,11 @@ def add_parser(commands: Subparsers) -> None:
 def run(arguments: argparse.Namespace) -> int:
     from raftdoc.server.crash import exit_code
 
-    survivors = tuple(sorted({NodeId(name.strip()) for name in arguments.survivors.split(",") if name.strip()}))
     try:
-        return _recover(arguments.data, survivors, is_accepted=arguments.accept_data_loss)
+        if arguments.write_report:
+            return _report(arguments.data, arguments.write_report)
+        survivors = tuple(sorted({NodeId(name.strip()) for name in arguments.survivors.split(",") if name.strip()}))
+        return _recover(arguments.data, survivors, arguments.reports or [], is_accepted=arguments.accept_data_loss)
     except Fatal as error:
         complain(f"{error.title}: {error.detail}")
         return exit_code(error)
@@ -69,20 +75,41 @@ def run(arguments: argparse.Namespace) -> int:
         return os.EX_CONFIG
 
 
-def _recover(path: Path, survivors: tuple[NodeId, ...], *, is_accepted: bool) -> int:
-    from raftdoc.cli.quorum_recovery import correction, damaged_databases, lost_databases, plans, rewrite
+def _report(path: Path, file: Path) -> int:
+    from raftdoc.cli.recovery_reports import report_of, write_report
     from raftdoc.cli.stopped_node import open_stopped
 
     with open_stopped(path) as node:
-        me = node.identity.node
-        refusal = _refusal(node, survivors)
-        todo = list(plans(node, survivors))
-        lost = lost_databases(node.catalog, survivors)
-        damaged = damaged_databases(node.catalog, survivors)
-        corrected = correction(node.catalog, survivors)
-    if refusal:
-        complain(*refusal)
+        write_report(file, report_of(node))
+    print(f"{file} is the report of node {node.identity.node}. Copy it to every survivor, and do not start any yet.")
+    return 0
+
+
+def _recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is_accepted: bool) -> int:
+    from raftdoc.cli import quorum_recovery as recovery
+    from raftdoc.cli.recovery_agreement import agree, share_of
+    from raftdoc.cli.recovery_reports import read_report, report_of
+    from raftdoc.cli.stopped_node import open_stopped
+
+    catalog: recovery.Catalog
+    with open_stopped(path) as node:
+        me, own = node.identity.node, report_of(node)
+        reports = {file: read_report(file) for file in files}
+        if refusal := _refusal_of_reports(own, reports, survivors):
+            complain(refusal)
+            return EXIT_BAD_NEWS
+        is_guess = not files and len(survivors) > 1
+        if is_guess:
+            catalog, todo = node.catalog, list(recovery.plans(node, survivors))
+            corrected, changed = recovery.correction(catalog, survivors), [plan for plan in todo if plan.is_rewritten]
+        else:
+            agreement = agree([report for report in reports.values() if report] or [own])
+            todo, catalog, corrected = agreement
+            changed = list(share_of(node, own, agreement))
+    if reasons := _refusal(catalog, me, survivors):
+        complain(*reasons)
         return EXIT_BAD_NEWS
+    lost, damaged = recovery.lost_databases(catalog, survivors), recovery.damaged_databases(catalog, survivors)
     print(_describe(todo))
     for record in damaged:
         print(
@@ -90,9 +117,8 @@ def _recover(path: Path, survivors: tuple[NodeId, ...], *, is_accepted: bool) ->
             "and delete this one. If it has a schedule of backups, that ends. If its home group "
             f"({record.group}) is lost, the documents of its other parts are deleted too: copy this directory first."
         )
-    if len(survivors) > 1 and not is_accepted:
-        print(COMPARE)
-    changed = [plan for plan in todo if plan.is_rewritten]
+    if is_guess:
+        print(WITHOUT_REPORTS)
     if not changed:
         complain(f"there is nothing to recover on node {me}: start the survivors")
         return EXIT_BAD_NEWS
@@ -101,22 +127,47 @@ def _recover(path: Path, survivors: tuple[NodeId, ...], *, is_accepted: bool) ->
             "nothing was changed. Data that only the lost nodes had will be lost. To continue, add --accept-data-loss"
         )
         return EXIT_BAD_NEWS
-    rewrite(path, changed, corrected)
+    recovery.rewrite(path, changed, corrected)
     if lost and any(plan.group == CATALOG_GROUP for plan in changed):
         print(f"\n{', '.join(record.name for record in lost)} will not exist any more: restore from a backup.")
     print(f"\nnode {me} continues with {', '.join(survivors)}. Do the same on every survivor, then start them.")
     return 0
 
 
-def _refusal(node: StoppedNode, survivors: tuple[NodeId, ...]) -> list[str]:
+def _refusal_of_reports(own: Report, reports: dict[Path, Report | None], survivors: tuple[NodeId, ...]) -> str | None:
+    """Return why no plan may be made from these reports, or without any."""
+    if own.node not in survivors:
+        return f"this is the directory of node {own.node}, which is not in the list of survivors"
+    for file, report in reports.items():
+        if report is None:
+            return f"{file} is not a complete report of this release: write it with --write-report, and copy it again"
+        if report.cluster != own.cluster:
+            return f"{file} is a report of cluster {report.cluster}, but this node belongs to {own.cluster}"
+        if report.node == own.node and report != own:
+            return (
+                f"node {own.node} has changed since {file} was written. If it was recovered with these reports, go on "
+                "with the other survivors. Else stop all survivors, write ALL reports again, and recover each with them"
+            )
+    nodes = tuple(sorted(report.node for report in reports.values() if report))
+    if reports and nodes != survivors:
+        return f"each of {', '.join(survivors)} needs one report, but the reports are of {', '.join(nodes)}"
+    if not reports and len(survivors) > 1 and any(log.left_out == 1 for log in own.logs.values()):
+        return (
+            f"node {own.node} was recovered with reports: to do it again, write all reports again, and give --reports"
+        )
+    return None
+
+
+def _refusal(catalog: Catalog, me: NodeId, survivors: tuple[NodeId, ...]) -> list[str]:
     """Return the reasons to refuse; none: the recovery may be done."""
-    known = node.nodes()
+    known = {id_: record.http for id_, record in catalog.nodes.items() if record.state != "removed"}
     strangers = [survivor for survivor in survivors if survivor not in known]
     if strangers:
-        return [f"the catalog of this node does not know {', '.join(strangers)}; it knows {', '.join(sorted(known))}"]
-    if node.identity.node not in survivors:
-        return [f"this is the directory of node {node.identity.node}, which is not in the list of survivors"]
-    living = [id_ for id_, url in sorted(known.items()) if id_ != node.identity.node and _answers(url)]
+        return [
+            f"the catalog does not have {', '.join(strangers)}; it has {', '.join(sorted(known)) or 'no nodes'}",
+            "a node that was removed, or had not joined yet, is no survivor: leave it out",
+        ]
+    living = [id_ for id_, url in sorted(known.items()) if id_ != me and _answers(url)]
     if living:
         return [
             f"node {', '.join(living)} answers: the cluster is not lost, or not stopped",
@@ -153,8 +204,10 @@ def _describe(todo: list[GroupPlan]) -> str:
         elif not plan.survivors and not plan.voters:
             what = "has nothing on this node yet: see the plans of the other survivors"
         elif not plan.survivors:
-            what = "LOST: no survivor has a vote in this group"
+            what = "LOST: no survivor can continue it"
         else:
             what = "is not changed"
+        if plan.fenced and not plan.begins_anew:
+            what += f"; {plan.newest} has the newest log"
         rows.append((plan.group, name, ", ".join(plan.voters), what))
     return table(("GROUP", "DATABASE", "VOTERS", ""), rows)

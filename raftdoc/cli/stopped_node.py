@@ -89,12 +89,8 @@ class StoppedNode:
             yield from entries
             index = entries[-1].index + 1
 
-    def nodes(self) -> dict[NodeId, str]:
-        """Return the URLs of the cluster's nodes, by all that this node's log says of the catalog, committed or not."""
-        return {node: record.http for node, record in self.node_records().items() if record.state != "removed"}
-
     def node_records(self) -> dict[NodeId, NodeRecord]:
-        """Return all nodes that the cluster has or had, as `nodes` knows them."""
+        """Return all nodes that the cluster has or had, by this node's log of the catalog, committed or not."""
         return dict(self.catalog.nodes)
 
     def has_reached(self, group: GroupId, level: int) -> bool:
@@ -152,13 +148,18 @@ class StoppedNode:
     @cached_property
     def catalog(self) -> CatalogMachine:
         """The catalog as a start would bring it about, made in memory."""
+        return self.catalog_at(Index(ENTRIES_REPLAYED_MAX))
+
+    def catalog_at(self, index: Index) -> CatalogMachine:
+        """Return the catalog after the entries up to index, which is not below the applied one."""
         if CATALOG_GROUP not in self.log.groups:
             return self._catalog
         keys = GroupKeys(CATALOG_GROUP, self.log.groups[CATALOG_GROUP].incarnation)
         memory = MemoryEngine()
         memory.write(dict(self._engine.scan(*keys.range())))
         machine = CatalogMachine(memory, keys)
-        machine.apply(list(self.entries(CATALOG_GROUP, Index(machine.applied_index + 1), ENTRIES_REPLAYED_MAX)))
+        applied = machine.applied_index
+        machine.apply(list(self.entries(CATALOG_GROUP, Index(applied + 1), index - applied)))
         return machine
 
     def _database_of(self, group: GroupId) -> str | None:

@@ -11,7 +11,6 @@ from typing import Any, cast
 import pytest
 
 from raftdoc.cli.quorum_recovery import (
-    TERM_BLOCK,
     GroupPlan,
     correction,
     damaged_databases,
@@ -20,6 +19,7 @@ from raftdoc.cli.quorum_recovery import (
     plans,
     rewrite,
 )
+from raftdoc.cli.recovery_reports import TERM_BLOCK
 from raftdoc.cli.stopped_node import describe_entry, open_stopped
 from raftdoc.document.place import spans
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Incarnation, Index, NodeId, StoreId, Term, revision
