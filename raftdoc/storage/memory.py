@@ -125,13 +125,11 @@ class MemoryEngine:
         del self._unflushed[:count]
 
     def crash(self, random: Random) -> None:
-        """Lose a random suffix of what was written since the last flush."""
+        """Lose a random suffix of what was written since the last flush. What is left was on the disk."""
         del self._unflushed[random.randint(0, len(self._unflushed)) :]
+        self.flush()
         self._view = self._flushed.copy()
-        for changes in self._unflushed:
-            self._view.apply(changes)
-        self._unflushed_key_count = sum([len(changes) for changes in self._unflushed])
-        self._unflushed_deletion_count = sum(map(_deletion_count, self._unflushed))
+        self._unflushed_key_count = self._unflushed_deletion_count = 0
 
     def is_full(self) -> bool:
         return False

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
+from random import Random
 
 import pytest
 from hypothesis import given, settings
@@ -215,3 +216,14 @@ def test_both_engines_hold_what_a_dict_holds(
         assert list(engine.scan(start, stop, reverse=True)) == expected[::-1]
         assert [engine.get(key) for key in model] == list(model.values())
     rocks.close()
+
+
+def test_what_has_survived_one_crash_survives_the_next() -> None:
+    engine, random = MemoryEngine(), Random(1)
+    for number in range(100):
+        engine.write({bytes([number]): b""})
+    engine.crash(random)
+    survived = list(engine.scan(*ALL))
+    assert 0 < len(survived) < 100
+    engine.crash(random)
+    assert list(engine.scan(*ALL)) == survived
