@@ -100,7 +100,8 @@ class ReplicaFactory:
         if machine.applied_index > recovered.last_index:
             raise StateCorrupt(
                 f"group {group}: the state was applied up to index {machine.applied_index}, but the log ends at "
-                f"{recovered.last_index}; remove this node's data and replace the node"
+                f"{recovered.last_index}. If log/ or state/ is on a volume of its own, see that the right one is "
+                "mounted; otherwise remove this node's data and replace the node"
             )
         restored = restored_from(self._log, group, recovered, machine.applied_index)
         return self._replica(group, recovered.incarnation, restored, machine, is_new=False)

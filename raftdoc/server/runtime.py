@@ -141,6 +141,7 @@ class Runtime:
             settings, self._directory, self._assembly.database, self._registry, self._assembly.chores
         )
         self._assembly.host_groups()
+        data.mark_parts()
 
     @classmethod
     def open(cls, settings: Settings, *, on_fatal: Callable[[BaseException], None]) -> Runtime:

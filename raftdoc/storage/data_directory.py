@@ -5,12 +5,15 @@
       format.json           {"format": 2}: which layout this is; a newer one is refused
       identity.json         {"cluster", "node", "store", "created_ms"}: whose data this is; never changes
       known_stores.json     {node: store}: which directory each peer had when it was first seen
-      start.json            {"start", "log_segment", "election_timeout_ms", "old_copy"}: the newest start of the node;
-                            the newest segment that its log had; for how long leaders may rely on promises of this
-                            start and those before; why it must not start again
+      start.json            {"start", "log_segment", "marked", "election_timeout_ms", "old_copy"}: the newest start of
+                            the node; the newest segment that its log had; the newest start that the log was marked
+                            with; for how long leaders may rely on promises of this start and those before; why it must
+                            not start again
       known_starts.json     {node: start}: the newest start of each peer
       log/                  segments of the Raft log, and spares
+        owner.json          the identity again, and "start": the newest start that has used this log
       state/                RocksDB
+        owner.json          the identity again
 
 `store` is drawn when the directory is made. It tells a node that lost its data from the one that it was: such a
 node must not vote again under its old name.
@@ -20,6 +23,9 @@ the same. So starts are counted: a peer that knows a later start, or another one
 So has a directory whose log is gone, because its volume is not there or somebody has deleted old `*.log`. Peers cannot
 tell, so the directory remembers how far its log came.
 
+log/ and state/ may be volumes of their own, and the wrong one may be mounted. So each names its owner. Release 0.1.0
+neither writes nor reads these marks: its directories get them at their first start here, and can go back to it.
+
 The format is that of the cluster's level (`raftdoc.levels`): a release opens the formats of all levels that it knows. A
 new directory begins with the lowest, and gets the one of its cluster before anything of that level is written here.
 
@@ -28,12 +34,13 @@ A small file is replaced whole: written beside, synced, renamed, the directory s
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import json
 import os
 import re
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
@@ -61,6 +68,7 @@ PRIVATE: Final = 0o700
 OTHERS: Final = 0o007
 MADE_BY_MKFS: Final = "lost+found"
 """In the root of a new volume, which log/ and state/ may be."""
+OWNER: Final = "owner.json"
 _OCTAL: Final = re.compile(rb"\\([0-3][0-7]{2})")
 
 
@@ -74,7 +82,7 @@ class Identity(NamedTuple):
 class DataDirectory:
     """An open directory. It holds the lock until `close`."""
 
-    def __init__(self, path: Path, lock_fd: int, identity: Identity, *, format: int, is_new: bool) -> None:
+    def __init__(self, path: Path, locks: ExitStack, identity: Identity, *, format: int, is_new: bool) -> None:
         """Use `open`."""
         self.path = path
         self.identity = identity
@@ -84,7 +92,7 @@ class DataDirectory:
         """What is new on disk may be written here from its format on."""
         self.earlier_timeout_ms = 0
         """For how long promises of the starts before the newest one may still hold, if it is known."""
-        self._lock_fd = lock_fd
+        self._locks = locks
         self._start: BootId | None = None
 
     @classmethod
@@ -99,6 +107,7 @@ class DataDirectory:
             DataDirectoryLocked: another process uses it.
             FormatTooNew: a newer version wrote it.
             WrongCluster: it is another cluster's, or another node's.
+            WrongStore: log/ or state/ belongs to another directory.
             StateCorrupt: one of its small files is damaged.
             DiskFailed: it cannot be made, read or written.
         """
@@ -113,20 +122,22 @@ class DataDirectory:
     @classmethod
     def _open(cls, path: Path, cluster: ClusterId, node: NodeId, now_ms: int, random: bytes) -> Self:
         path.mkdir(parents=True, exist_ok=True)
-        lock_fd = _lock(path / "lock")
-        try:
+        with ExitStack() as locks:
+            _lock(locks, path, os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
             format = _read_format(path)
             identity = _read_identity(path)
             is_new = identity is None
             if identity is None:
                 identity = _make(path, cluster, node, now_ms, random)
             _check_identity(path, identity, cluster, node)
+            _check_owners(path, identity)
+            # A copy of a directory whose log/ is a link has a lock of its own, and the same log. A log that is missing
+            # is refused later, and some network file systems lock no directories.
+            with suppress(OSError):
+                _lock(locks, path / "log", os.open(path / "log", os.O_RDONLY | os.O_CLOEXEC))
             _make_private(path / "state")
             _sync_names(path)
-        except BaseException:
-            os.close(lock_fd)
-            raise
-        return cls(path, lock_fd, identity, format=format, is_new=is_new)
+            return cls(path, locks.pop_all(), identity, format=format, is_new=is_new)
 
     @staticmethod
     def identity_at(path: Path) -> Identity:
@@ -170,7 +181,7 @@ class DataDirectory:
             election_timeout_ms: what leaders may rest their leases on, also after the end of this process.
 
         Raises:
-            WrongStore: the cluster has refused this directory as an old copy.
+            WrongStore: the cluster has refused this directory as an old copy, or log/ is an old copy.
             LogCorrupt: the log lacks its newest segments, or all.
             StateCorrupt: the record is damaged.
             DiskFailed: it cannot be written.
@@ -182,8 +193,8 @@ class DataDirectory:
             record = {"start": 0, "log_segment": int(any(self.state_path.glob("*.sst")))}
         if record.get("old_copy"):
             raise WrongStore(f"{self.path} cannot be used any more: {record['old_copy']}")
-        known = record.get("log_segment", 0)
-        if not isinstance(record.get("start"), int) or not isinstance(known, int):
+        known, marked = record.get("log_segment", 0), record.get("marked", 0)
+        if not all(isinstance(number, int) for number in (record.get("start"), known, marked)):
             raise StateCorrupt(f"{path} is damaged: it does not name a start; replace this node")
         start = BootId((number_of_start(record["start"]) + 1) << START_RANDOM_BITS | random)
         try:
@@ -196,15 +207,46 @@ class DataDirectory:
                     "this segment is missing, and it was there before; nothing was changed. If log/ is on a volume of "
                     "its own, mount that, then start the node again; if the file is lost, replace the node",
                 )
+            if self._start_of_log() < marked:
+                # Safety: it may have the newest segment, and lack votes and acknowledged writes at the end of it.
+                raise WrongStore(
+                    f"{self.log_path} is not the log that this node used last: it is an older copy, or lacks its "
+                    f"{OWNER}; nothing was changed. Mount the right volume, or copy all of its files, then start the "
+                    "node again; if that log is lost, replace the node"
+                )
             # Safety: this process may end before the promises of an earlier one do, and then the next must keep them.
             earlier_ms = record.get("election_timeout_ms", 0)
             longest_ms = max(election_timeout_ms, earlier_ms)
-            write_record(path, {"start": start, "log_segment": newest, "election_timeout_ms": longest_ms})
+            write_record(
+                path, {"start": start, "log_segment": newest, "marked": marked, "election_timeout_ms": longest_ms}
+            )
         except OSError as error:
             raise DiskFailed(f"the start of the node cannot be noted in {self.path}: {error}") from error
         self._start = start
         self.earlier_timeout_ms = earlier_ms
         return start
+
+    def mark_parts(self) -> None:
+        """Note in log/ and state/ that this start uses them. Durable on return.
+
+        Call it when the two are known to fit together, and before anything is appended to the log.
+
+        Raises:
+            DiskFailed: it cannot be written.
+        """
+        assert self._start is not None
+        try:
+            if not (self.state_path / OWNER).exists():
+                write_record(self.state_path / OWNER, self.identity._asdict())
+            # Never lower: start.json may be an old copy, and the right one may come back.
+            start = max(self._start, self._start_of_log())
+            write_record(self.log_path / OWNER, {**self.identity._asdict(), "start": start})
+            # Safety: last, so that a crash leaves no log that seems old.
+            self._change_start(marked=start)
+        except OSError as error:
+            # A node has to start with a full volume too. The earlier marks hold.
+            if error.errno != errno.ENOSPC:
+                raise DiskFailed(f"log/ and state/ of {self.path} cannot be marked: {error}") from error
 
     def outlast_promises(self, election_timeout_ms: int) -> None:
         """Have later starts keep the promises of this one alone: those before it are over after `earlier_timeout_ms`.
@@ -277,7 +319,7 @@ class DataDirectory:
 
     def close(self) -> None:
         """Release the lock and the directory."""
-        os.close(self._lock_fd)
+        self._locks.close()
 
     def _change_start(self, **changes: Any) -> None:
         """Change the record of the newest start, if that is still the one of this process."""
@@ -285,6 +327,13 @@ class DataDirectory:
         record = read_record(path) or {}
         if record.get("start") == self._start:
             write_record(path, {**record, **changes})
+
+    def _start_of_log(self) -> int:
+        """Return the newest start that has marked the log, 0 if none has."""
+        start = (read_record(self.log_path / OWNER) or {}).get("start", 0)
+        if not isinstance(start, int):
+            raise StateCorrupt(f"{self.log_path / OWNER} is damaged: it does not name a start; replace this node")
+        return start
 
     def _newest_segment(self) -> int:
         """Return the number of the log's newest segment, 0 if it has none. The name of the segment is durable."""
@@ -351,14 +400,13 @@ def filesystem_of(path: Path, mounts: Path = Path("/proc/self/mountinfo")) -> st
     return found.decode("ascii", "backslashreplace")
 
 
-def _lock(path: Path) -> int:
-    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+def _lock(locks: ExitStack, directory: Path, fd: int) -> None:
+    """Lock the open file that stands for a directory, until `locks` closes it."""
+    locks.callback(os.close, fd)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:
-        os.close(fd)
-        raise DataDirectoryLocked(f"{path.parent} is in use by another process; stop it first") from error
-    return fd
+        raise DataDirectoryLocked(f"{directory} is in use by another process; stop it first") from error
 
 
 def _read_format(path: Path) -> int:
@@ -438,7 +486,27 @@ def _refuse_remains(path: Path) -> None:
     for part in ("log", "state"):
         if (path / part).is_dir() and any(name != MADE_BY_MKFS for name in os.listdir(path / part)):
             raise StateCorrupt(
-                f"{path} has data in {part}/ but no identity.json; restore that file or replace this node"
+                f"{path} has data in {part}/ but no identity.json. Mount the right volumes; if only that file is lost, "
+                f"restore it (state/{OWNER} is a copy, from release 0.2.0 on), or replace this node"
+            )
+
+
+def _check_owners(path: Path, identity: Identity) -> None:
+    """Refuse a log or a state that another directory has marked, or whose volume is not there."""
+    for part in ("log", "state"):
+        if (path / part).is_symlink() and not (path / part).exists():
+            raise DiskFailed(
+                f"{path / part} is a link to {(path / part).readlink()}, which does not exist. Mount that volume, then "
+                "start the node again"
+            )
+        owner = read_record(path / part / OWNER)
+        if owner is not None and owner.get("store") != identity.store:
+            # Safety: with similar indexes, the node would serve these documents and send them to others as a leader.
+            raise WrongStore(
+                f"{path / part} belongs to node {owner.get('node')!r} of cluster {owner.get('cluster')!r} with store "
+                f"{owner.get('store')}, but identity.json names node {identity.node!r} of cluster {identity.cluster!r} "
+                f"with store {identity.store}; nothing was changed. Mount the right volume, then start the node again; "
+                "if it is lost, replace the node"
             )
 
 

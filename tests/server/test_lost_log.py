@@ -24,6 +24,7 @@ async def test_a_node_whose_log_is_gone_after_its_first_run_changes_nothing_and_
     node = Runtime.open(settings, on_fatal=fail)
     await node.start()
     await node.close()
+    assert {path.parent.name for path in data.glob("*/owner.json")} == {"log", "state"}
     # As if the volume of the log were not mounted.
     (data / "log").rename(tmp_path / "volume")
     (data / "log").mkdir()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -268,6 +269,82 @@ def test_a_process_that_hung_does_not_retire_the_directory_of_the_one_that_follo
     hung.retire("n1 has started since")
     assert number_of_start(later.begin_start(3)) == 3
     later.close()
+
+
+def start(path: Path) -> None:
+    """Do to a directory what a start of its node does."""
+    directory = open_directory(path)
+    try:
+        directory.begin_start(1)
+        directory.mark_parts()
+    finally:
+        directory.close()
+
+
+def mount(volume: Path, place: Path) -> None:
+    if place.is_symlink():
+        place.unlink()
+    else:
+        shutil.rmtree(place)
+    place.symlink_to(volume)
+
+
+@pytest.mark.parametrize("part", ["log", "state"])
+def test_a_part_of_another_directory_is_refused_although_the_names_are_the_same(tmp_path: Path, part: str) -> None:
+    start(tmp_path / "a")
+    start(tmp_path / "b")
+    shutil.copytree(tmp_path / "a" / part, tmp_path / "own")
+    mount(tmp_path / "b" / part, tmp_path / "a" / part)
+    with pytest.raises(WrongStore, match=f"a/{part} belongs to node 'n1' of cluster 'c1' with store"):
+        start(tmp_path / "a")
+    mount(tmp_path / "nothing", tmp_path / "a" / part)
+    with pytest.raises(DiskFailed, match="nothing, which does not exist"):
+        start(tmp_path / "a")
+    mount(tmp_path / "own", tmp_path / "a" / part)
+    start(tmp_path / "a")
+    start(tmp_path / "b")
+
+
+def test_an_older_copy_of_the_log_is_refused_until_the_right_one_is_back(tmp_path: Path) -> None:
+    data = tmp_path / "n1"
+    start(data)
+    for volume in ("old", "new"):
+        shutil.copytree(data / "log", tmp_path / volume)
+    mount(tmp_path / "new", data / "log")
+    start(data)
+    mount(tmp_path / "old", data / "log")
+    with pytest.raises(WrongStore, match="it is an older copy"):
+        start(data)
+    mount(tmp_path / "new", data / "log")
+    start(data)
+
+
+def test_a_start_that_ends_before_or_between_its_marks_does_not_hinder_the_next(tmp_path: Path) -> None:
+    for _ in range(2):
+        directory = open_directory(tmp_path)
+        directory.begin_start(1)
+        before = (tmp_path / "start.json").read_bytes()
+        directory.close()
+        start(tmp_path)
+        (tmp_path / "start.json").write_bytes(before)
+    start(tmp_path)
+
+
+def test_a_log_whose_volume_is_full_does_not_hinder_a_start(tmp_path: Path) -> None:
+    start(tmp_path)
+    (tmp_path / "log" / "owner.new").symlink_to("/dev/full")
+    start(tmp_path)
+    start(tmp_path)
+
+
+def test_a_copy_that_links_to_the_log_of_a_running_node_is_refused(tmp_path: Path) -> None:
+    running = open_directory(tmp_path / "n1")
+    shutil.copytree(tmp_path / "n1", tmp_path / "copy")
+    mount(running.log_path, tmp_path / "copy" / "log")
+    with pytest.raises(DataDirectoryLocked, match="copy/log is in use"):
+        open_directory(tmp_path / "copy")
+    running.close()
+    open_directory(tmp_path / "copy").close()
 
 
 def test_a_record_is_replaced_whole_and_nothing_stays_beside_it(tmp_path: Path) -> None:
