@@ -34,7 +34,7 @@ class HistoryDiffers(Fatal):
 
 class DiskFailed(Fatal):
     code = "disk_failed"
-    title = "A write to the disk failed"
+    title = "The disk cannot be read or written"
 
 
 class WrongCluster(Fatal):

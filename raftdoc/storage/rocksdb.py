@@ -96,6 +96,13 @@ class _Translated:
         if kind is Exception or isinstance(error, OSError):
             raise self.translate(str(error)) from error
 
+    def failed_once(self) -> DiskFailed:
+        """Return the error for a scan that ended early where its witness can read on: the files are not damaged."""
+        return DiskFailed(
+            f"the state in {self._directory}: a read failed, and succeeded when it was repeated. Check the disk, then "
+            "start the node again"
+        )
+
     def translate(self, text: str) -> Exception:
         if "Write stall" in text or text.startswith(("Result incomplete", "Incomplete")):
             return EngineBusy(text)
@@ -279,7 +286,7 @@ class RocksEngine:
             if witness.valid() and witness.key() == key:
                 witness.next()
             if witness.valid() and witness.key() < stop:
-                raise self._translated.translate(f"a scan ended before {witness.key()!r}")
+                raise self._translated.failed_once()
             witness.status()
 
     def _scan_reverse(
@@ -296,7 +303,7 @@ class RocksEngine:
             if witness.valid() and witness.key() == key:
                 witness.prev()
             if witness.valid() and witness.key() >= start:
-                raise self._translated.translate(f"a reverse scan ended before {witness.key()!r}")
+                raise self._translated.failed_once()
             witness.status()
 
     def delete_range(self, start: bytes, stop: bytes) -> None:

@@ -8,7 +8,9 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from errno import ENOSPC
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -170,6 +172,26 @@ def test_a_flipped_bit_is_an_error_for_a_scan_in_either_direction_and_never_a_sh
     for reverse in (False, True):
         with pytest.raises(StateCorrupt, match="damaged"):
             list(engine.scan(*ALL, reverse=reverse))
+    engine.close()
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_read_that_fails_once_in_a_scan_is_a_failure_of_the_disk(tmp_path: Path, reverse: bool) -> None:
+    filled(tmp_path)
+    (table,) = table_files(tmp_path)
+    engine = small_rocks(tmp_path)
+    flip(table, table.stat().st_size // 2)
+    readable_count = 0
+    with suppress(StateCorrupt):
+        for _ in engine.scan(*ALL, reverse=reverse):
+            readable_count += 1
+    scan = engine.scan(*ALL, reverse=reverse)
+    # With the last item, the binding has tried the next block already.
+    assert len(list(islice(scan, readable_count))) < 5000
+    flip(table, table.stat().st_size // 2)
+    with pytest.raises(DiskFailed, match="succeeded when it was repeated"):
+        next(scan)
+    assert len(list(engine.scan(*ALL, reverse=reverse))) == 5000
     engine.close()
 
 
