@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from raftdoc.cli.stopped_node import StoppedNode
 
 DESCRIPTION = """\
-Reads the log and the state of one node as a start would, and changes nothing. The node must be stopped.
+Reads the log and the state of one node as a start would, and changes nothing. The node must be stopped. Its
+volume may be mounted read-only.
 
   raftdoc inspect raftdoc-data/n1                               the log, and every group
   raftdoc inspect raftdoc-data/n1 --entries 1 --first 40        the log entries of group 1 from index 40 on

@@ -61,7 +61,7 @@ class StoppedNode:
 
     def __init__(self, identity: Identity, files: DirectoryFiles, engine: Engine) -> None:
         self.identity = identity
-        self.log: Recovered = recover(files)
+        self.log: Recovered = recover(files, read_only=True)
         self._frames = FrameReader(files)
         self._engine = engine
         self._catalog = self._catalog_machine()
@@ -185,8 +185,7 @@ def open_stopped(path: Path) -> Iterator[StoppedNode]:
         FormatTooNew, LogCorrupt, StateCorrupt: as at a start of the node.
         NotADirectoryError: this is no data directory of a node.
     """
-    identity = DataDirectory.identity_at(path)
-    directory = DataDirectory.open(path, cluster=identity.cluster, node=identity.node)
+    directory = DataDirectory.open_to_read(path)
     try:
         stopped = StoppedNode(
             directory.identity, DirectoryFiles(directory.log_path), RocksEngine(directory.state_path, read_only=True)

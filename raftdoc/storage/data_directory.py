@@ -123,7 +123,7 @@ class DataDirectory:
     def _open(cls, path: Path, cluster: ClusterId, node: NodeId, now_ms: int, random: bytes) -> Self:
         path.mkdir(parents=True, exist_ok=True)
         with ExitStack() as locks:
-            _lock(locks, path, os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
+            _lock(locks, path, os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), fcntl.LOCK_EX)
             format = _read_format(path)
             identity = _read_identity(path)
             is_new = identity is None
@@ -131,13 +131,28 @@ class DataDirectory:
                 identity = _make(path, cluster, node, now_ms, random)
             _check_identity(path, identity, cluster, node)
             _check_owners(path, identity)
-            # A copy of a directory whose log/ is a link has a lock of its own, and the same log. A log that is missing
-            # is refused later, and some network file systems lock no directories.
-            with suppress(OSError):
-                _lock(locks, path / "log", os.open(path / "log", os.O_RDONLY | os.O_CLOEXEC))
+            _lock_log(locks, path, fcntl.LOCK_EX)
             _make_private(path / "state")
             _sync_names(path)
             return cls(path, locks.pop_all(), identity, format=format, is_new=is_new)
+
+    @classmethod
+    def open_to_read(cls, path: Path) -> Self:
+        """Lock the directory of a stopped node without any write: its volume may be read-only.
+
+        Raises:
+            DataDirectoryLocked, FormatTooNew, WrongStore, StateCorrupt, DiskFailed: as `open` does.
+            OSError: it cannot be read, or is no data directory of a node.
+        """
+        identity = cls.identity_at(path)
+        with ExitStack() as locks:
+            # Without that file, no node runs here.
+            with suppress(FileNotFoundError):
+                _lock(locks, path, os.open(path / "lock", os.O_RDONLY | os.O_CLOEXEC), fcntl.LOCK_SH)
+            format = _read_format(path)
+            _check_owners(path, identity)
+            _lock_log(locks, path, fcntl.LOCK_SH)
+            return cls(path, locks.pop_all(), identity, format=format, is_new=False)
 
     @staticmethod
     def identity_at(path: Path) -> Identity:
@@ -400,13 +415,20 @@ def filesystem_of(path: Path, mounts: Path = Path("/proc/self/mountinfo")) -> st
     return found.decode("ascii", "backslashreplace")
 
 
-def _lock(locks: ExitStack, directory: Path, fd: int) -> None:
+def _lock(locks: ExitStack, directory: Path, fd: int, kind: int) -> None:
     """Lock the open file that stands for a directory, until `locks` closes it."""
     locks.callback(os.close, fd)
     try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(fd, kind | fcntl.LOCK_NB)
     except BlockingIOError as error:
         raise DataDirectoryLocked(f"{directory} is in use by another process; stop it first") from error
+
+
+def _lock_log(locks: ExitStack, path: Path, kind: int) -> None:
+    """Lock log/ too: if that is a link, a copy of the directory has a lock of its own, and the same log."""
+    # A log that is missing is refused later, and some network file systems lock no directories.
+    with suppress(OSError):
+        _lock(locks, path / "log", os.open(path / "log", os.O_RDONLY | os.O_CLOEXEC), kind)
 
 
 def _read_format(path: Path) -> int:

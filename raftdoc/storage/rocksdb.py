@@ -22,8 +22,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import TracebackType
 from typing import Any, Final, Self
 
@@ -67,6 +69,8 @@ UNFLUSHED_DELETIONS: Final = ("rocksdb.num-deletes-active-mem-table", "rocksdb.n
 
 OS_ERROR: Final = re.compile(r"\(os error \d+\)")
 """How the binding tells of files that it reads and writes beside RocksDB."""
+BINDING_FILE: Final = "rocksdict-config.json"
+"""The binding writes it whenever it opens a database, also only to read."""
 
 _GAUGES: Final = {
     "block_cache_bytes": "rocksdb.block-cache-usage",
@@ -222,10 +226,18 @@ class RocksEngine:
         options.set_block_based_table_factory(_table_options(block_cache_bytes))
         options.create_if_missing(not read_only)
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
+        self._links: TemporaryDirectory[str] | None = None
+        # Without `column_families` the binding opens what is there with the options that it finds beside it, and
+        # these have no cache and no filters.
+        open_at = partial(Rdict, options=options, column_families={"default": options}, access_type=access)
         with self._translated:
-            # Without `column_families` the binding opens what is there with the options that it finds beside it, and
-            # these have no cache and no filters.
-            self._db = Rdict(str(directory), options, column_families={"default": options}, access_type=access)
+            try:
+                self._db = open_at(str(directory))
+            except OSError:
+                if not read_only:
+                    raise
+                self._links = _links_to(directory)
+                self._db = open_at(self._links.name)
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[assignment, method-assign]  # a property, whatever the stub says
         self._write_options.no_slowdown = True
@@ -384,6 +396,17 @@ class RocksEngine:
         """Flushes, as far as there is space; what is not flushed is in the log."""
         with suppress(DiskFull), self._translated:
             self._db.close()
+        if self._links is not None:
+            self._links.cleanup()
+
+
+def _links_to(directory: Path) -> TemporaryDirectory[str]:
+    """Return a directory in which the binding can write its own file, with links to those of the database."""
+    names = [path.name for path in directory.iterdir() if path.name != BINDING_FILE]
+    links = TemporaryDirectory(prefix="raftdoc-state-")
+    for name in names:
+        Path(links.name, name).symlink_to(directory.absolute() / name)
+    return links
 
 
 def _options(write_buffer_bytes: int, write_buffers_max: int, open_files_max: int) -> Options:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -12,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from raftdoc.cli.stopped_node import open_stopped
 from raftdoc.client.control import call
 from raftdoc.ids import GroupId
 from raftdoc.storage.keyspace import KeyKind, group_range, parse_head
@@ -73,6 +75,17 @@ def test_log_and_groups_are_shown_and_nothing_is_changed(data: Path) -> None:
     group = next(line for line in ended.stdout.splitlines() if " shop " in line)
     assert group.split()[-2:] == ["1", "20"], ended.stdout
     assert contents(data) == before
+
+
+def test_neither_the_log_nor_the_lock_is_written(data: Path) -> None:
+    """The volume may be read-only, or about to fail."""
+    (data / "lock").unlink()
+    files = [data, *(data / "log").iterdir()]
+    for path in files:
+        os.utime(path, (1, 1))
+    with open_stopped(data) as node:
+        assert node.groups()
+    assert {path.stat().st_mtime for path in files} == {1}
 
 
 def test_entries_of_a_group_are_shown_with_their_commands(data: Path) -> None:

@@ -310,6 +310,18 @@ def test_it_can_be_read_without_being_changed(tmp_path: Path) -> None:
     assert {path.name: path.read_bytes() for path in table_files(tmp_path / "state")} == before
 
 
+def test_it_can_be_read_where_the_binding_cannot_write_its_file(tmp_path: Path) -> None:
+    filled(tmp_path)
+    # As on a volume that is read-only, but also for root.
+    (tmp_path / "rocksdict-config.json").unlink()
+    (tmp_path / "rocksdict-config.json").mkdir()
+    before = sorted(tmp_path.iterdir())
+    engine = RocksEngine(tmp_path, read_only=True)
+    assert len(list(engine.scan(*ALL))) == 5000
+    engine.close()
+    assert sorted(tmp_path.iterdir()) == before
+
+
 def test_interleaved_scans_and_gets_of_one_snapshot_do_not_disturb_each_other(tmp_path: Path) -> None:
     engine = small_rocks(tmp_path / "state")
     engine.write({b"k%03d" % number: b"%d" % number for number in range(100)})

@@ -58,8 +58,11 @@ class Recovered:
     """The number of entries in the last segment, live or not."""
 
 
-def recover(files: LogFiles) -> Recovered:
-    """Read the log.
+def recover(files: LogFiles, *, read_only: bool = False) -> Recovered:
+    """Read the log, and make what was read durable.
+
+    Args:
+        read_only: write and sync nothing. Nothing may be appended to a log that was read in this way.
 
     Raises:
         LogCorrupt: something durable is damaged or missing; the error names file and offset.
@@ -72,12 +75,13 @@ def recover(files: LogFiles) -> Recovered:
     _check_gaps(files, sequences)
     # A process that was killed between the rename of a segment and the sync of the directory has left a name that is
     # only in the page cache. Whatever is written under this name from now on is acknowledged.
-    files.sync_names()
+    if not read_only:
+        files.sync_names()
     recovered.first_segment, recovered.last_segment = sequences[0], sequences[-1]
     spans: list[tuple[GroupId, Span]] = []
     for sequence in sequences[:-1]:
         spans += _SegmentScan(files, sequence).sealed()
-    _SegmentScan(files, sequences[-1]).last(recovered, spans)
+    _SegmentScan(files, sequences[-1]).last(recovered, spans, read_only=read_only)
     return recovered
 
 
@@ -113,7 +117,7 @@ class _SegmentScan:
         finally:
             self._file.close()
 
-    def last(self, recovered: Recovered, spans: list[tuple[GroupId, Span]]) -> None:
+    def last(self, recovered: Recovered, spans: list[tuple[GroupId, Span]], *, read_only: bool) -> None:
         """Complete recovered with the last segment, given the places of the entries in those before it."""
         try:
             header = recovered.last_header = self._read_header()
@@ -130,7 +134,8 @@ class _SegmentScan:
                 self._place(recovered.groups, spans)
                 durable_offset, stop = self._scan(header, recovered), recovered.stop
             self._check_complete(recovered.groups)
-            self._write_again(durable_offset, stop)
+            if not read_only:
+                self._write_again(durable_offset, stop)
         finally:
             self._file.close()
 
