@@ -283,7 +283,10 @@ class Connection(asyncio.Protocol):
         if message.method == "HEAD":
             body = b""
         self._held += f"{self._host.heads.of(status)}{fields}\r\n".encode() + body
-        if is_last or self._waiting:
+        if is_last:
+            held, self._held = self._held, b""
+            self._write(held, is_last=True)
+        elif self._waiting:
             # Whether a client that sends ahead reads its answers is known only after they are written.
             self.flush()
         else:
@@ -295,6 +298,19 @@ class Connection(asyncio.Protocol):
         if self._transport is not None and self._held:
             held, self._held = self._held, b""
             self._transport.write(held)
+
+    def _write(self, data: bytes, *, is_last: bool) -> None:
+        """Write a part of an answer. `is_last`: the connection ends with this answer."""
+        transport = self._transport
+        assert transport is not None
+        if not (is_last and self.has_tls):
+            transport.write(data)
+            return
+        # TLS hands one write on to the buffer of the socket, however long it is, and does not count it any more. It
+        # keeps the next byte until that buffer has room: only so `_drained` tells that the client is behind.
+        transport.set_write_buffer_limits(high=1)
+        transport.write(memoryview(data)[:-1])
+        transport.write(data[-1:])
 
     async def stream(
         self, call: Call, status: int, fields: str, pieces: AsyncIterator[bytes], length: int | None
@@ -320,7 +336,8 @@ class Connection(asyncio.Protocol):
                 if self._transport is None:
                     return
                 if piece:
-                    self._transport.write(head + (b"%x\r\n%b\r\n" % (len(piece), piece) if is_chunked else piece))
+                    head += b"%x\r\n%b\r\n" % (len(piece), piece) if is_chunked else piece
+                    self._write(head, is_last=is_last)
                     head = b""
                 # The transport has what the client has not taken yet.
                 del piece
@@ -405,6 +422,10 @@ class Connection(asyncio.Protocol):
         self._is_over = self._is_deaf = True
         self._waiting.clear()
         self._fault = None
+        if self.has_tls and self._drained is not None:
+            # Safety: `linger_s` after its close, TLS drops what the client has not taken.
+            self._drained.add_done_callback(lambda _: transport.close())
+            return
         if self._has_eof or self.has_tls or not has_unread:
             # With TLS it goes on reading by itself, until the client has closed its side too.
             transport.close()

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import ssl
 
 import pytest
 
-from raftdoc.api.connection import Connection
+from raftdoc.api.connection import WRITE_BUFFER_BYTES_MAX, Connection
 from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.database.requests import Request
 from raftdoc.statemachine.outcome import StoredDocument
@@ -15,7 +17,7 @@ from raftdoc.telemetry.metrics import Registry
 from .conftest import SMALL, Api
 from .fake_backend import FakeBackend
 from .requests import DOCS, Connect, database, put, until
-from .wire import Wire, request_bytes
+from .wire import TIMEOUT_S, Wire, request_bytes
 
 
 @pytest.fixture(params=[False, True], ids=["http", "https"])
@@ -64,6 +66,26 @@ async def test_a_stream_without_chunks_that_breaks_off_does_not_end_like_a_whole
     server.dispatcher.cancel()
     with pytest.raises(ConnectionResetError):
         await wire.rest()
+
+
+@pytest.mark.parametrize("settings", [HttpSettings(linger_s_max=0.001)])
+@pytest.mark.parametrize("media", ["application/json", "application/x-ndjson"])
+async def test_the_last_answer_may_take_longer_than_the_lingering(
+    server: HttpServer, backend: FakeBackend, client_tls: ssl.SSLContext | None, media: str
+) -> None:
+    await backend.create_collection(Request(0), await database(backend), "orders", {})
+    large = StoredDocument(1, 1, b'{"_id":"0","a":"' + b"x" * 8_000_000 + b'"}')
+    backend.written["shop"].collections["orders"].documents[b"0"] = large
+
+    def fetch() -> bytes:
+        # Not a `Wire`: uvloop drops what it has not decrypted when the other side closes.
+        plain = socket.create_connection(("127.0.0.1", server.port), TIMEOUT_S)
+        with plain if client_tls is None else client_tls.wrap_socket(plain, server_hostname="127.0.0.1") as client:
+            client.sendall(request_bytes("GET", DOCS, Accept=media, Connection="close"))
+            return b"".join(iter(lambda: client.recv(1 << 16), b""))
+
+    # The last buffer of the socket has only the time of the lingering, which is next to nothing here.
+    assert len(await asyncio.to_thread(fetch)) > 8_000_000 - WRITE_BUFFER_BYTES_MAX
 
 
 async def test_connection_close_is_obeyed(wire: Wire) -> None:
