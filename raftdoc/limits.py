@@ -290,7 +290,8 @@ ANSWER_PIECES_IN_FLIGHT: Final = 4
 ANSWERS_IN_FLIGHT_MAX_PEER: Final = 8
 """Long answers that are sent to one peer at a time: with their pieces, an eighth of its queue."""
 ANSWERS_BYTES_MAX: Final = 256 * MIB
-"""Of the long answers of other nodes that a node puts together, and of those that it has for others, each."""
+"""Of the long answers of other nodes that a node puts together, and of those that it has for others, each. One batch
+of a feed alone may be longer: it has a whole entry."""
 
 # The log on disk --------------------------------------------------------------------------------
 LOG_SEGMENT_BYTES: Final = 16 * MIB

@@ -20,8 +20,10 @@ from raftdoc.database.feeds.feeds import Since
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.tail import Tail
 from raftdoc.database.feeds.token import Reached, encode_token
+from raftdoc.database.files.turns import delete
 from raftdoc.errors import Compacted, DatabaseReplaced, DeadlineExceeded, InvalidRequest, NotFound, UpgradeUnfinished
 from raftdoc.ids import NodeId
+from raftdoc.limits import MIB
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.change_log import end_of
 from raftdoc.statemachine.commands import ChangesAction, set_changes
@@ -126,6 +128,20 @@ async def test_a_node_without_a_replica_asks_one_that_has_it() -> None:
         waiting = asyncio.ensure_future(feed.next(node))
         await put(world, node, "a", {"n": 3})
         assert shown(await waiting) == [("leave", "a")]
+
+
+async def test_an_entry_of_any_size_comes_through_a_node_without_a_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.database.calls.caller.ANSWERS_BYTES_MAX", 300_000)
+    async with World(4) as world:
+        await with_shop(world)
+        (node,) = set(world.ids) - set(world.processes[NodeId("n1")].directory.database("shop").replicas)
+        for id in "abcd":
+            await put(world, node, id, {"text": "x" * 100_000})
+        feed = Feed(world, Subject("orders", with_old=True))
+        await feed.next(node, 0)
+        writes = [delete("orders", id) for id in "abcd"]
+        await world.database(node).commit_transaction(world.request(), "shop", [], writes, bytes_max=MIB)
+        assert shown(await feed.next(node)) == [("delete", id) for id in "abcd"]
 
 
 async def test_a_replica_that_is_behind_waits_and_does_not_go_back() -> None:

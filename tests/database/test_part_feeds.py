@@ -165,6 +165,27 @@ async def test_changes_of_a_transaction_over_parts_carry_its_name(world: World) 
     assert [event.over_groups for event in await feed.next("n2")] == [b""]
 
 
+async def test_a_feed_goes_on_if_the_batches_of_all_parts_are_too_long_together(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for side in ("caller", "answerer"):
+        monkeypatch.setattr(f"raftdoc.database.calls.{side}.ANSWERS_BYTES_MAX", 400_000)
+    async with World(5) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 4})
+        start = Feed(world)
+        await start.next("n1", 0)
+        ids = {part_of(place_of(id_key(id)), 4): id for id in IDS}.values()
+        for id in ids:
+            body = orjson.dumps({"_id": id, "text": "x" * 300_000})
+            await database.put_document(world.request(), "shop", "orders", id, body, if_match=None, if_none_match=False)
+        for node in world.ids:
+            feed, events = Feed(world, since=start.since), []
+            while len(events) < len(ids):
+                events += await feed.next(node)
+            assert sorted(shown(events)) == [("insert", id) for id in sorted(ids)]
+
+
 async def test_a_feed_goes_on_when_a_node_is_lost(world: World) -> None:
     feed, seen = Feed(world), list[int]()
     await feed.next("n2", 0)

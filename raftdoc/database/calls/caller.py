@@ -159,7 +159,9 @@ class Caller:
         incoming = waiting.incoming
         if len(message.data) < message.total_bytes and not waiting.reserved_bytes:
             # Safety: the answer to a write says whether it was done, so it is never refused.
-            if self._byte_count + message.total_bytes > ANSWERS_BYTES_MAX and not waiting.is_write:
+            # A feed cannot ask for less than an entry, so its answer may have any length if it is the only one.
+            is_needed = waiting.is_write or (waiting.is_patient and not self._byte_count)
+            if self._byte_count + message.total_bytes > ANSWERS_BYTES_MAX and not is_needed:
                 waiting.fail(OverBudget("too many long answers of other nodes are arriving"))
                 return
             waiting.reserved_bytes = message.total_bytes

@@ -25,7 +25,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.together import together
 from raftdoc.document.place import spans
-from raftdoc.errors import DatabaseReplaced, InvalidRequest, RaftdocError
+from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.statemachine.catalog_machine import DatabaseRecord
@@ -164,7 +164,12 @@ class PartFeeds:
                 refusals.append(error)
                 return Told(b"", Batch((), each), missing=(group,))
 
-        told = await together(map(ask, groups, scopes, since))
+        try:
+            told = await together(map(ask, groups, scopes, since))
+        except OverBudget:
+            # Batches that are too long together would be so each time. Nodes take any one alone.
+            refusals.clear()
+            told = [await work for work in map(ask, groups, scopes, since)]
         if len(refusals) == len(groups):
             # It is this node that hears of nobody: another one may know more.
             raise refusals[0]
