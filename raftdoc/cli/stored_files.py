@@ -46,8 +46,8 @@ TIMEOUT_S: Final = 60.0
 PIECE_BYTES: Final = 1024 * 1024
 LEFT_OUT_SHOWN: Final = 5
 MIB: Final = 1024 * 1024
-PART_ENDING: Final = re.compile(r"\.[0-9a-f]{32}\.part\Z")
-"""Of a file that `_fetch` has not completed: it names the version."""
+PART_ENDING: Final = re.compile(r"\.[0-9a-f]{32}\.raftdoc\.part\Z")
+"""Of a file that `_fetch` has not completed: it names the version. Other programs have parts with such numbers too."""
 T = TypeVar("T")
 
 DESCRIPTION = """\
@@ -304,7 +304,7 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
     from raftdoc.cli.files.bad_file import BadFile
     from raftdoc.cli.files.outputs import beside, keep_permissions, open_alone
 
-    part = beside(path, f".{info.revision.strip(chr(34))}.part")
+    part = beside(path, f".{info.revision.strip(chr(34))}.raftdoc.part")
     try:
         opened = open_alone(part)
     except BadFile as error:

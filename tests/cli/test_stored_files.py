@@ -47,7 +47,7 @@ def test_one_file_there_and_back(raftdoc_cluster: LocalCluster, shop: Database, 
     # A part of the version that is there now is taken as it is.
     info = shop.file_info("a/b.png")
     assert info is not None
-    (tmp_path / f"b.png.{info.revision.strip(chr(34))}.part").write_bytes(CONTENT[:400_000])
+    (tmp_path / f"b.png.{info.revision.strip(chr(34))}.raftdoc.part").write_bytes(CONTENT[:400_000])
     assert files(raftdoc_cluster, "get", "a/b.png", cwd=tmp_path).returncode == 0
     assert (tmp_path / "b.png").read_bytes() == CONTENT
     assert sorted(os.listdir(tmp_path)) == ["b.png", "ink.png"]
@@ -108,7 +108,7 @@ def test_two_commands_never_write_one_file(tmp_path: Path) -> None:
 
     def download(name: str, *, start: int, revision: str) -> Iterator[bytes]:
         yield b"abc"
-        with pytest.raises(CannotRun, match=r"another command is writing .*a\.1\.part"):
+        with pytest.raises(CannotRun, match=r"another command is writing .*a\.1\.raftdoc\.part"):
             _fetch(database, info, tmp_path / "a", lambda at: None)
         yield b"def"
 
@@ -222,7 +222,7 @@ def test_a_name_that_no_stored_file_can_have_does_not_keep_the_others_away(
 def test_what_has_come_of_an_earlier_version_is_deleted_when_the_file_is_there(
     tmp_path: Path, is_recursive: bool
 ) -> None:
-    old, busy, of_other = f"a.{'0' * 32}.part", f"a.{'2' * 32}.part", f"b.{'0' * 32}.part"
+    old, busy, of_other = (f"{name}.{digit * 32}.raftdoc.part" for name, digit in ("a0", "a2", "b0"))
     for name in (old, of_other, "a.1.part"):
         (tmp_path / name).touch()
     arguments = argparse.Namespace(name="" if is_recursive else "a", target=str(tmp_path), recursive=is_recursive)
@@ -231,7 +231,14 @@ def test_what_has_come_of_an_earlier_version_is_deleted_when_the_file_is_there(
     assert set(os.listdir(tmp_path)) == {"a", "a.1.part", busy, of_other}
 
 
+def test_a_part_of_another_program_stays(tmp_path: Path) -> None:
+    other = tmp_path / f"a.{'0' * 32}.part"
+    other.touch()
+    assert _get_folder(fake("a"), "", tmp_path) == 0
+    assert other.exists()
+
+
 def test_a_stored_file_with_the_name_of_a_part_stays(tmp_path: Path) -> None:
-    names = ["a", f"a.{'0' * 32}.part"]
+    names = ["a", f"a.{'0' * 32}.raftdoc.part"]
     assert _get_folder(fake(*names), "", tmp_path) == 0
     assert sorted(os.listdir(tmp_path)) == names
