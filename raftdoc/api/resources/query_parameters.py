@@ -64,8 +64,14 @@ def _object_or(name: str, text: str, read: Callable[[list[str]], dict[str, int]]
 
 
 def _is_array_or_string(text: str) -> bool:
-    """Return whether a text is written as JSON. A name such as `[kg]` is not."""
-    return text.lstrip().removeprefix("[").lstrip().startswith(('"', "{", "["))
+    """Return whether a text is written as JSON. A name such as `[kg]` or `"Size" in cm` is not."""
+    if not text.lstrip().removeprefix("[").lstrip().startswith(('"', "{", "[")):
+        return False
+    try:
+        _json("", f"[{text}]")
+    except MalformedJson:
+        return False
+    return True
 
 
 def _sort(parts: list[str]) -> dict[str, int]:
