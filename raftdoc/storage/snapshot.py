@@ -18,15 +18,15 @@ import msgpack
 import zstandard
 from xxhash import xxh3_64_intdigest
 
-from raftdoc.limits import COMMAND_BYTES_MAX, KIB, SNAPSHOT_CHUNK_BYTES
+from raftdoc.limits import SNAPSHOT_CHUNK_BYTES
 from raftdoc.storage.engine import Changes, EngineSnapshot
 from raftdoc.storage.keyspace import GroupKeys
 
 SCOPE_BYTES: Final = 8
 """Group and incarnation: where a state lies, not what it is."""
 CHUNK_PAIRS_MAX: Final = 1000
-CHUNK_BYTES_MAX: Final = SNAPSHOT_CHUNK_BYTES + COMMAND_BYTES_MAX + 64 * KIB
-"""No chunk unpacks to more: one pair may be as large as a command."""
+HEAD_BYTES_MAX: Final = 5
+"""What msgpack puts before an array, a key or a value."""
 COMPRESSION_LEVEL: Final = 1
 
 
@@ -108,8 +108,13 @@ class ChunkWriter:
         return {scope + key: value for key, value in zip(parts, parts, strict=True)}
 
     def _unpack(self, chunk: Chunk) -> tuple[bytes, ...]:
+        # No fixed bound: a pair can be larger than a command, as a change with its old document is.
+        bytes_max = chunk.raw_bytes + HEAD_BYTES_MAX * (2 * chunk.pair_count + 1)
         try:
-            packed = self._decompressor.decompress(chunk.data, max_output_size=CHUNK_BYTES_MAX)
+            # zstandard takes as much memory as the frame says, and refuses one that does not say it.
+            if zstandard.frame_content_size(chunk.data) > bytes_max:
+                raise ChunkDamaged(f"the chunk unpacks to more than its {bytes_max} bytes")
+            packed = self._decompressor.decompress(chunk.data)
         except zstandard.ZstdError as error:
             raise ChunkDamaged(str(error)) from None
         if xxh3_64_intdigest(packed) != chunk.checksum:

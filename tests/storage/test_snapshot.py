@@ -96,12 +96,14 @@ def damaged(chunk: Chunk) -> dict[str, Chunk]:
         "cut": chunk._replace(data=chunk.data[:-5]),
         "empty": chunk._replace(data=b""),
         "no frame": chunk._replace(data=b"nothing of zstandard's"),
+        # The header of a frame that says it has 2**60 bytes.
+        "size": chunk._replace(data=chunk.data[:4] + b"\xe0" + (1 << 60).to_bytes(8, "little") + chunk.data[7:]),
         "checksum": chunk._replace(checksum=chunk.checksum ^ 1),
         "count": chunk._replace(pair_count=chunk.pair_count - 1),
     }
 
 
-@pytest.mark.parametrize("how", ["flipped", "cut", "empty", "no frame", "checksum", "count"])
+@pytest.mark.parametrize("how", ["flipped", "cut", "empty", "no frame", "size", "checksum", "count"])
 def test_damaged_chunk_is_told(engine: Engine, how: str) -> None:
     fill(engine, 100)
     (chunk,) = chunks_of(ChunkReader(engine.snapshot(), LIVE))
