@@ -79,7 +79,7 @@ async def test_list_takes_a_query_as_parameters(shop: Api) -> None:
     assert page["documents"] == [{"qty": 0, "tags": ["t0"]}]
 
 
-@pytest.mark.parametrize("name", ['"Size" in cm', "[[a]]", "[{a}]", "[1]"])
+@pytest.mark.parametrize("name", ['"a"', '"Size" in cm', "[[a]]", "[{a}]", "[1]"])
 async def test_a_name_that_only_begins_like_json_is_a_name(shop: Api, name: str) -> None:
     await shop("PUT", f"{C}/docs/a", {name: 1, "other": 2})
     page = (await shop("GET", f"{C}/docs?fields={quote(name)}&sort={quote(name)}")).json()
@@ -100,8 +100,6 @@ async def test_a_name_that_only_begins_like_json_is_a_name(shop: Api, name: str)
         ("fields=", "invalid_request"),
         ("fields=[%22a%22,%22b%22]", "invalid_request"),
         ("sort=[{%22a%22:%22desc%22}]", "invalid_request"),
-        ("sort=%22a%22", "invalid_request"),
-        ("fields=%22a%22,%22b%22", "invalid_request"),
     ],
 )
 async def test_parameter_that_is_wrong_is_a_400(shop: Api, query: str, code: str) -> None:

@@ -49,11 +49,11 @@ def _object_or(name: str, text: str, read: Callable[[list[str]], dict[str, int]]
 
     Raises:
         InvalidRequest: a name is empty, or stands there twice: one of the two would be passed over. Or the parameter
-            is a JSON array or string.
+            is a JSON array of names.
     """
     if text.lstrip().startswith("{"):
         return _json(name, text)
-    if _is_array_or_string(text):
+    if _is_array(text):
         # Its brackets and quotes would become part of the names, and no document has such fields.
         raise InvalidRequest(f"{name} must be names with commas between them, or a JSON object, not {shown(text)}")
     parts = text.split(",")
@@ -63,15 +63,13 @@ def _object_or(name: str, text: str, read: Callable[[list[str]], dict[str, int]]
     return names
 
 
-def _is_array_or_string(text: str) -> bool:
-    """Return whether a text is written as JSON. A name such as `[kg]` or `"Size" in cm` is not."""
-    if not text.lstrip().removeprefix("[").lstrip().startswith(('"', "{", "[")):
-        return False
+def _is_array(text: str) -> bool:
+    """Return whether a text is a JSON array of names, or of their pairs or objects. A name such as `[kg]` is not."""
     try:
-        _json("", f"[{text}]")
+        value = _json("", text) if text.lstrip().startswith("[") else []
     except MalformedJson:
         return False
-    return True
+    return any(isinstance(element, str | list | dict) for element in value)
 
 
 def _sort(parts: list[str]) -> dict[str, int]:
