@@ -270,11 +270,20 @@ def _labels(error: RaftdocError, command: Body) -> list[str]:
     labels = [*getattr(error, "labels", ())]
     # What a transaction has done before its commit is nothing; all else is remembered under its number.
     is_held = command.get("autocommit") is False and "commitTransaction" not in command
+    is_nothing_done = error.outcome == "not_applied" and not _has_several_writes(command)
     if error.retryable and "txnNumber" in command:
         labels.append(TRANSIENT if is_held else "RetryableWriteError")
+        # These errors speak of this attempt only. An earlier one, whose answer was lost, may be done.
+        if isinstance(error, Unavailable | DiskFull) and not is_held:
+            if "commitTransaction" in command:
+                # pymongo adds this label by itself only for the numbers that it knows.
+                labels.append("UnknownTransactionCommitResult")
+            elif is_nothing_done:
+                # A driver then reports the error of the attempt before.
+                labels.append("NoWritesPerformed")
     if isinstance(error, OverBudget):
         labels.append("SystemOverloadedError")
-        is_safe = "txnNumber" in command or (error.outcome == "not_applied" and not _has_several_writes(command))
+        is_safe = "txnNumber" in command or is_nothing_done
         # Safety: the error has ended the transaction. Another node would begin it again with this command alone.
         if is_safe and not is_held:
             labels.append("RetryableError")

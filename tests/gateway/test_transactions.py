@@ -18,6 +18,7 @@ from pymongo.errors import BulkWriteError, ClientBulkWriteException, DuplicateKe
 from world import World
 
 from raftdoc.access.grants import parse_grants
+from raftdoc.errors import DiskFull, OutcomeUnknown, OverBudget, RaftdocError
 from raftdoc.gateway import transactions
 from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.pending import FEW
@@ -632,6 +633,45 @@ async def test_a_late_command_does_not_end_the_next_transaction_of_its_session(
     assert (await wire.command(**first(1))).get("code") == 251
     assert (await wire.command("admin", commitTransaction=1, **numbered(2)))["ok"]
     assert await shop.orders.distinct("_id") == [2]
+
+
+def lose_the_first_answer(monkeypatch: pytest.MonkeyPatch, world: World, method: str, then: list[RaftdocError]) -> None:
+    """Have a call of the database done, but end without an answer. The next ones meet these errors."""
+    database = world.database("n1")
+    call, errors = getattr(database, method), [OutcomeUnknown("the leader has changed"), *then]
+
+    async def troubled(*arguments: Any, **options: Any) -> Any:
+        if not errors:
+            return await call(*arguments, **options)
+        if errors[0].outcome == "unknown":
+            await call(*arguments, **options)
+        raise errors.pop(0)
+
+    monkeypatch.setattr(database, method, troubled)
+
+
+@pytest.mark.parametrize("error", [DiskFull, OverBudget])
+async def test_a_commit_that_was_done_is_asked_for_again_if_its_retries_are_refused(
+    world: World, client: Any, shop: Any, monkeypatch: pytest.MonkeyPatch, error: type[RaftdocError]
+) -> None:
+    async def function(session: Any) -> None:
+        await shop.orders.insert_one({}, session=session)
+        lose_the_first_answer(monkeypatch, world, "commit_transaction", [error("not now"), error("not now")])
+
+    async with client.start_session() as session:
+        await session.with_transaction(function)
+    assert await shop.orders.count_documents({}) == 1
+
+
+@pytest.mark.parametrize("error", [DiskFull, OverBudget])
+async def test_a_write_that_was_done_does_not_end_with_the_refusal_of_its_retry(
+    world: World, shop: Any, monkeypatch: pytest.MonkeyPatch, error: type[RaftdocError]
+) -> None:
+    lose_the_first_answer(monkeypatch, world, "change_documents", [error("not now"), error("not now")])
+    with pytest.raises(OperationFailure) as failed:
+        await shop.stock.find_one_and_update({"_id": "ink"}, {"$inc": {"qty": 1}})
+    assert failed.value.code == 89
+    assert await shop.stock.count_documents({"qty": 4}) == 1
 
 
 async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_many(client: Any, shop: Any) -> None:
