@@ -65,6 +65,8 @@ class Transaction:
     """By collection, as far as it was asked for."""
     made: list[tuple[Handler, Body]] = field(default_factory=list)
     """Commands that make collections and indexes, and what does them in front of the writes."""
+    is_sealed: bool = False
+    """Its commit has begun, and may be done. A later write would be left out, and a later error would deny it."""
     is_committed: bool = False
     failure: str = ""
     """The error that has ended it; empty: none has, or one after which it may be begun again."""
@@ -79,9 +81,9 @@ class Transaction:
         """Refuse what comes after the end of the transaction.
 
         Raises:
-            CommandRefused: it is committed, forgotten, or ended by an error.
+            CommandRefused: its commit has begun, or it is forgotten, or ended by an error.
         """
-        if self.is_over or self.is_committed:
+        if self.is_over or self.is_sealed:
             raise gone(self.key)
         self.check_not_failed()
 

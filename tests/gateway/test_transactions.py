@@ -674,6 +674,21 @@ async def test_a_write_that_was_done_does_not_end_with_the_refusal_of_its_retry(
     assert await shop.stock.count_documents({"qty": 4}) == 1
 
 
+async def test_a_write_is_refused_behind_a_commit_whose_outcome_is_unknown(
+    world: World, wires: tuple[Wire, Wire], shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The program has not waited for it. The next attempt at the commit gets the outcome of the first, without it."""
+    wire, _ = wires
+    commit = {"commitTransaction": 1, **numbered(1)}
+    sale = {"q": {"_id": "ink"}, "u": {"$inc": {"qty": -1}}}
+    assert (await wire.command(update="stock", updates=[sale], startTransaction=True, **numbered(1)))["n"] == 1
+    lose_the_first_answer(monkeypatch, world, "commit_transaction", [])
+    assert (await wire.command("admin", **commit))["code"] == 89
+    assert (await wire.command(insert="orders", documents=[{"_id": 2}], **numbered(1))).get("code") == 251
+    assert (await wire.command("admin", **commit))["ok"]
+    assert (await shop.stock.distinct("qty"), await shop.orders.distinct("_id")) == ([2, 5], [])
+
+
 async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_many(client: Any, shop: Any) -> None:
     length = 1_000_000
     await shop.scans.insert_many([{"image": "x" * length} for _ in range(LIST_BYTES_MAX // length + 2)])

@@ -88,6 +88,7 @@ class Commits:
         if transaction is None:
             return await self._recover(command)
         transaction.check_not_failed()
+        transaction.is_sealed = True
         await self._make(command, transaction)
         if transaction.is_over:
             # That took so long that its writes were forgotten.
