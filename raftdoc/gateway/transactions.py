@@ -233,7 +233,12 @@ class Transactions:
     def _begin(self, session: tuple[str, str], begun: Transaction) -> Transaction:
         self._forget(session)
         if len(self._known) >= TRANSACTIONS_MAX:
-            raise OverBudget("too many transactions are open")
+            # The oldest that has ended makes room. The database still knows its commit.
+            ended = (name for name, each in self._known.items() if each.is_over or each.is_committed or each.failure)
+            oldest = next(ended, None)
+            if oldest is None:
+                raise OverBudget("too many transactions are open")
+            self._forget(oldest)
         self._known[session] = begun
         return begun
 

@@ -689,6 +689,20 @@ async def test_a_write_is_refused_behind_a_commit_whose_outcome_is_unknown(
     assert (await shop.stock.distinct("qty"), await shop.orders.distinct("_id")) == ([2, 5], [])
 
 
+@pytest.mark.parametrize("end", ["commitTransaction", "abortTransaction"])
+async def test_only_open_transactions_keep_another_one_from_beginning(
+    wires: tuple[Wire, Wire], monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    wire, _ = wires
+    monkeypatch.setattr(transactions, "TRANSACTIONS_MAX", 1)
+    other = first(2) | {"lsid": {"id": bson.Binary(UUID(int=8).bytes, 4)}}
+    assert (await wire.command(**first(1)))["ok"]
+    assert (await wire.command(**other))["code"] == 462
+    assert (await wire.command("admin", **{end: 1}, **numbered(1)))["ok"]
+    assert (await wire.command(**other))["ok"]
+    assert (await wire.command("admin", commitTransaction=1, **numbered(1)))["ok"] == (end == "commitTransaction")
+
+
 async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_many(client: Any, shop: Any) -> None:
     length = 1_000_000
     await shop.scans.insert_many([{"image": "x" * length} for _ in range(LIST_BYTES_MAX // length + 2)])
