@@ -73,6 +73,8 @@ class Session:
     """The address that the client came to."""
     certificate: str = ""
     """The user whom the verified certificate of the connection names; empty without a certificate."""
+    driver: str = ""
+    """The name that the driver has given in its first hello."""
     caller: Caller | None = None
     """None: nobody has logged in."""
     login: Login | None = None

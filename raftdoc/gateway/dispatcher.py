@@ -211,6 +211,7 @@ class Dispatcher:
             try:
                 if command.body.get("startTransaction"):
                     await self._commits.prepare(command, *place)
+                    await self._commits.claim(command, transaction)
                 answer = await settled(row.handle(command))
                 # If it has ended meanwhile, the command may not have seen its writes.
                 transaction.check_open()

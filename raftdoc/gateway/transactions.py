@@ -65,6 +65,8 @@ class Transaction:
     """By collection, as far as it was asked for."""
     made: list[tuple[Handler, Body]] = field(default_factory=list)
     """Commands that make collections and indexes, and what does them in front of the writes."""
+    is_claimed: bool = False
+    """The database knows that it is on this node."""
     is_sealed: bool = False
     """Its commit has begun, and may be done. A later write would be left out, and a later error would deny it."""
     is_committed: bool = False

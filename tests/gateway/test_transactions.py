@@ -703,6 +703,25 @@ async def test_only_open_transactions_keep_another_one_from_beginning(
     assert (await wire.command("admin", commitTransaction=1, **numbered(1)))["ok"] == (end == "commitTransaction")
 
 
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_a_transaction_that_began_on_two_nodes_is_committed_by_neither(
+    world: World, wires: tuple[Wire, Wire], client: Any, shop: Any, parts: int
+) -> None:
+    """The driver for Node.js does this with `Promise.all`, if a load balancer spreads its connections."""
+    await renew(world, client, parts)
+    one, other = wires
+    for wire in wires:
+        await wire.command(hello=1, client={"driver": {"name": "nodejs|Mongoose"}})
+    assert (await one.command(**first(1)))["ok"]
+    assert (await other.command(**first(2))).get("errorLabels") == [TRANSIENT]
+    for wire in wires:
+        assert (await wire.command("admin", commitTransaction=1, **numbered(1)))["errorLabels"] == [TRANSIENT]
+    for id in (3, 4):
+        assert (await other.command(**first(id, number=2)))["ok"]
+    assert (await other.command("admin", commitTransaction=1, **numbered(2)))["ok"]
+    assert await shop.orders.distinct("_id") == [3, 4]
+
+
 async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_many(client: Any, shop: Any) -> None:
     length = 1_000_000
     await shop.scans.insert_many([{"image": "x" * length} for _ in range(LIST_BYTES_MAX // length + 2)])

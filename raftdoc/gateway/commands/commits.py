@@ -27,10 +27,11 @@ from raftdoc.errors import (
 )
 from raftdoc.gateway.command import Command, Row, settled
 from raftdoc.gateway.databases import in_database
+from raftdoc.gateway.failures import NO_SUCH_TRANSACTION, TRANSIENT, CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.retries import RETENTION_MS, key_of
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import Transaction, Transactions, gone, overtaken
+from raftdoc.gateway.transactions import LIFE_S_MAX, Transaction, Transactions, gone, overtaken
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import NS_PER_MS
 from raftdoc.statemachine import checks
@@ -41,6 +42,10 @@ FOLLOWED_MS: Final = 3600 * 1000
 COMMIT: Final = b"commit"
 BURN: Final = b"burn"
 """What is done under the key of a commit: the commit itself, and what takes its place when it is lost."""
+BEGINS_SEVERAL_TIMES: Final = frozenset({"nodejs"})
+"""Drivers that send `startTransaction` with every command until they have an answer."""
+CLAIMED_MS: Final = 2 * LIFE_S_MAX * 1000
+"""Longer than a node keeps a transaction."""
 TOKEN: Final = "recoveryToken"
 ASKED_AT_ONCE: Final = 64
 """Databases that are asked for a commit at the same time."""
@@ -82,6 +87,38 @@ class Commits:
             )
         except TransactionConflict:
             return
+
+    async def claim(self, command: Command, transaction: Transaction) -> None:
+        """Make this node the only one that has a transaction, if its driver may begin it on another one too.
+
+        Safety: each node would acknowledge its share of the writes, and the commit would do only one share. Nothing in
+        the commit tells of the other node. A claim costs an entry of the log, so other drivers do without it.
+
+        Raises:
+            CommandRefused: another node has it. Now neither can commit it.
+        """
+        if transaction.is_claimed or command.session.driver not in BEGINS_SEVERAL_TIMES:
+            return
+        request, database = command.step(), transaction.database
+        if request.caller is not None and not request.caller.rights.sees(database):
+            # A bulkWrite is refused only later. Its sender must leave nothing in this database.
+            return
+        owner = Fingerprint([f"{self._database.node}:{transaction.started_ns}".encode()], request.caller)
+        request.idempotency = Idempotency(f"{transaction.key}:node", owner.digest(), CLAIMED_MS)
+        try:
+            await self._database.commit_transaction(
+                request, database, [], [], bytes_max=self._settings.document_bytes_max, answer=None
+            )
+        except NotFound as error:
+            raise overtaken(error) from None
+        except KeyReused:
+            await self._was_done(command, database, transaction.key)
+            detail = (
+                "the first commands of the transaction have reached two nodes: name the nodes in the URI instead of a "
+                "load balancer, or let the first command return before the next one is sent"
+            )
+            raise CommandRefused(detail, NO_SUCH_TRANSACTION, labels=(TRANSIENT,)) from None
+        transaction.is_claimed = True
 
     async def commit(self, command: Command) -> Body:
         transaction = self._transactions.find(command)

@@ -117,6 +117,10 @@ class Greetings:
         return self._set.role()
 
     async def hello(self, command: Command) -> Body:
+        match command.body:
+            case {"client": {"driver": {"name": str(driver)}}}:
+                # What is built on a driver appends its own name.
+                command.session.driver = driver.partition("|")[0]
         role = await self._role(command)
         answer: Body = {
             # Clients believe either name: only one is given.
