@@ -6,6 +6,7 @@ any node, and any token that was ever given is taken back.
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
@@ -16,6 +17,7 @@ from bson.timestamp import Timestamp
 from raftdoc.access.grants import Verb
 from raftdoc.access.rights import is_written_alike
 from raftdoc.database.access.permits import filter_of, require_whole
+from raftdoc.database.calls.route import ELSEWHERE
 from raftdoc.database.database import Database
 from raftdoc.database.feeds.batches import Event, Told
 from raftdoc.database.feeds.feeds import Since
@@ -30,6 +32,7 @@ from raftdoc.gateway.differences import difference
 from raftdoc.gateway.failures import HISTORY_LOST, INVALID_TOKEN, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.values import NUL, bson_of
 from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.limits import NS_PER_MS
 from raftdoc.query.aggregate import Pipeline, parse_pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
@@ -38,6 +41,8 @@ STAGE: Final = "$changeStream"
 TOKEN_DATA: Final = "_data"
 AWAIT_MS: Final = 1000
 """How long a client waits for the next change, if it does not say."""
+LEADER_PAUSE_MS: Final = 200
+"""Before the first command of a stream looks for a leader again."""
 OPTIONS: Final = frozenset(
     {
         "fullDocument",
@@ -127,14 +132,27 @@ class ChangeStream:
         is_last = self._is_over and not self._left
         return Batch(documents, is_last, more={"postBatchResumeToken": self._token})
 
+    async def _ask(self, command: Command, wait_ms: int) -> Told:
+        """Return what comes next in the feed.
+
+        A node that has lost the leader says so to a getMore, and the driver resumes the stream on any node. The first
+        command waits for a leader instead: after its error, the stream would end.
+        """
+        request, is_first = command.request, command.name != "getMore"
+        while True:
+            request.asks_once = not is_first
+            try:
+                return await self._database.follow(request, self._name, self._scope, self._since, wait_ms=wait_ms)
+            except (Compacted, DatabaseReplaced) as error:
+                raise CommandRefused(error.detail, HISTORY_LOST) from None
+            except ELSEWHERE:
+                # A feed over parts does not wait by itself.
+                if not is_first or self._database.now_ns() + LEADER_PAUSE_MS * NS_PER_MS >= request.deadline_ns:
+                    raise
+            await asyncio.sleep(LEADER_PAUSE_MS / 1000)
+
     async def _follow(self, command: Command, wait_ms: int) -> None:
-        # A node that has lost the leader says so, and the driver resumes the stream on any node. The first command
-        # waits for a leader instead: after its error, the stream would end.
-        command.request.asks_once = command.name == "getMore"
-        try:
-            told = await self._database.follow(command.request, self._name, self._scope, self._since, wait_ms=wait_ms)
-        except (Compacted, DatabaseReplaced) as error:
-            raise CommandRefused(error.detail, HISTORY_LOST) from None
+        told = await self._ask(command, wait_ms)
         for event in map(_as_seen, told.batch.events):
             token = self._token_of(told, event.reached)
             if event.operation in OPERATIONS:

@@ -258,3 +258,28 @@ async def test_a_stream_on_a_node_that_has_lost_the_leader_is_told_to_resume(
     answer = await asyncio.wait_for(asking, 10)
     assert (answer["codeName"], answer["errorLabels"]) == ("HostUnreachable", ["ResumableChangeStreamError"])
     await wire.close()
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_stream_that_is_resumed_waits_for_a_leader_as_long_as_it_may(
+    gateway: GatewayServer, world: World, monkeypatch: pytest.MonkeyPatch, parts: int
+) -> None:
+    """A driver resumes a stream once. If that is refused, the stream ends."""
+    refusals_left = 1000
+
+    def check_contact(*_: object) -> None:
+        nonlocal refusals_left
+        refusals_left -= 1
+        if refusals_left >= 0:
+            raise NoLeader("this node has lost the leader")
+
+    await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+    wire = await Wire.open(gateway.port)
+    opened = await wire.command(aggregate="orders", pipeline=[{"$changeStream": {}}], cursor={})
+    pipeline = [{"$changeStream": {"resumeAfter": opened["cursor"]["postBatchResumeToken"]}}]
+    monkeypatch.setattr(Feeds, "_check_contact", check_contact)
+    late = await wire.command(aggregate="orders", pipeline=pipeline, cursor={}, maxTimeMS=20)
+    refusals_left = parts + 1
+    resumed = await wire.command(aggregate="orders", pipeline=pipeline, cursor={})
+    assert (late["ok"], resumed["ok"]) == (0, 1), resumed
+    await wire.close()
