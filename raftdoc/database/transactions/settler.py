@@ -8,7 +8,8 @@ new leader can continue.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final, TypeVar
 
 from raftdoc.database.transactions.coordinator import Ask
@@ -36,9 +37,9 @@ async def settle(
     old_ms = time_ms - LEFT_AFTER_MS
     if group == home:
         decided = [(id, groups) for id, groups in left.decided() if deadline_ms(id) - TRANSACTION_MS < old_ms]
-        await _by_turns([_finish(ask, home, id, groups, deadline_ns) for id, groups in decided])
+        await _by_turns([partial(_finish, ask, home, id, groups, deadline_ns) for id, groups in decided])
     else:
-        await _by_turns([_resolve(ask, group, home, id, deadline_ns) for id in left.prepared(old_ms)])
+        await _by_turns([partial(_resolve, ask, group, home, id, deadline_ns) for id in left.prepared(old_ms)])
 
 
 async def _resolve(ask: Ask, group: GroupId, home: GroupId, id: bytes, deadline_ns: int) -> None:
@@ -56,13 +57,13 @@ async def _finish(ask: Ask, home: GroupId, id: bytes, groups: Sequence[GroupId],
         await ask(home, command, deadline_ns)
 
 
-async def _by_turns(work: Sequence[Awaitable[None]]) -> None:
+async def _by_turns(work: Sequence[Callable[[], Awaitable[None]]]) -> None:
     """Do everything, AT_ONCE_MAX at a time. After a failure there may be thousands, and readers wait for them."""
     turns = asyncio.Semaphore(AT_ONCE_MAX)
 
-    async def do(each: Awaitable[None]) -> None:
+    async def do(each: Callable[[], Awaitable[None]]) -> None:
         async with turns:
-            await each
+            await each()
 
     await _together([do(each) for each in work])
 
