@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,16 +12,18 @@ import pytest
 from raftdoc.database.outcomes import error_of
 from raftdoc.database.requests import Request
 from raftdoc.database.transactions.bulks import JoinedBulks
-from raftdoc.database.writes.bulk import CHUNK_DOCUMENTS, Bulk, failed_outcome
+from raftdoc.database.writes.bulk import BYTES_IN_FLIGHT, CHUNK_DOCUMENTS, Bulk, failed_outcome
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkWrites, failed_results
 from raftdoc.errors import Moved, NoLeader, OutcomeUnknown, OverBudget, RaftdocError, UpgradeUnfinished
 from raftdoc.ids import GroupId
-from raftdoc.limits import MIB, NS_PER_S
+from raftdoc.limits import MIB, NS_PER_S, UNCOMMITTED_BYTES_MAX_GROUP
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.update_steps import Mode, StepResult, encode_results
 
 COUNT = 3 * CHUNK_DOCUMENTS
+SMALLER = 16
+"""A test that names sizes in MiB divides them by this, and so is fast."""
 
 
 class Failing:
@@ -96,6 +99,42 @@ async def test_rest_of_a_bulk_that_meets_a_busy_node_is_left_for_the_retry() -> 
     done = await BulkWrites(writes).write(request, "db", "c", items, mode=Mode.UNORDERED, bytes_max=MIB)  # type: ignore[arg-type]
     assert [result.code for result in done.results] == ["ok", "over_budget", "over_budget"]
     assert writes.keys == ["k", "k\x1f0\x1f1"]
+
+
+class Slow:
+    """Stands where commands are sent: none is committed before the bulk has sent all that it will."""
+
+    level = 2
+
+    def __init__(self) -> None:
+        self.sizes: list[int] = []
+
+    async def write(self, *arguments: Any, **_: Any) -> None:
+        self.sizes += [len(each) for each in arguments if isinstance(each, bytes)]
+        await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize(("sizes", "sent_count"), [([16] * 4, 1), ([3] * 12, 8), ([1] * 17, 16), ([16, 1, 1], 3)])
+@pytest.mark.parametrize("creates", [True, False])
+async def test_a_bulk_sends_no_more_at_a_time_than_a_group_takes(
+    monkeypatch: pytest.MonkeyPatch, creates: bool, sizes: list[int], sent_count: int
+) -> None:
+    """Else an idle leader refuses the last documents as `over_budget`, and does so at each retry under the key."""
+    monkeypatch.setattr("raftdoc.database.writes.bulk.BYTES_IN_FLIGHT", BYTES_IN_FLIGHT // SMALLER)
+    slow: Any = Slow()
+    documents, request = [(n, bytes(size * MIB // SMALLER)) for n, size in enumerate(sizes)], Request(NS_PER_S)
+    items = [BulkItem(n, update_steps.insert(n, document), None, len(document)) for n, document in documents]
+    bulk = asyncio.ensure_future(
+        Bulk(slow, slow, Here()).create(request, "db", "c", documents, atomic=False)  # type: ignore[arg-type]
+        if creates
+        else BulkWrites(slow).write(request, "db", "c", items, mode=Mode.UNORDERED, bytes_max=16 * MIB)
+    )
+    for _ in range(5):
+        await asyncio.sleep(0)
+    bulk.cancel()
+    await asyncio.wait([bulk])
+    assert sum(slow.sizes) * SMALLER < UNCOMMITTED_BYTES_MAX_GROUP
+    assert len(slow.sizes) == sent_count
 
 
 class Behind:

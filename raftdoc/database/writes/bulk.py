@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from heapq import nlargest
+from itertools import accumulate
 
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.access.permits import as_told, guarded
@@ -14,7 +16,7 @@ from raftdoc.database.router import Router
 from raftdoc.document import DocumentId, id_text
 from raftdoc.errors import DuplicateKey, KeyExpired, NotIndexable, OverBudget, RaftdocError, TooLarge
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
-from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, UNCOMMITTED_BYTES_MAX_GROUP
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
 from raftdoc.statemachine.requests import PART_MARK
@@ -26,6 +28,8 @@ CHUNK_DOCUMENTS = 128
 CHUNK_BYTES = 64 * 1024
 """A bulk is cut into commands of this size, so that no entry takes longer to apply than a slice may."""
 CHUNKS_IN_FLIGHT = 16
+BYTES_IN_FLIGHT = UNCOMMITTED_BYTES_MAX_GROUP * 3 // 4
+"""Of one bulk. The leader refuses what is over its budget, and other writes need room too."""
 OF_AN_INDEX = frozenset({DuplicateKey.code, NotIndexable.code})
 """The codes for a document that an index refuses: its name is told, and not the reason."""
 
@@ -80,10 +84,10 @@ class Bulk:
     async def _create_chunks(
         self, request: Request, group: GroupId, database: str, collection: str, items: Items
     ) -> list[Outcome]:
-        gate = asyncio.Semaphore(CHUNKS_IN_FLIGHT)
         names = {"database": database, "collection": collection}
 
         chunks = _chunks(items)
+        gate = gate_of(sum([len(document) for _, document in chunk]) for chunk in chunks)
         whole = whole_of(self._directory.level, len(chunks), len(items), Mode.UNORDERED)
 
         async def send(position: int, chunk: Items) -> list[Outcome] | RaftdocError:
@@ -111,6 +115,12 @@ class Bulk:
             rest = list(enumerate(chunks))[len(results) :]
             sent = [tasks.create_task(send(position, chunk)) for position, chunk in rest]
         return _join(chunks, results + [task.result() for task in sent])
+
+
+def gate_of(byte_counts: Iterable[int]) -> asyncio.Semaphore:
+    """Return the gate for chunks of these sizes: so many pass at a time that even the largest fit together."""
+    sums = accumulate(nlargest(CHUNKS_IN_FLIGHT, byte_counts))
+    return asyncio.Semaphore(max(1, sum([byte_count <= BYTES_IN_FLIGHT for byte_count in sums])))
 
 
 def check_atomic(byte_counts: Iterable[int], what: str = "an atomic batch") -> None:

@@ -10,12 +10,12 @@ from raftdoc.database.access.permits import judged, reads_all
 from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk import (
     CHUNK_BYTES,
-    CHUNKS_IN_FLIGHT,
     check_atomic,
     check_piece,
     chunk_key,
     done_count,
     error_of_all,
+    gate_of,
     rest_key,
     whole_of,
 )
@@ -182,7 +182,7 @@ class _Job:
         return sent
 
     async def together(self, chunks: list[Sequence[BulkItem]]) -> list[_Sent]:
-        gate = asyncio.Semaphore(CHUNKS_IN_FLIGHT)
+        gate = gate_of(sum([item.byte_count for item in chunk]) for chunk in chunks)
 
         async def pass_gate(position: int, chunk: Sequence[BulkItem]) -> _Sent:
             async with gate:
