@@ -108,6 +108,23 @@ async def test_every_node_reads_and_writes_every_document(world: World) -> None:
     assert await get(world, "n1", IDS[0]) is None
 
 
+async def test_who_asks_about_one_collection_has_no_group_list_all(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A backup and a restore ask about each collection: their time would grow with the square of the number."""
+    await put(world, "n1", "a")
+    listed: list[DatabaseMachine] = []
+    collections = DatabaseMachine.collections
+    monkeypatch.setattr(DatabaseMachine, "collections", lambda self: listed.append(self) or collections(self))
+    database = world.database("n2")
+    await database.create_collection(world.request(), "shop", "other", {})
+    assert (await database.collection_info(world.request(), "shop", "orders")).document_count == 1
+    assert await database.list_indexes(world.request(), "shop", "orders") == []
+    with pytest.raises(NotFound, match="collection"):
+        await database.collection_info(world.request(), "shop", "none")
+    assert not listed
+
+
 async def test_a_document_is_changed_where_it_is(world: World) -> None:
     for node in ("n1", "n2", "n3", "n4"):
         database = world.database(node)
@@ -986,7 +1003,9 @@ async def test_a_stale_read_with_the_token_of_a_write_finds_the_collection_that_
         return [] if request.part in behind else await collections(reads, request, database)
 
     async def missing_at_home(reads: Reads, request: Request, *arguments: Any) -> Any:
-        if request.part in behind and request.consistency == "stale":
+        if request.consistency != "stale":
+            behind.discard(request.part)
+        if request.part in behind:
             raise NotFound("collection", "orders")
         return await barrier(reads, request, *arguments)
 

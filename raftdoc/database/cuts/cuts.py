@@ -133,7 +133,7 @@ class Cuts:
                 self.let_go(request, database, cut)
             attempt += 1
 
-    async def read_each(self, kind: Kind[Result], request: Request, database: str) -> list[Result]:
+    async def read_each(self, kind: Kind[Result], request: Request, database: str, *arguments: Any) -> list[Result]:
         """Return what home has, and then each part: with the consistency `snapshot`, as of one moment.
 
         At that moment every part has the collections of home. Else there would be documents of a collection that home
@@ -141,13 +141,15 @@ class Cuts:
         """
         if request.consistency != "snapshot":
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
-            return await self._road.do_in_each((record.group, *record.parts), kind, request, database)
+            return await self._road.do_in_each((record.group, *record.parts), kind, request, database, *arguments)
 
         async def act(asked: Request) -> list[Result]:
             assert asked.cut is not None, database
             await self.check_settled(asked, database)
             places = asked.cut.places
-            return await together(self._road.do_at(each.node, each.group, kind, asked, database) for each in places)
+            return await together(
+                self._road.do_at(each.node, each.group, kind, asked, database, *arguments) for each in places
+            )
 
         return await self.read(request, database, act)
 

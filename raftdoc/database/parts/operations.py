@@ -157,18 +157,18 @@ class PartOperations:
 
     # Collections ----------------------------------------------------------------------------------
 
-    async def collections(self, request: Request, database: str) -> list[CollectionInfo]:
-        """Return the collections with the sizes and digests of all parts together.
+    async def collections(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
+        """Return the collections with the sizes and digests of all parts together; `only` names a single one.
 
         With the consistency `snapshot` they are of one moment: the indexes of the answer name it.
         """
-        at_home, *in_parts = await self._cuts.read_each(calls.COLLECTIONS, request, database)
+        at_home, *in_parts = await self._cuts.read_each(calls.COLLECTIONS, request, database, only)
         found = {info.name: [info] for info in at_home}
         is_alike = all(info.name in found for infos in in_parts for info in infos)
         if not is_alike and request.consistency == "stale" and request.min_index:
             # The token of a write names only its part, and this replica of home may not know the collection yet.
             fresh = replace(request, consistency="linearizable", max_staleness_ms=None)
-            collections = await self.collections(fresh, database)
+            collections = await self.collections(fresh, database, only)
             request.take_in(fresh)
             return collections
         for infos in in_parts:
@@ -177,18 +177,24 @@ class PartOperations:
                     found[info.name].append(info)
         return [_together(infos) for infos in found.values()]
 
-    async def _collections_here(self, request: Request, database: str) -> list[CollectionInfo]:
-        """Return what one group has of the collections."""
-        if request.cut is None:
+    async def _collections_here(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
+        """Return what one group has of the collections, or of the one that `only` names."""
+        if request.cut is not None:
+            assert request.part is not None, database
+            with self._cuts.pins.reading(request, request.part) as reader:
+                return [info for info in reader.collections() if only in (None, info.name)]
+        if only is None:
             return await self._reads.collections(request, database)
-        assert request.part is not None, database
-        with self._cuts.pins.reading(request, request.part) as reader:
-            return reader.collections()
+        try:
+            return [await self._reads.collection(request, database, only)]
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            return []
 
     async def collection(self, request: Request, database: str, name: str) -> CollectionInfo:
-        for info in await self.collections(request, database):
-            if info.name == name:
-                return info
+        for info in await self.collections(request, database, name):
+            return info
         raise NotFound("collection", name)
 
     async def _set_collection(
