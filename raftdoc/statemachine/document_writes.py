@@ -100,8 +100,8 @@ def create_plain(target: DatabaseSlice, collection: Collection, items: Sequence[
     return tuple(results)
 
 
-def delete_document(target: DatabaseSlice, collection: Collection, id_key: bytes, old: bytes, decided: int = 0) -> None:
-    """Remove the document `old`. `decided`: as in `write_document`."""
+def delete_document(target: DatabaseSlice, collection: Collection, id_key: bytes, old: bytes, decided: int = 0) -> int:
+    """Remove the document `old`. Return the revision of the deletion. `decided`: as in `write_document`."""
     staged, key = target.staged, collection.prefix + id_key
     staged.spend(DOCUMENT)
     staged.work_keys += 1
@@ -115,3 +115,4 @@ def delete_document(target: DatabaseSlice, collection: Collection, id_key: bytes
     revision = decided or staged.next_revision()
     if target.writer is not None:
         target.writer.add(staged, DELETE, collection, id_key, revision, None, old)
+    return revision

@@ -5,11 +5,13 @@ has checked, or read what it will change: the documents themselves, and for a ch
 that matches, before or after its change. A command that meets a lock does nothing at all, and is not remembered. Its
 proposer tries again.
 
-    PREPARED    [log time, bytes, [[collection, id key]], [collection], vote]
+    PREPARED    [log time, bytes, [[collection, id key]], [collection], vote, [earlier write]]
     LOCK        [[transaction], revision, operation, document or nil]      revision 0: the document was only checked
     CONDITION   [filter (JSON), or nil for every document]
     DECISION    [group]
     ENDED       is committed
+
+    earlier write   [revision, operation, collection, id key, document or nil]
 
 The id of a transaction begins with its deadline, so ended ones are forgotten in the order of their keys. Databases
 without open transactions never come here: their commands have other handlers (`database_commands`).
@@ -39,6 +41,7 @@ from raftdoc.statemachine.refusal import Refused, Undecided
 from raftdoc.statemachine.service import EVERYTHING
 from raftdoc.statemachine.staging import Locked, Staged
 from raftdoc.statemachine.transaction_commands import Transaction
+from raftdoc.statemachine.update_commands import Written
 from raftdoc.statemachine.validation import check_document
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys, KeyKind
@@ -65,7 +68,7 @@ class Lock(NamedTuple):
     holders: tuple[bytes, ...]
     """The transaction that will change the document, or those that have only checked it."""
     revision: int = 0
-    """The revision that the document will have; 0: it does not change."""
+    """The revision of the last write of the document; 0: it is not written."""
     operation: int = REPLACE
     document: bytes | None = None
     """The new document as normal JSON. None: it will be deleted."""
@@ -83,6 +86,9 @@ class Prepared(NamedTuple):
     """The collections about which it has conditions."""
     vote: Any
     """The data of its outcome."""
+    earlier: tuple[Written, ...]
+    """Its writes that a later one of the same document overwrites. Only the change log gets them. They are not in the
+    locks, because every reader and writer of a document decodes its lock."""
 
     @property
     def locked(self) -> Locked:
@@ -90,8 +96,8 @@ class Prepared(NamedTuple):
 
 
 def decode_prepared(record: bytes) -> Prepared:
-    since_ms, byte_count, documents, conditions, vote = msgpack.unpackb(record, use_list=False)
-    return Prepared(since_ms, byte_count, documents, conditions, vote)
+    since_ms, byte_count, documents, conditions, vote, earlier = msgpack.unpackb(record, use_list=False)
+    return Prepared(since_ms, byte_count, documents, conditions, vote, tuple(map(Written._make, earlier)))
 
 
 def load_prepared(engine: Engine, keys: GroupKeys) -> dict[bytes, Locked]:

@@ -3,6 +3,9 @@
 PREPARE works out what the writes would do, as TRANSACTION does them, and takes all of it back. What remains are locks
 with the new documents, and the vote: the results of the writes. FINISH makes them visible, or forgets them. A lock
 leaves by nothing else, and never by time.
+
+Of several writes of one document, FINISH stores only the last one. But the change log gets all of them, as it does from
+TRANSACTION: a program may insert a message and delete it again, only to have a feed tell it.
 """
 
 from __future__ import annotations
@@ -13,9 +16,8 @@ from typing import Any, Final
 
 import msgpack
 
-from raftdoc.statemachine.changes import REPLACE, UPDATE
 from raftdoc.statemachine.checks import CheckKind
-from raftdoc.statemachine.collection import DOCUMENT_HEADER
+from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.document_writes import delete_document, write_document
@@ -35,6 +37,7 @@ from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Undecided
 from raftdoc.statemachine.service import MOVED
 from raftdoc.statemachine.transaction_commands import Transaction, begin, do_writes, judge
+from raftdoc.statemachine.update_commands import Written
 from raftdoc.statemachine.update_steps import creates_document
 from raftdoc.storage.keyspace import KeyKind
 
@@ -59,28 +62,29 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
     refusal = judge(target, fields) or _refuse_collections(target, fields)
     if refusal is not None:
         return renumbered(refusal, numbers)
-    written = {(fields.collections[collection], step[1]): runs[collection] for collection, step in fields.writes}
-    old = {document: stored(target, document) for document in written}
+    named = dict.fromkeys([(fields.collections[collection], step[1]) for collection, step in fields.writes])
+    # Also while the change log is off: a feed may begin before FINISH.
+    written: list[Written] = []
+    for run in runs:
+        run.written = written
     savepoint = target.savepoint()
     write = partial(do_writes, target, fields, runs)
-    outcome = write_beside_locks(target, written, write) if staged.progress.prepared_count else write()
+    outcome = write_beside_locks(target, named, write) if staged.progress.prepared_count else write()
     if not outcome.is_ok:
         return renumbered(outcome, numbers)
-    new = {document: stored(target, document) for document in written}
     # The revisions are given out for good. Only the writes are taken back.
     ordinal = staged.ordinal
     target.roll_back(savepoint)
     staged.ordinal = ordinal
-    locks = _checked(fields, id)
-    for document, run in written.items():
-        operation = REPLACE if document[1] in run.replaced else UPDATE
-        is_changed = new[document] != old[document]
-        locks[document] = _lock(target, id, operation, new[document]) if is_changed else Lock((id,))
+    locks = _checked(fields, id) | dict.fromkeys(named, Lock((id,)))
+    for revision, operation, name, id_key, document in written:
+        locks[name, id_key] = Lock((id,), revision, operation, document)
+    earlier = tuple([one for one in written if one.revision != locks[one.collection, one.id_key].revision])
     collections = {
         name: None if (found := target.collection(name)) is None else found.id for name in fields.collections
     }
     vote = {**outcome.data, "collections": collections}
-    _hold(target, id, locks, fields, vote)
+    _hold(target, id, locks, earlier, fields, vote)
     return outcome._replace(data=vote)
 
 
@@ -100,23 +104,23 @@ def _refuse_collections(target: DatabaseSlice, fields: Transaction) -> Outcome |
     return None
 
 
-def _lock(target: DatabaseSlice, id: bytes, operation: int, new: bytes | None) -> Lock:
-    if new is None:
-        return Lock((id,), target.staged.next_revision())
-    revision, _, _ = DOCUMENT_HEADER.unpack_from(new)
-    return Lock((id,), revision, operation, new[DOCUMENT_HEADER.size :])
-
-
 def _checked(fields: Transaction, id: bytes) -> dict[Document, Lock]:
     """Return the locks for the documents that were checked."""
     checks = [(fields.collections[number], id_key) for number, kind, id_key, *_ in fields.checks if kind != SINCE]
     return dict.fromkeys(checks, Lock((id,)))
 
 
-def _hold(target: DatabaseSlice, id: bytes, locks: dict[Document, Lock], fields: Transaction, vote: Any) -> None:
-    """Store the locks and conditions of a transaction, and its vote."""
+def _hold(
+    target: DatabaseSlice,
+    id: bytes,
+    locks: dict[Document, Lock],
+    earlier: tuple[Written, ...],
+    fields: Transaction,
+    vote: Any,
+) -> None:
+    """Store the locks and conditions of a transaction, its earlier writes, and its vote."""
     staged = target.staged
-    byte_count = 0
+    byte_count = sum([len(one.document or b"") for one in earlier])
     for document, lock in locks.items():
         others = None if lock.revision else lock_of(staged, document)
         shared = lock if others is None else Lock((*others.holders, id))
@@ -128,7 +132,7 @@ def _hold(target: DatabaseSlice, id: bytes, locks: dict[Document, Lock], fields:
             conditions.setdefault(fields.collections[number], []).append(filter)
     for name, filters in conditions.items():
         staged.put_meta(staged.keys.lock_prefix(KeyKind.CONDITION, name) + id, msgpack.packb(filters))
-    record = Prepared(staged.time_ms, byte_count, tuple(locks), tuple(conditions), vote)
+    record = Prepared(staged.time_ms, byte_count, tuple(locks), tuple(conditions), vote, earlier)
     staged.put_meta(staged.keys.transaction(KeyKind.PREPARED, id), msgpack.packb(record))
     staged.progress.prepared_count += 1
     staged.prepared = {**staged.prepared, id: record.locked}
@@ -162,13 +166,16 @@ def finish(target: DatabaseSlice, command: Command) -> Outcome:
 def _release(target: DatabaseSlice, id: bytes, record: Prepared, *, is_committed: bool) -> None:
     staged = target.staged
     staged.transaction = id
+    last = []
     for document in record.documents:
         lock = lock_of(staged, document)
         assert lock is not None, document
         others = tuple([holder for holder in lock.holders if holder != id])
         staged.put_meta(lock_key(staged.keys, document), msgpack.packb(Lock(others)) if others else None)
-        if is_committed and lock.revision:
-            _store(target, document, lock)
+        if lock.revision:
+            last.append(Written(lock.revision, lock.operation, *document, lock.document))
+    if is_committed:
+        _commit(target, record.earlier, last)
     for name in record.conditions:
         staged.put_meta(staged.keys.lock_prefix(KeyKind.CONDITION, name) + id, None)
     staged.progress.condition_count -= len(record.conditions)
@@ -176,16 +183,33 @@ def _release(target: DatabaseSlice, id: bytes, record: Prepared, *, is_committed
     target.conditions.clear()
 
 
-def _store(target: DatabaseSlice, document: Document, lock: Lock) -> None:
-    """Do a write that was decided before."""
-    name, id_key = document
-    collection, old = target.collection(name), stored(target, document)
-    assert collection is not None, name
-    if lock.document is not None:
-        write_document(target, collection, id_key, lock.document, old, lock.operation, lock.revision)
+def _commit(target: DatabaseSlice, earlier: Sequence[Written], last: Sequence[Written]) -> None:
+    """Store the last write of each document, and log all writes in the order in which they were decided.
+
+    Earlier writes pass the indexes by: one that came after the vote must not fail for a document that nobody can read.
+    """
+    old = {(one.collection, one.id_key): stored(target, (one.collection, one.id_key)) for one in last}
+    writer, target.writer = target.writer, None
+    for revision, operation, name, id_key, document in last:
+        collection, before = _collection(target, name), old[name, id_key]
+        if document is not None:
+            write_document(target, collection, id_key, document, before, operation, revision)
+        elif before is not None:
+            delete_document(target, collection, id_key, before, revision)
+    target.writer = writer
+    if writer is None:
         return
-    assert old is not None, document
-    delete_document(target, collection, id_key, old, lock.revision)
+    for revision, operation, name, id_key, document in sorted([*earlier, *last]):
+        writer.add(target.staged, operation, _collection(target, name), id_key, revision, document, old[name, id_key])
+        # The log takes only the body of a stored value.
+        old[name, id_key] = None if document is None else bytes(DOCUMENT_HEADER.size) + document
+
+
+def _collection(target: DatabaseSlice, name: str) -> Collection:
+    """Return a collection in which something is locked: it cannot be dropped or renamed."""
+    collection = target.collection(name)
+    assert collection is not None, name
+    return collection
 
 
 def end(target: DatabaseSlice, id: bytes, *, is_committed: bool) -> None:

@@ -11,7 +11,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import InvalidRequest, PatchConflict, TooLarge
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.statemachine.atomic_limit import TOO_MANY_KEYS, keys_max
-from raftdoc.statemachine.changes import REPLACE, UPDATE
+from raftdoc.statemachine.changes import DELETE, INSERT, REPLACE, UPDATE
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import DatabaseSlice
@@ -77,6 +77,17 @@ LIMIT_OF_ATOMIC: Final = WriteLimit(
 )
 
 
+class Written(NamedTuple):
+    """One write of a document, as the change log tells it."""
+
+    revision: int
+    operation: int
+    collection: str
+    id_key: bytes
+    document: bytes | None
+    """The new document as normal JSON. None: it was deleted."""
+
+
 class Run:
     """The state of one command: its collection and its changes. Each change is parsed when a step first needs it."""
 
@@ -99,8 +110,8 @@ class Run:
         self._keys_before = target.staged.work_keys
         self.holder: bytes | None = None
         """The id key of the document that has the key in a unique index for which the last step was refused."""
-        self.replaced: set[bytes] = set()
-        """The id keys of the documents that a step has created or replaced, and not only updated."""
+        self.written: list[Written] | None = None
+        """If a caller puts a list here, the steps add their writes to it."""
 
     @property
     def work_bytes(self) -> int:
@@ -187,7 +198,9 @@ class Run:
         if number != NO_CHANGE and not self._change(number).matches(orjson.loads(_body(old))):
             return NOT_FOUND, None
         shown = self._shown(answer, old, b"null")
-        delete_document(self._target, collection, id_key, old)
+        revision = delete_document(self._target, collection, id_key, old)
+        if self.written is not None:
+            self.written.append(Written(revision, DELETE, self._name, id_key, None))
         return StepResult(OK, Flag.MODIFIED), shown
 
     def _write(self, id_key: bytes, document: bytes, old: bytes | None, operation: int = REPLACE) -> StepResult:
@@ -196,8 +209,8 @@ class Run:
         if collection is None:
             return StepResult("limit_reached")
         revision = write_document(target, collection, id_key, document, old, operation)
-        if operation == REPLACE:
-            self.replaced.add(id_key)
+        if self.written is not None:
+            self.written.append(Written(revision, INSERT if old is None else operation, self._name, id_key, document))
         self._target.staged.work_bytes += max(0, len(document) - (0 if old is None else len(old)))
         return StepResult(OK, Flag.MODIFIED if old is not None else Flag.CREATED, revision)
 

@@ -90,6 +90,20 @@ async def test_an_upsert_that_finds_nothing_is_told_as_insert(stock: Any, do: An
     assert (event["operationType"], event["fullDocument"]["name"]) == ("insert", "pen")
 
 
+async def test_every_write_of_a_document_in_a_transaction_is_told(stock: Any) -> None:
+    async def send(outbox: Any, **more: Any) -> None:
+        await outbox.insert_one({"_id": 1, "n": 1}, **more)
+        await outbox.update_one({"_id": 1}, INC, **more)
+        await outbox.delete_one({"_id": 1}, **more)
+
+    async with await stock.watch() as stream:
+        await in_transaction(stock, send)
+        inserted, updated, deleted = await take(stream, 3)
+    assert inserted["fullDocument"] == {"_id": 1, "n": 1}
+    assert updated["updateDescription"]["updatedFields"] == {"n": 2}
+    assert (deleted["operationType"], deleted["documentKey"]) == ("delete", {"_id": 1})
+
+
 async def test_an_update_is_told_as_update_also_if_a_grant_with_a_filter_allows_it(world: World, stock: Any) -> None:
     grant = {"database": "shop", "verbs": {verb: {"filter": {"name": "ink"}} for verb in ("read", "write")}}
     await add_user(world, "ada", "root")

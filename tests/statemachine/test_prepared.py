@@ -7,6 +7,8 @@ from typing import Any, ClassVar
 
 import orjson
 import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
 
 from raftdoc.document import id_key, with_id
 from raftdoc.document.place import spans
@@ -14,6 +16,7 @@ from raftdoc.ids import GroupId, Incarnation, Index
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.statemachine import checks, commands, update_steps
 from raftdoc.statemachine.change_log import load_log
+from raftdoc.statemachine.changes import Change
 from raftdoc.statemachine.checks import Check
 from raftdoc.statemachine.commands import ChangesAction, Part
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -357,27 +360,91 @@ PUT_BY_CHANGE: tuple[str, Step] = ("stock", update_steps.update(INK, change=1))
 PUT_IN_VAIN: tuple[str, Step] = ("stock", update_steps.replace(INK, b'{"_id":"ink","qty":2}'))
 DELETED: tuple[str, Step] = ("stock", update_steps.delete(INK))
 UPSERTED: tuple[str, Step] = ("stock", update_steps.update(INK, base=b'{"_id":"ink"}'))
+SENT: list[tuple[str, Step]] = [insert("note", a=[1], b=[1]), ("stock", update_steps.delete(id_key("note")))]
+"""The message of an outbox."""
+
+
+def logged(runner: Runner) -> list[Change]:
+    with runner.machine.change_view() as view:
+        return [change for change in view.read(view.first, 1 << 20) if change.id_key]
 
 
 @pytest.mark.parametrize(
-    ("writes", "operation"),
+    ("writes", "operations"),
     [
-        ([TAKEN, TAKEN], "update"),
-        ([TAKEN, PUT_IN_VAIN], "update"),
-        ([PUT_BY_CHANGE], "replace"),
-        ([PUT, TAKEN], "replace"),
-        ([TAKEN, PUT], "replace"),
-        ([DELETED, UPSERTED], "replace"),
+        ([TAKEN, TAKEN], ["update", "update"]),
+        ([TAKEN, PUT_IN_VAIN], ["update"]),
+        ([PUT_BY_CHANGE], ["replace"]),
+        ([PUT, TAKEN], ["replace", "update"]),
+        ([TAKEN, PUT], ["update", "replace"]),
+        ([DELETED, UPSERTED], ["delete", "insert"]),
+        (SENT, ["insert", "delete"]),
     ],
 )
-def test_prepared_writes_are_told_as_replace_if_one_of_them_has_replaced_the_document(
-    runner, writes: Sequence[tuple[str, Step]], operation: str
+def test_each_prepared_write_of_a_document_is_told(
+    runner, writes: Sequence[tuple[str, Step]], operations: list[str]
 ) -> None:
     changes = [TAKE, update_steps.change(ChangeKind.UPDATE, {"qty": 9})]
     assert runner.one(commands.prepare(T, part(writes=writes)._replace(changes=changes))).is_ok
     runner.one(commands.finish(T, is_committed=True))
-    with runner.machine.change_view() as view:
-        assert [change.operation for change in view.read(view.first, 1 << 20)] == [operation]
+    assert [change.operation for change in logged(runner)] == operations
+
+
+@settings(max_examples=30)
+@given(
+    st.lists(st.tuples(st.sampled_from(["stock", "other"]), st.sampled_from("ab"), st.integers(0, 3)), max_size=10),
+    st.booleans(),
+)
+@example([("stock", "b", 1), ("stock", "a", 2), ("stock", "b", 2), ("stock", "b", 0), ("stock", "a", 0)], True)
+def test_a_prepared_transaction_leaves_the_changes_and_documents_of_one_that_is_done_at_once(drawn, old) -> None:
+    there, writes = {("stock", "a"), ("other", "a")}, []
+    for name, id, kind in drawn:
+        body = with_id(b'{"qty":%d}' % kind, id)
+        if kind == 0 and (name, id) in there:
+            writes.append((name, update_steps.delete(id_key(id))))
+            there.remove((name, id))
+        else:
+            step = update_steps.replace(id_key(id), body, upsert=True)
+            writes.append((name, update_steps.update(id_key(id), base=body) if kind == 2 else step))
+            there.add((name, id))
+    whole, spread = Runner(), Runner()
+    for runner in (whole, spread):
+        runner.run(*[commands.put(name, "a", b'{"_id":"a","qty":1}') for name in ("stock", "other")])
+        runner.one(commands.create_index("stock", INDEX))
+        build(runner)
+        runner.one(commands.set_changes(ChangesAction.KEEP, old=old))
+    checked = ("stock", checks.matches(id_key("a"), {}))
+    done = whole.one(commands.transaction([checked], writes, [TAKE]))
+    assert spread.one(prepare(T, checked, writes=writes)).data["results"] == done.data["results"]
+    assert logged(spread) == []
+    assert is_sound(spread)
+    restarted = Runner(engine=spread.engine)
+    restarted.one(commands.finish(T, is_committed=True))
+    assert [change._replace(position=0) for change in logged(restarted)] == [
+        change._replace(position=0, over_groups=T) for change in logged(whole)
+    ]
+    for kind in (KeyKind.DOCUMENT, KeyKind.INDEX, KeyKind.DIGEST, KeyKind.PREPARED, KeyKind.LOCK):
+        assert list(spread.engine.scan(*KEYS.kind_range(kind))) == list(whole.engine.scan(*KEYS.kind_range(kind)))
+    assert is_sound(restarted)
+
+
+@pytest.mark.parametrize(("is_committed", "operations"), [(True, ["insert", "delete"]), (False, [])])
+def test_a_feed_that_begins_after_the_vote_is_told_all_writes_of_a_commit(runner, is_committed, operations) -> None:
+    runner.one(commands.set_changes(ChangesAction.STOP))
+    runner.one(prepare(writes=SENT))
+    runner.one(commands.set_changes(ChangesAction.FOLLOW))
+    runner.one(commands.finish(T, is_committed=is_committed))
+    assert [change.operation for change in logged(runner)] == operations
+    assert is_sound(runner)
+
+
+def test_an_index_that_came_after_the_vote_does_not_fail_for_a_document_that_nobody_can_read(runner) -> None:
+    runner.one(prepare(writes=SENT))
+    runner.one(commands.create_index("stock", parse_index_definition({"name": "ab", "fields": {"a": 1, "b": 1}})))
+    build(runner)
+    runner.one(commands.finish(T, is_committed=True))
+    assert [info.definition.state for info in runner.machine.index_infos("stock")] == ["ready"]
+    assert is_sound(runner)
 
 
 def test_locks_are_in_the_state_and_their_loss_is_found(runner) -> None:
