@@ -34,7 +34,6 @@ A small file is replaced whole: written beside, synced, renamed, the directory s
 
 from __future__ import annotations
 
-import errno
 import fcntl
 import json
 import os
@@ -57,6 +56,7 @@ from raftdoc.ids import BootId, ClusterId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
 from raftdoc.storage.log.files import sync_directory
 from raftdoc.storage.log.segments import parse_segment_name, segment_name
+from raftdoc.storage.log.space import NO_SPACE
 
 FORMAT_MIN: Final = LEVELS[LEVEL_MIN].disk_format
 FORMAT_MAX: Final = LEVELS[LEVEL_MAX].disk_format
@@ -260,7 +260,7 @@ class DataDirectory:
             self._change_start(marked=start)
         except OSError as error:
             # A node has to start with a full volume too. The earlier marks hold.
-            if error.errno != errno.ENOSPC:
+            if error.errno not in NO_SPACE:
                 raise DiskFailed(f"log/ and state/ of {self.path} cannot be marked: {error}") from error
 
     def outlast_promises(self, election_timeout_ms: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
@@ -333,6 +334,18 @@ def test_a_start_that_ends_before_or_between_its_marks_does_not_hinder_the_next(
 def test_a_log_whose_volume_is_full_does_not_hinder_a_start(tmp_path: Path) -> None:
     start(tmp_path)
     (tmp_path / "log" / "owner.new").symlink_to("/dev/full")
+    start(tmp_path)
+    start(tmp_path)
+
+
+def test_a_log_whose_quota_is_used_up_does_not_hinder_a_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def write_outside_of_log(path: Path, record: dict[str, object]) -> None:
+        if path.parent.name == "log":
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+        write_record(path, record)
+
+    start(tmp_path)
+    monkeypatch.setattr("raftdoc.storage.data_directory.write_record", write_outside_of_log)
     start(tmp_path)
     start(tmp_path)
 
