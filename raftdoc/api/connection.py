@@ -408,7 +408,8 @@ class Connection(asyncio.Protocol):
             return
         self._idle_checks += 1
         if self._idle_checks >= checks_max:
-            if unsent_bytes:
+            # TLS does not count the buffer of the socket. If the client has closed its side, a close waits for that.
+            if unsent_bytes or self._idle_checks > checks_max:
                 transport.abort()
             else:
                 transport.close()

@@ -7,6 +7,7 @@ import socket
 import ssl
 
 import pytest
+import uvloop
 
 from raftdoc.api.connection import WRITE_BUFFER_BYTES_MAX, Connection
 from raftdoc.api.server import HttpServer, HttpSettings
@@ -150,6 +151,28 @@ async def test_a_connection_that_waits_for_its_answer_is_not_idle(connect: Conne
     await until(lambda: backend.waiting_count == 1)
     asyncio.get_running_loop().call_later(0.2, backend.gate.set)
     assert (await wire.answer()).status == 201
+
+
+@pytest.mark.parametrize("settings", [HttpSettings(idle_s_max=0.2)])
+async def test_a_client_that_has_closed_its_side_and_takes_no_answer_is_cut_off(
+    server: HttpServer, backend: FakeBackend, client_tls: ssl.SSLContext | None
+) -> None:
+    if client_tls is None or not isinstance(asyncio.get_running_loop(), uvloop.Loop):
+        pytest.skip("this is about the TLS of uvloop, on which nodes run")
+    await backend.create_collection(Request(0), await database(backend), "orders", {})
+    large = StoredDocument(1, 1, b'{"_id":"0","a":"' + b"x" * 8_000_000 + b'"}')
+    backend.written["shop"].collections["orders"].documents[b"0"] = large
+
+    def ask() -> socket.socket:
+        plain = socket.create_connection(("127.0.0.1", server.port), TIMEOUT_S)
+        client = client_tls.wrap_socket(plain, server_hostname="127.0.0.1")
+        client.sendall(request_bytes("GET", DOCS))
+        client.recv(1)
+        client.shutdown(socket.SHUT_WR)
+        return client
+
+    with await asyncio.to_thread(ask):
+        await until(lambda: server.connection_count == 0)
 
 
 async def ask_for_much(connect: Connect, backend: FakeBackend, accept: str) -> Wire:
