@@ -492,7 +492,11 @@ def guarded(command: bytes, guard: Callable[[str], bytes | None]) -> bytes:
     The outcome is that of the command, or access_denied.
     """
     op, level, request, named, *fields = msgpack.unpackb(command, use_list=False)
-    names = named if op in (Op.TRANSACTION, Op.PREPARE, Op.DECIDE) else (named,)
+    names = [named]
+    if op in (Op.TRANSACTION, Op.PREPARE, Op.DECIDE):
+        # The user need not be allowed to write in a collection that is only checked.
+        _, _, steps, *_ = fields
+        names = [named[position] for position in sorted({position for position, _ in steps})]
     guards = tuple([(name, filter) for name in names if (filter := guard(name)) is not None])
     if not guards:
         return command

@@ -171,6 +171,27 @@ async def test_a_transaction_changes_only_what_its_user_may_write(client: Any, s
         ]
 
 
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_a_user_with_a_filter_needs_no_right_to_write_what_his_transaction_only_reads(
+    client: Any, shop: Any, world: World, parts: int
+) -> None:
+    await renew(world, client, parts)
+    await shop.stock.insert_one({"_id": "ink"})
+    own = {"filter": {"of": "$user.name"}}
+    grants = [
+        {"database": "shop", "collection": "stock", "verbs": {"read": {}}},
+        {"database": "shop", "collection": "orders", "verbs": {"read": own, "write": own}},
+    ]
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=parse_grants(grants))
+    host, port = await client.address
+    async with AsyncMongoClient(host, port, username="bob", password=PASSWORD) as bob:
+        async with bob.start_session() as session, await session.start_transaction():
+            assert await bob.shop.stock.find({}, session=session).to_list() == [{"_id": "ink"}]
+            await bob.shop.orders.insert_one({"_id": 1, "of": "bob"}, session=session)
+        assert await bob.shop.orders.distinct("_id") == [1]
+
+
 async def test_an_aborted_transaction_leaves_nothing(client: Any, shop: Any) -> None:
     async with client.start_session() as session:
         await session.start_transaction()
