@@ -162,6 +162,7 @@ class Journey(Generic[T]):
         "_deadline_s",
         "_finish",
         "_is_awaited",
+        "_refuser",
         "_retrier",
         "_tried",
         "discard",
@@ -187,6 +188,8 @@ class Journey(Generic[T]):
         """Whether a node has answered that it may do it later."""
         self._applied: RaftdocError | None = None
         """The error of an attempt that has done the write, and failed after that."""
+        self._refuser: NodeState | None = None
+        """The last node that has answered with an error."""
         self.was_unknown = False
         """Whether an attempt at a write was lost sight of."""
 
@@ -231,11 +234,11 @@ class Journey(Generic[T]):
                 await asyncio.sleep(delay_s)
             attempt += 1
 
-    async def _attempt(self, on_wait: Callable[[Lease], None] | None) -> Begun:
+    async def _attempt(self, on_wait: Callable[[Lease], None] | None, node: NodeState | None = None) -> Begun:
         """Ask a node, and return what it begins to answer. `on_wait` is called when that takes a while."""
         call, retrier, deadline_s = self._call, self._retrier, self._deadline_s
         cluster = retrier.cluster
-        node = retrier.choose(call, self._tried)
+        node = node or retrier.choose(call, self._tried)
         self._tried.append(node)
         pool = cluster.pool(node)
         try:
@@ -270,6 +273,7 @@ class Journey(Generic[T]):
             problem = problem_of(answer, node, is_bare=call.method == "HEAD")
             if isinstance(problem, Untrusted):
                 retrier.note_failure(node)
+            self._refuser = node
             raise problem
         return head, lease
 
@@ -285,13 +289,14 @@ class Journey(Generic[T]):
 
         A refusal says nothing of an earlier attempt that was lost sight of, but the cluster remembers what it has
         decided under a key. So the same request is sent once more: an answer from memory holds for all attempts.
+        It goes to the node that has just answered: after a failover, the node that was not asked yet is the dead one.
         """
         if self._applied is not None:
             raise self._applied
         call = self._call
         if was_unknown and call.idempotency_key is not None and error.status in REMEMBERED_STATUSES:
             try:
-                return await self._finish(await self._attempt(None), call)
+                return await self._finish(await self._attempt(None, self._refuser), call)
             except RaftdocError as again:
                 if again.replayed:
                     again.idempotency_key = call.idempotency_key

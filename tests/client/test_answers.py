@@ -162,6 +162,21 @@ async def test_a_refusal_from_memory_holds_for_the_attempt_that_was_lost_sight_o
     assert (caught.value.outcome, answers) == ("not_applied", [])
 
 
+async def test_the_node_that_has_refused_is_asked_what_it_remembers_and_not_one_that_may_be_dead() -> None:
+    refusal = "duplicate_key"
+    lost = problem(503, "outcome_unknown", retryable=True, outcome="unknown")
+    answers = [lost, problem(409, refusal), problem(409, refusal, fields="Idempotency-Replayed: true\r\n")]
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(answers.pop(0))
+
+    servers = [ScriptedServer(act, node=f"n{number}") for number in (1, 2, 3)]
+    async with running(*servers) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.DuplicateKey):
+            await client.database("d").collection("c").put("a", {})
+    assert sorted(len(server.received) for server in servers) == [0, 1, 2]
+
+
 async def test_a_node_that_never_answers_costs_no_more_than_the_deadline() -> None:
     read = await outcome_of(saying(b""))
     assert isinstance(read, errors.DeadlineExceeded)
