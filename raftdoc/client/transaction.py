@@ -34,6 +34,7 @@ from raftdoc.client.errors import (
     InvalidRequest,
     InvalidUse,
     NotFound,
+    OutcomeUnknown,
     RaftdocError,
     TransactionConflict,
     missing_is_answer,
@@ -283,7 +284,7 @@ class Attempts:
         self._count = 0
         self._run_count = 0
         """Runs under the caller's key that are known to be refused."""
-        self._reused: tuple[str, InvalidRequest] | None = None
+        self._reused: tuple[str, RaftdocError] | None = None
         """The key of the last run that was refused because something else had been done under it, and the refusal."""
         self.answer: Any = None
         """What the function returned when all was done by an earlier call."""
@@ -324,8 +325,9 @@ class Attempts:
             self._run_count += 1
             await self._rest(conflict)
             return False
-        except InvalidRequest as error:
-            if error.code != KEY_REUSED or not is_named:
+        except (InvalidRequest, OutcomeUnknown) as error:
+            # After a lost answer, this refusal comes as OutcomeUnknown. The lookup tells what was done under the key.
+            if (error.problem or {}).get("code") != KEY_REUSED or not is_named:
                 raise
             # Another call with this key was quicker, with another run.
             self._reused = self._key(), error

@@ -181,6 +181,17 @@ async def test_a_run_that_another_call_with_the_key_forestalled_is_looked_up(the
     assert len(shop.sent) == 1
 
 
+async def test_a_run_that_another_call_forestalled_is_looked_up_also_after_a_lost_answer() -> None:
+    shop = Remembering({}, None, *[problem(422, "key_reused")] * 2)
+
+    async def late(txn: AsyncTransaction) -> int:
+        shop.decided["k"] = {"outcome": "applied", "answer": {"returned": 8}}
+        return await take(txn)
+
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        assert await client["shop"].with_options(idempotency_key="k").transaction(late) == 8
+
+
 async def test_a_function_that_fails_because_another_call_with_the_key_did_it_all_returns_what_that_one_did() -> None:
     shop = Remembering({})
 
