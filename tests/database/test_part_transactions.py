@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from random import Random
 from typing import Any, cast
 
@@ -13,6 +14,9 @@ import pytest
 import pytest_asyncio
 from world import World
 
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
 from raftdoc.client.generated_ids import uuid7
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.requests import Request
@@ -145,6 +149,43 @@ async def test_checks_that_do_not_hold_come_before_a_write_that_is_refused_which
                     world.request(), "bank", [has(taken, 0), wrong], [insert("accounts", taken)], bytes_max=MIB
                 )
             assert [position for position, _ in refused.value.failed] == [1]
+
+
+@pytest.mark.parametrize("name", ["plain", "bank"])
+async def test_a_document_that_a_grant_hides_is_absent_for_a_check(world: World, name: str) -> None:
+    """Its reader is told that there is none. If the check said otherwise, his function would run again for ever."""
+    database = world.database("n1")
+    await database.create_database(world.request(), "plain", {})
+    items = [(id, orjson.dumps({"_id": id, "of": id})) for id in ("ada", "bob")]
+    await database.create_documents(world.request(), name, "orders", items, atomic=False)
+    bob = Caller(Identity("bob", "password"), Rights("bob", [Grant(name, "*", {Verb.READ: {"of": "bob"}})]), 0)
+
+    async def check_absent(collection: str, id: str) -> None:
+        absent = TransactionCheck(collection, id, checks.revision(id_key(id), 0))
+        await database.commit_transaction(replace(world.request(), caller=bob), name, [absent], [], bytes_max=MIB)
+
+    for collection, id in (("orders", "ada"), ("orders", "eve"), ("missing", "ada")):
+        await check_absent(collection, id)
+    with pytest.raises(TransactionConflict, match="bob of orders exists"):
+        await check_absent("orders", "bob")
+
+
+@pytest.mark.parametrize("name", ["plain", "bank"])
+async def test_a_user_with_a_filter_may_check_a_collection_that_he_only_reads(world: World, name: str) -> None:
+    database = world.database("n1")
+    await database.create_database(world.request(), "plain", {})
+    await database.create_documents(world.request(), name, "prices", [("ink", b'{"_id":"ink"}')], atomic=False)
+    grants = [Grant(name, "*", {Verb.READ: {}}), Grant(name, "orders", {Verb.WRITE: {"_id": "bob"}})]
+    bob = Caller(Identity("bob", "password"), Rights("bob", grants), 0)
+    priced = TransactionCheck("prices", "ink", checks.matches(id_key("ink"), {}))
+
+    async def commit(write: TransactionWrite) -> None:
+        await database.commit_transaction(replace(world.request(), caller=bob), name, [priced], [write], bytes_max=MIB)
+
+    await commit(insert("orders", "bob"))
+    for write in (insert("orders", "ada"), insert("prices", "pen")):
+        with pytest.raises(AccessDenied):
+            await commit(write)
 
 
 async def test_a_transaction_is_done_once_under_its_key_whoever_repeats_it(world: World) -> None:

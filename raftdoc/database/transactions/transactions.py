@@ -8,17 +8,19 @@ from functools import partial
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import as_told, filter_of
+from raftdoc.database.access.permits import as_told, filter_of, sight_of
 from raftdoc.database.outcomes import error_of, refusal_at
 from raftdoc.database.places import Places
+from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
+from raftdoc.database.together import together
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.writes.bulk import check_atomic
 from raftdoc.database.writes.bulk_writes import BulkResult, encode_items, permitted_items
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import encode_json, id_text
-from raftdoc.errors import InvalidRequest, RaftdocError, TransactionConflict
+from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, TransactionConflict
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.checks import CheckKind
 from raftdoc.statemachine.outcome import Idempotency, Outcome
@@ -27,7 +29,8 @@ from raftdoc.statemachine.update_steps import StepKind, decode_results
 
 
 class Transactions:
-    def __init__(self, writes: Writes, places: Places, over_groups: GroupTransactions) -> None:
+    def __init__(self, reads: Reads, writes: Writes, places: Places, over_groups: GroupTransactions) -> None:
+        self._reads = reads
         self._writes = writes
         self._places = places
         self._over_groups = over_groups
@@ -58,6 +61,8 @@ class Transactions:
         check_atomic([write.item.byte_count for write in writes], "a transaction")
         self._refuse_strange_tokens(database, checks)
         refusal = partial(_refusal, request, database, checks, writes)
+        if request.caller is not None and request.caller.rights.has_filters:
+            checks = await together(self._as_seen(request, database, check) for check in checks)
         if await self._places.has_parts(database, request.deadline_ns):
             outcome = await self._over_groups.commit(
                 request, database, checks, writes, bytes_max=bytes_max, answer=answer
@@ -78,6 +83,21 @@ class Transactions:
         outcome = await self._over_groups.refuse(request, database, error)
         if not outcome.replayed:
             raise error_of(outcome.code, {"database": database}, outcome.data)
+
+    async def _as_seen(self, request: Request, database: str, check: TransactionCheck) -> TransactionCheck:
+        """Return a check of an absence so that it holds for a document that a grant hides, while that is unchanged."""
+        kind, key, revision = check.check
+        sight = sight_of(request, database, check.collection)
+        if sight is None or kind != CheckKind.REVISION or revision:
+            return check
+        assert check.id is not None, check.collection
+        try:
+            found = await self._reads.get_later(Request(request.deadline_ns), database, check.collection, check.id)
+        except NotFound:
+            return check
+        if found is None or sight.matches(orjson.loads(found.body)):
+            return check
+        return check._replace(check=(kind, key, found.revision))
 
     def _refuse_strange_tokens(self, database: str, checks: Sequence[TransactionCheck]) -> None:
         """Refuse what can never hold, however often it is tried.
