@@ -72,6 +72,7 @@ from raftdoc.statemachine.service import (
 )
 from raftdoc.statemachine.staging import Ahead, Locked, Staged, load_number, load_progress, state_format
 from raftdoc.statemachine.update_commands import Modify
+from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX
 from raftdoc.storage.engine import Engine, EngineBusy, EngineReads
 from raftdoc.storage.keyspace import GroupKeys, prefix_stop
 
@@ -84,6 +85,9 @@ _WITH_SIZE: Final = frozenset((Op.CREATE_MANY, Op.WRITE_MANY, Op.TRANSACTION, Op
 _OF_MANY_DOCUMENTS: Final = _WITH_SIZE - {Op.CREATE_MANY} | {Op.GUARDED}
 _WITH_OLD: Final = frozenset((Op.PUT, Op.PUT_IF, Op.DELETE))
 """The commands that end one document, whatever it holds."""
+_FINISH_WEIGHT_MIN: Final = ENTRY_BYTES_MAX * 2 * ATOMIC_STEPS_MAX >> REVISION_ORDINAL_BITS
+"""With this weight, the FINISH commands of an entry use at most half of its positions in the change log. It does not
+depend on the transaction, because a new leader may not have applied the PREPARE yet."""
 
 
 class DatabaseMachine:
@@ -216,13 +220,16 @@ class DatabaseMachine:
         changes.
 
         A small change of a large document takes as long as the document. So does its replacement or its deletion, if
-        the change log keeps old documents. A bulk has an entry of its own.
+        the change log keeps old documents. A bulk has an entry of its own. A FINISH does the writes of its PREPARE.
         """
         op, size = command[1], len(command)
         if op in _OF_MANY_DOCUMENTS or (op == Op.CREATE_MANY and self.estimate(command)):
             return max(size, ENTRY_BYTES_MAX)
         if size >= ENTRY_BYTES_MAX:
             return size
+        if op == Op.FINISH:
+            locked = self._prepared.get(msgpack.unpackb(command)[3])
+            return max(_FINISH_WEIGHT_MIN, 0 if locked is None else locked.byte_count)
         if op == Op.MODIFY:
             fields = Modify(*msgpack.unpackb(command))
             name, id_key = fields.collection, fields.step[1]

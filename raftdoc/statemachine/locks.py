@@ -80,7 +80,7 @@ class Prepared(NamedTuple):
     since_ms: int
     """The log time of its entry."""
     byte_count: int
-    """The size of its new documents."""
+    """The size of the documents that its writes read or wrote."""
     documents: tuple[Document, ...]
     conditions: tuple[str, ...]
     """The collections about which it has conditions."""
@@ -92,7 +92,7 @@ class Prepared(NamedTuple):
 
     @property
     def locked(self) -> Locked:
-        return Locked(self.since_ms, self.documents, self.conditions)
+        return Locked(self.since_ms, self.byte_count, self.documents, self.conditions)
 
 
 def decode_prepared(record: bytes) -> Prepared:

@@ -67,7 +67,7 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
     written: list[Written] = []
     for run in runs:
         run.written = written
-    savepoint = target.savepoint()
+    savepoint, work_before = target.savepoint(), staged.work_bytes
     write = partial(do_writes, target, fields, runs)
     outcome = write_beside_locks(target, named, write) if staged.progress.prepared_count else write()
     if not outcome.is_ok:
@@ -84,7 +84,7 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
         name: None if (found := target.collection(name)) is None else found.id for name in fields.collections
     }
     vote = {**outcome.data, "collections": collections}
-    _hold(target, id, locks, earlier, fields, vote)
+    _hold(target, id, locks, earlier, fields, vote, byte_count=staged.work_bytes - work_before)
     return outcome._replace(data=vote)
 
 
@@ -117,15 +117,15 @@ def _hold(
     earlier: tuple[Written, ...],
     fields: Transaction,
     vote: Any,
+    *,
+    byte_count: int,
 ) -> None:
     """Store the locks and conditions of a transaction, its earlier writes, and its vote."""
     staged = target.staged
-    byte_count = sum([len(one.document or b"") for one in earlier])
     for document, lock in locks.items():
         others = None if lock.revision else lock_of(staged, document)
         shared = lock if others is None else Lock((*others.holders, id))
         staged.put_meta(lock_key(staged.keys, document), msgpack.packb(shared))
-        byte_count += len(lock.document or b"")
     conditions: dict[str, list[bytes | None]] = {}
     for number, kind, filter, *_ in fields.checks:
         if kind == SINCE:

@@ -121,6 +121,8 @@ class Locked(NamedTuple):
 
     since_ms: int
     """The log time of its entry."""
+    byte_count: int
+    """The size of the documents that its writes read or wrote."""
     documents: tuple[tuple[str, bytes], ...]
     """The collection and the id key of each."""
     conditions: tuple[str, ...]

@@ -12,7 +12,9 @@ from hypothesis import strategies as st
 
 from raftdoc.document import id_key, with_id
 from raftdoc.document.place import spans
-from raftdoc.ids import GroupId, Incarnation, Index
+from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Incarnation, Index
+from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX
+from raftdoc.node.proposals import Proposal, cut
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.statemachine import checks, commands, update_steps
 from raftdoc.statemachine.change_log import load_log
@@ -24,7 +26,7 @@ from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.index_reads import IndexRef
 from raftdoc.statemachine.locks import FORGET_EACH_ENTRIES
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.update_steps import ChangeKind, Step, decode_results
+from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, ChangeKind, Step, decode_results
 from raftdoc.storage.keyspace import GroupKeys, KeyKind
 from raftdoc.storage.memory import MemoryEngine
 
@@ -445,6 +447,38 @@ def test_an_index_that_came_after_the_vote_does_not_fail_for_a_document_that_nob
     runner.one(commands.finish(T, is_committed=True))
     assert [info.definition.state for info in runner.machine.index_infos("stock")] == ["ready"]
     assert is_sound(runner)
+
+
+def entries_of(machine: DatabaseMachine, ids: Sequence[bytes]) -> list[list[bytes]]:
+    """Return the commands that finish these transactions, as a leader with this state divides them into entries."""
+    nobody: Any = None
+    proposals = [Proposal(commands.finish(id, is_committed=True), nobody, 0) for id in ids]
+    return [[proposal.command for proposal in entry] for entry in cut(proposals, machine.weight)]
+
+
+@pytest.mark.parametrize("has_applied", [True, False])
+def test_the_writes_that_one_entry_finishes_have_positions_enough(monkeypatch, has_applied: bool) -> None:
+    """Here a transaction has one write at most. A new leader may not have applied the votes yet."""
+    bits = REVISION_ORDINAL_BITS - (ATOMIC_STEPS_MAX - 1).bit_length()
+    monkeypatch.setattr("raftdoc.statemachine.changes.REVISION_ORDINAL_BITS", bits)
+    runner = Runner()
+    runner.run(commands.put("stock", "ink", b'{"_id":"ink"}'), commands.set_changes(ChangesAction.KEEP))
+    ids = [commands.transaction_id(DEADLINE_MS, number.to_bytes(7)) for number in range(ENTRY_COMMANDS_MAX)]
+    runner.run(*[prepare(id, writes=[insert(id.hex())]) for id in ids])
+    for entry in entries_of((runner if has_applied else Runner()).machine, ids):
+        runner.run(*entry)
+    assert runner.machine.collection("stock").document_count == 1 + len(ids)
+
+
+@pytest.mark.parametrize("writes", [[TAKEN] * 8, [("stock", update_steps.delete(INK))]], ids=["updates", "deletion"])
+def test_a_finish_weighs_what_the_change_log_gets(runner, writes: Sequence[tuple[str, Step]]) -> None:
+    """A feed gets an entry in one piece, and the engine takes it in one batch."""
+    runner.one(
+        commands.put("stock", "ink", b'{"_id":"ink","qty":5,"a":"%b"}' % (b"a" * (ENTRY_BYTES_MAX // len(writes))))
+    )
+    runner.one(prepare(writes=writes))
+    for machine in (runner.machine, DatabaseMachine(runner.engine, KEYS)):
+        assert list(map(len, entries_of(machine, [T, U, V]))) == [1, 2]
 
 
 def test_locks_are_in_the_state_and_their_loss_is_found(runner) -> None:
