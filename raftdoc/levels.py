@@ -80,6 +80,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "transactions: the commands PREPARE, DECIDE, FINISH and RESOLVE, and what they lock",
                 "transactions: PREPARE keeps every write of a document, and FINISH logs them all in their order",
                 "transactions: PREPARE notes the bytes that its writes read or wrote",
+                "transactions: DECIDE names all checks that fail, or else the first write that fails in any group",
                 "catalog: the record of the cluster has the level at which it began",
                 "cursors: they are encrypted, so that they tell no id or value of a document",
                 "documents: the `_id` of a new one may be an object",

@@ -441,7 +441,8 @@ def decide(
     """Commit a transaction that is prepared in `groups`, if the home group's own part is possible.
 
     `results` has the results of all writes of the request, encoded, and None for those of the home group. With a
-    refusal, its code and data are the outcome, unless the key has another one, or a check of `part` does not hold.
+    refusal, its code and data are the outcome, unless the key has another one, or a check or an earlier write of
+    `part` fails.
 
     Outcome: that of `transaction` with all results and {"transaction"}, the id under which it was committed; or locked,
     or aborted, which are not remembered.

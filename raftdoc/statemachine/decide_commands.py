@@ -7,15 +7,17 @@ aborted, and DECIDE comes too late.
 
 from __future__ import annotations
 
+from bisect import bisect_left
+
 import msgpack
 
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.outcome import OK, Outcome
-from raftdoc.statemachine.prepare_commands import ABORTED, end, is_over, renumbered
+from raftdoc.statemachine.prepare_commands import ABORTED, Numbers, end, first_refusal, is_over, renumbered
 from raftdoc.statemachine.refusal import Undecided
-from raftdoc.statemachine.transaction_commands import Transaction, judge
+from raftdoc.statemachine.transaction_commands import Transaction, begin, do_writes, judge
 from raftdoc.storage.keyspace import KeyKind
 
 
@@ -24,11 +26,9 @@ def decide(target: DatabaseSlice, command: Command) -> Outcome:
     staged = target.staged
     if refusal is not None:
         # Another group has refused its part. The key remembers that, unless it remembers a commit.
-        conflict = judge(target, Transaction(*transaction))
-        if conflict is not None:
-            return renumbered(conflict, numbers)
         code, data = refusal
-        return Outcome(code, data=data, time_ms=staged.time_ms)
+        theirs = Outcome(code, data=data, time_ms=staged.time_ms)
+        return _refuse(target, Transaction(*transaction), id, numbers, theirs)
     decision = staged.keys.transaction(KeyKind.DECISION, id)
     if is_over(target, id) or staged.get(decision) is not None:
         raise Undecided(Outcome(ABORTED, time_ms=staged.time_ms))
@@ -45,6 +45,28 @@ def decide(target: DatabaseSlice, command: Command) -> Outcome:
     here = iter(outcome.data["results"])
     merged = tuple([next(here) if result is None else result for result in results])
     return outcome._replace(data={**outcome.data, "results": merged, "transaction": id})
+
+
+def _refuse(target: DatabaseSlice, fields: Transaction, id: bytes, numbers: Numbers, theirs: Outcome) -> Outcome:
+    """Return the refusal of the other groups, unless a check or an earlier write of home fails. Nothing is written.
+
+    Raises:
+        Undecided: a write is refused, but the transaction was aborted.
+    """
+    runs = begin(target, fields)
+    own = judge(target, fields)
+    position = (theirs.data or {}).get("position")
+    if own is None and position is not None:
+        if is_over(target, id):
+            # Its locks may have gone before the write was tried, so a check or an earlier write may fail by now.
+            raise Undecided(Outcome(ABORTED, time_ms=target.staged.time_ms))
+        earlier = fields.writes[: bisect_left(numbers[1], position)]
+        savepoint = target.savepoint()
+        tried = do_writes(target, fields._replace(writes=earlier), runs)
+        # Safety: the transaction is refused, also if these writes are possible.
+        target.roll_back(savepoint)
+        own = None if tried.is_ok else tried
+    return theirs if own is None else first_refusal([renumbered(own, numbers), theirs])
 
 
 def resolve(target: DatabaseSlice, command: Command) -> Outcome:

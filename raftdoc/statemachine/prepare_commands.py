@@ -36,7 +36,7 @@ from raftdoc.statemachine.locks import (
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Undecided
 from raftdoc.statemachine.service import MOVED
-from raftdoc.statemachine.transaction_commands import Transaction, begin, do_writes, judge
+from raftdoc.statemachine.transaction_commands import CONFLICT, Transaction, begin, do_writes, judge
 from raftdoc.statemachine.update_commands import Written
 from raftdoc.statemachine.update_steps import creates_document
 from raftdoc.storage.keyspace import KeyKind
@@ -237,6 +237,23 @@ def renumbered(refusal: Outcome, numbers: Numbers) -> Outcome:
         position, slash, rest = data["pointer"][len(_CHECKS) :].partition("/")
         data["pointer"] = f"{_CHECKS}{checks[int(position)]}{slash}{rest}"
     return refusal._replace(data=data)
+
+
+def first_refusal(refusals: Sequence[Outcome]) -> Outcome:
+    """Return the refusal that one group with all documents would give. Positions are those of the whole request."""
+    first = min(refusals, key=_order)
+    if first.code != CONFLICT:
+        return first
+    failed = {position for refusal in refusals if refusal.code == CONFLICT for position in refusal.data["failed"]}
+    return first._replace(data={"failed": tuple(sorted(failed))})
+
+
+def _order(refusal: Outcome) -> tuple[int, int]:
+    """Return the sort key of a refusal: a check that cannot be judged, checks that do not hold, then the writes."""
+    data = refusal.data or {}
+    if "position" not in data and data.get("pointer", "").startswith(_CHECKS):
+        return 0, int(data["pointer"][len(_CHECKS) :].partition("/")[0])
+    return (1, 0) if refusal.code == CONFLICT else (2, data.get("position", -1))
 
 
 SINCE: Final = CheckKind.SINCE

@@ -27,7 +27,7 @@ from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import JsonValue, id_key, with_id
 from raftdoc.document.place import part_of, place_of
-from raftdoc.errors import AccessDenied, DuplicateKey, KeyExpired, TooLarge, TransactionConflict
+from raftdoc.errors import AccessDenied, DuplicateKey, KeyExpired, RaftdocError, TooLarge, TransactionConflict
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import MIB, TRANSACTION_MS
 from raftdoc.node.clock import SystemClock
@@ -149,6 +149,36 @@ async def test_checks_that_do_not_hold_come_before_a_write_that_is_refused_which
                     world.request(), "bank", [has(taken, 0), wrong], [insert("accounts", taken)], bytes_max=MIB
                 )
             assert [position for position, _ in refused.value.failed] == [1]
+
+
+async def test_a_transaction_or_an_atomic_bulk_is_refused_for_the_same_write_as_without_parts(world: World) -> None:
+    database = world.database("n1")
+    await database.create_database(world.request(), "plain", {})
+    await database.write_bulk(
+        world.request(), "plain", "accounts", [insert("", id).item for id in NAMES], mode=Mode.ATOMIC, bytes_max=MIB
+    )
+    for name in ("plain", "bank"):
+        await database.create_collection(world.request(), name, "inbox", {"whole": True})
+        await database.commit_transaction(world.request(), name, [], [insert("inbox", "m")], bytes_max=MIB)
+
+    async def refusal(name: str, writes: list[TransactionWrite], key: str | None, *, is_bulk: bool) -> Any:
+        request, items = world.request(key=key), [write.item for write in writes]
+        with pytest.raises(RaftdocError) as refused:
+            await (
+                database.write_bulk(request, name, "accounts", items, mode=Mode.ATOMIC, bytes_max=MIB)
+                if is_bulk
+                else database.commit_transaction(request, name, [], writes, bytes_max=MIB)
+            )
+        return refused.value.code, refused.value.pointer, refused.value.detail
+
+    missing = add("nobody", 1)
+    taken = [insert("accounts", id) for id in one_of_each_part() if part(id) != part("nobody")]
+    cases = [(insert("inbox", "m"), False), (taken[0], False), (taken[1], True)]
+    for number, (write, is_bulk) in enumerate(cases):
+        for writes, key in (([write, missing], f"a{number}"), ([missing, write], f"b{number}")):
+            expected = await refusal("plain", writes, None, is_bulk=is_bulk)
+            for each in (None, key, key):
+                assert await refusal("bank", writes, each, is_bulk=is_bulk) == expected
 
 
 @pytest.mark.parametrize("name", ["plain", "bank"])

@@ -6,6 +6,7 @@ import ast
 import time
 from collections.abc import Coroutine, Sequence
 from importlib import import_module
+from itertools import product
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -22,6 +23,7 @@ from raftdoc.limits import MIB, NS_PER_S, TRANSACTION_MS
 from raftdoc.statemachine import checks, commands, requests, update_steps
 from raftdoc.statemachine.commands import Op, Part
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.digest import CHANGES, recompute_digest
 from raftdoc.statemachine.locks import BUSY
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.prepare_commands import ABORTED
@@ -103,6 +105,86 @@ async def test_a_conflict_is_not_decided_until_each_group_has_confirmed_that_it_
     work = Work(HOME, Part(), parts, [], MIB, Idempotency("t", bytes(16)), ask)
     decided = await coordinator.commit(work, time.monotonic_ns() + PATIENCE_NS)
     assert (decided.outcome.code, world.groups[HOME].machine.request_outcome("t")) == (MOVED, None)
+
+
+def divided(checked: Sequence[Any], writes: Sequence[Any], groups: Sequence[GroupId], key: str, ask: Any) -> Work:
+    """Return a transaction whose checks and writes are in these groups, in this order."""
+    parts = {}
+    for group in set(groups):
+        of_checks = [position for position in range(len(checked)) if groups[position] == group]
+        of_writes = [position for position in range(len(writes)) if groups[len(checked) + position] == group]
+        own_checks, own_writes = [checked[each] for each in of_checks], [writes[each] for each in of_writes]
+        parts[group] = Part(own_checks, own_writes, numbers=(of_checks, of_writes))
+    return Work(HOME, parts.pop(HOME, Part()), parts, [None] * len(writes), MIB, Idempotency(key, bytes(16)), ask)
+
+
+HOLDS = "lists", checks.revision(id_key("absent"), 0)
+FAILS = "lists", checks.revision(id_key("0"), 0)
+INVALID = "lists", checks.matches(id_key("0"), {"keys": {"$unknown": 1}})
+POSSIBLE = "lists", update_steps.insert("new", with_id(b"{}", "new"))
+TAKEN = "lists", update_steps.insert("1", with_id(b"{}", "1"))
+MISSING = "lists", update_steps.delete(id_key("gone"))
+
+
+@pytest.mark.parametrize(
+    ("checked", "writes"),
+    [
+        ([], [TAKEN, MISSING, POSSIBLE]),
+        ([], [POSSIBLE, MISSING, TAKEN]),
+        ([HOLDS], [POSSIBLE, TAKEN]),
+        ([HOLDS, FAILS], [TAKEN]),
+        ([FAILS, HOLDS, FAILS], []),
+        ([FAILS, INVALID, INVALID], []),
+    ],
+)
+async def test_a_refusal_is_that_of_one_group_wherever_the_documents_are(checked: Any, writes: Any) -> None:
+    world = World(1)
+    world.loop.close()
+    expected = world.groups[A].apply(commands.transaction(checked, writes))
+    assert not expected.is_ok
+    begun: list[Coroutine[Any, Any, None]] = []
+
+    async def ask(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        return world.groups[group].apply(command)
+
+    def written() -> list[Any]:
+        digests = [group.machine.digest() for group in world.groups.values()]
+        return [(digest["lists"], digest[CHANGES]) for digest in digests]
+
+    before = written()
+    coordinator = Coordinator(ask, begun.append, time.monotonic_ns, world.wall_ms, Random(1))
+    for groups in product((A, B, HOME), repeat=3):
+        work = divided(checked, writes, groups, str(groups), ask)
+        for is_repeated in (False, True):
+            told, _ = await coordinator.commit(work, time.monotonic_ns() + PATIENCE_NS)
+            assert (told.code, told.data, told.replayed) == (expected.code, expected.data, is_repeated), groups
+            while begun:
+                await begun.pop()
+    assert written() == before
+    for group in world.groups.values():
+        assert not group.machine.transactions
+        assert group.machine.digest() == recompute_digest(group.engine, group.keys)
+
+
+async def test_a_write_is_not_refused_for_what_happened_after_the_locks_of_earlier_writes_were_gone() -> None:
+    """A slow transaction is aborted. Its twin inserts the same message, and takes the last of the stock."""
+    world = World(1)
+    world.loop.close()
+    inbox, stock = world.groups[A], world.groups[B]
+    take = "lists", update_steps.delete(id_key("0"))
+
+    async def ask(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        if group == B and stock.machine.get("lists", id_key("0")) is not None:
+            assert inbox.machine.has_locks
+            await settle(ask, A, HOME, inbox.machine.transactions, inbox.time_ms + 5000, 0)
+            assert inbox.apply(commands.transaction([], [POSSIBLE])).is_ok
+            assert stock.apply(commands.transaction([], [take])).is_ok
+        return world.groups[group].apply(command)
+
+    coordinator = Coordinator(ask, lambda work: work.close(), time.monotonic_ns, world.wall_ms, Random(1))
+    work = divided([], [POSSIBLE, take], (A, B), "t", ask)
+    told, _ = await coordinator.commit(work, time.monotonic_ns() + PATIENCE_NS)
+    assert (told.code, told.data) == ("duplicate_key", {"position": 0})
 
 
 async def test_a_read_looks_again_if_home_has_forgotten_a_commit_when_it_answers() -> None:

@@ -23,7 +23,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Part
 from raftdoc.statemachine.locks import BUSY, LOCKED
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.prepare_commands import ABORTED
+from raftdoc.statemachine.prepare_commands import ABORTED, first_refusal
 from raftdoc.statemachine.service import MOVED
 from raftdoc.statemachine.transaction_commands import CONFLICT
 
@@ -139,6 +139,8 @@ class Coordinator:
             refused = min(refusals, key=_rank, default=None)
             if refused is not None:
                 _check_decided(refused)
+                if refused.code != MOVED:
+                    refused = first_refusal(refusals)
                 if refused.code == MOVED or refused.code in work.undecided:
                     return Decided(refused, {})
             else:
@@ -252,7 +254,7 @@ class Coordinator:
 
 
 def _rank(refusal: Outcome) -> int:
-    """Return the place of a refusal among those of a transaction. The lowest counts."""
+    """Return the place of a refusal among those of an attempt. The lowest says whether the attempt can be decided."""
     return BEFORE_WRITES.index(refusal.code) if refusal.code in BEFORE_WRITES else len(BEFORE_WRITES)
 
 
