@@ -218,6 +218,19 @@ async def test_a_user_with_a_filter_may_check_a_collection_that_he_only_reads(wo
             await commit(write)
 
 
+async def test_a_user_who_may_only_write_is_told_that_an_id_is_taken(world: World) -> None:
+    database, write = world.database("n1"), insert("accounts", NAMES[0])
+    bob = Caller(Identity("bob", "password"), Rights("bob", [Grant("bank", "*", {Verb.WRITE: {}})]), 0)
+    told = []
+    for caller in (None, bob):
+        request = replace(world.request(), caller=caller)
+        with pytest.raises(DuplicateKey) as refused:
+            await database.commit_transaction(request, "bank", [], [write], bytes_max=MIB)
+        done = await database.write_bulk(request, "bank", "accounts", [write.item], mode=Mode.ORDERED, bytes_max=MIB)
+        told.append((refused.value.detail, done.results))
+    assert told[1] == told[0]
+
+
 async def test_a_transaction_is_done_once_under_its_key_whoever_repeats_it(world: World) -> None:
     for number, target in enumerate(NAMES[1:]):
         key = f"transfer {number}"

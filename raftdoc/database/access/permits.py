@@ -180,7 +180,8 @@ def _reads_what_he_writes(request: Request, database: str, collection: str) -> b
 
 
 def _unquoted(code: str, reason: dict[str, Any] | None) -> dict[str, Any] | None:
-    if reason is None or code not in (DuplicateKey.code, SchemaViolation.code):
+    # If an id is taken, there is no detail, but there may be the position of the write.
+    if reason is None or "detail" not in reason or code not in (DuplicateKey.code, SchemaViolation.code):
         return reason
     detail = f"another document has this key of the unique index {reason['index']}" if "index" in reason else BROKEN
     return {name: value for name, value in reason.items() if name not in ("key", "pointer")} | {"detail": detail}
