@@ -140,7 +140,7 @@ class Database:
         self._places = places
         self.create_documents = places.newest(bulks.create)
         self.write_bulk = places.newest(bulks.write)
-        transactions = Transactions(self._reads, self._writes, places, over_groups)
+        transactions = Transactions(road, self._reads, self._writes, places, over_groups)
         self.commit_transaction = places.newest(transactions.commit)
         self.refuse_write = transactions.refuse
         self.get_document = self._reads.get

@@ -51,6 +51,15 @@ async def test_rights_travel_to_the_node_that_has_the_data(locked: Ask, world: W
     assert (await locked("GET", f"{docs}/2", on=outside, by="eve")).status == 200
 
 
+async def test_a_node_without_the_data_checks_an_absence_for_a_user_with_a_filter(locked: Ask, world: World) -> None:
+    grants = [{"database": "shop", "verbs": {"read": {"filter": {"customer": "$user.name"}}}}]
+    assert (await locked("PUT", "/v1/users/eve", {"password": PASSWORD, "grants": grants}, by="ada")).status == 201
+    outside = next(node for node in world.ids if world.processes[node].directory.replica("shop") is None)
+    checks = [{"collection": "orders", "id": id, "absent": True} for id in ("1", "2")]
+    answer = await locked("POST", "/v1/dbs/shop/txn", {"checks": checks}, on=outside, by="eve")
+    assert answer.status == 200, answer.body
+
+
 async def test_the_result_of_a_pipeline_is_written_by_a_node_without_the_data(locked: Ask, world: World) -> None:
     """What it meets is read in the name of the node, which other nodes accept."""
     outside = next(node for node in world.ids if world.processes[node].directory.replica("shop") is None)

@@ -13,6 +13,7 @@ from raftdoc.database.outcomes import error_of, refusal_at
 from raftdoc.database.places import Places
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
+from raftdoc.database.road import Road
 from raftdoc.database.together import together
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.over_groups import GroupTransactions
@@ -29,7 +30,10 @@ from raftdoc.statemachine.update_steps import StepKind, decode_results
 
 
 class Transactions:
-    def __init__(self, reads: Reads, writes: Writes, places: Places, over_groups: GroupTransactions) -> None:
+    def __init__(
+        self, road: Road, reads: Reads, writes: Writes, places: Places, over_groups: GroupTransactions
+    ) -> None:
+        self._own_request = road.own_request
         self._reads = reads
         self._writes = writes
         self._places = places
@@ -91,8 +95,9 @@ class Transactions:
         if sight is None or kind != CheckKind.REVISION or revision:
             return check
         assert check.id is not None, check.collection
+        own = self._own_request(request.deadline_ns)
         try:
-            found = await self._reads.get_later(Request(request.deadline_ns), database, check.collection, check.id)
+            found = await self._reads.get_later(own, database, check.collection, check.id)
         except NotFound:
             return check
         if found is None or sight.matches(orjson.loads(found.body)):
