@@ -338,6 +338,30 @@ async def test_a_transaction_is_neither_denied_nor_done_again_after_the_drop_of_
         await commit("n1", "new")
 
 
+async def test_a_transaction_that_checks_a_hidden_document_is_not_done_again_after_its_drop(world: World) -> None:
+    """The check holds also without the collection, and is then judged by another group."""
+    database = world.database("n1")
+    grants = [Grant("bank", "loans", {Verb.READ: {"of": "bob"}}), Grant("bank", "accounts", {Verb.WRITE: None})]
+    bob = Caller(Identity("bob", "password"), Rights("bob", grants), 0)
+    await database.create_collection(world.request(), "bank", "loans", {"near": "/"})
+    hidden = {name: near_ids(name)[0] for name in one_of_each_part()}
+
+    def commit(name: str) -> Awaitable[BulkResult]:
+        absent = TransactionCheck("loans", hidden[name], checks.revision(id_key(hidden[name]), 0))
+        request = replace(made_for_it(world, name), caller=bob)
+        return database.commit_transaction(request, "bank", [absent], [add(name, 1)], bytes_max=MIB)
+
+    for name, id in hidden.items():
+        await database.commit_transaction(world.request(), "bank", [], [insert("loans", id)], bytes_max=MIB)
+        await commit(name)
+    before = await sums(world, "n1")
+    await database.drop_collection(world.request(), "bank", "loans")
+    for name in hidden:
+        with suppress(KeyExpired):
+            await commit(name)
+    assert await sums(world, "n1") == before
+
+
 def made_for_it(world: World, key: str) -> Request:
     """Return a request with a key that was made for it alone."""
     request = world.request(key=key)

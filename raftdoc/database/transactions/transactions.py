@@ -66,7 +66,7 @@ class Transactions:
         self._refuse_strange_tokens(database, checks)
         refusal = partial(_refusal, request, database, checks, writes)
         if request.caller is not None and request.caller.rights.has_filters:
-            checks = await together(self._as_seen(request, database, check) for check in checks)
+            checks = await self._all_as_seen(request, database, checks, writes)
         if await self._places.has_parts(database, request.deadline_ns):
             outcome = await self._over_groups.commit(
                 request, database, checks, writes, bytes_max=bytes_max, answer=answer
@@ -87,6 +87,17 @@ class Transactions:
         outcome = await self._over_groups.refuse(request, database, error)
         if not outcome.replayed:
             raise error_of(outcome.code, {"database": database}, outcome.data)
+
+    async def _all_as_seen(
+        self, request: Request, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
+    ) -> list[TransactionCheck]:
+        """Return the checks of a caller who has a grant with a filter: see `_as_seen`."""
+        seen = await together(self._as_seen(request, database, check) for check in checks)
+        hiding = {new.collection for old, new in zip(checks, seen, strict=True) if new is not old}
+        if not hiding <= {write.collection for write in writes}:
+            # Safety: a retry also passes after the drop of such a collection, in other groups. So home has to decide.
+            request.is_key_fresh = False
+        return seen
 
     async def _as_seen(self, request: Request, database: str, check: TransactionCheck) -> TransactionCheck:
         """Return a check of an absence so that it holds for a document that a grant hides, while that is unchanged."""
