@@ -362,6 +362,30 @@ async def test_a_transaction_that_checks_a_hidden_document_is_not_done_again_aft
     assert await sums(world, "n1") == before
 
 
+async def test_hidden_documents_are_looked_for_a_few_at_a_time_and_not_for_too_many_checks(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each may have 1 MiB, and come from another node."""
+    database, under_way = world.database("n1"), [0]
+    bob = Caller(Identity("bob", "password"), Rights("bob", [Grant("bank", "*", {Verb.READ: {"of": "bob"}})]), 0)
+
+    async def get(*_: object) -> None:
+        under_way.append(under_way[-1] + 1)
+        await asyncio.sleep(0)
+        under_way.append(under_way[-1] - 1)
+
+    async def commit(count: int) -> None:
+        absent = [TransactionCheck("accounts", id, checks.revision(id_key(id), 0)) for id in range(count)]
+        await database.commit_transaction(replace(world.request(), caller=bob), "bank", absent, [], bytes_max=MIB)
+
+    monkeypatch.setattr(database._reads, "get_later", get)
+    with pytest.raises(TooLarge):
+        await commit(checks.CHECKS_MAX + 1)
+    assert under_way == [0]
+    await commit(100)
+    assert 0 < max(under_way) <= 64
+
+
 def made_for_it(world: World, key: str) -> Request:
     """Return a request with a key that was made for it alone."""
     request = world.request(key=key)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from typing import Final
 
 import orjson
 
@@ -27,6 +28,9 @@ from raftdoc.statemachine.checks import CheckKind
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transaction_commands import CONFLICT
 from raftdoc.statemachine.update_steps import StepKind, decode_results
+
+READ_AT_ONCE: Final = 64
+"""Documents that a grant may hide. Each can be large, and come from another node."""
 
 
 class Transactions:
@@ -92,7 +96,11 @@ class Transactions:
         self, request: Request, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
     ) -> list[TransactionCheck]:
         """Return the checks of a caller who has a grant with a filter: see `_as_seen`."""
-        seen = await together(self._as_seen(request, database, check) for check in checks)
+        commands.check_counts(len(checks), len(writes))
+        seen: list[TransactionCheck] = []
+        for start in range(0, len(checks), READ_AT_ONCE):
+            some = checks[start : start + READ_AT_ONCE]
+            seen += await together(self._as_seen(request, database, check) for check in some)
         hiding = {new.collection for old, new in zip(checks, seen, strict=True) if new is not old}
         if not hiding <= {write.collection for write in writes}:
             # Safety: a retry also passes after the drop of such a collection, in other groups. So home has to decide.
