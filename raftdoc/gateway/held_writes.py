@@ -62,7 +62,7 @@ class HeldWrites:
         """
         transaction.check_database(command.database)
         filter_ = narrowed(command.request, command.database, collection, wanted.filter, tells=wanted.tells)
-        wanted = replace(wanted, filter=filter_)
+        wanted = wanted.narrowed_to(filter_)
         plan = _plan(wanted, self._database.wall_ms(), seed=self._database.now_ns())
         found = await self._found(transaction, command, collection, wanted)
         work = partial(_changed, plan, found)

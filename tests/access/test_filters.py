@@ -175,6 +175,22 @@ async def test_an_update_of_all_changes_ones_own(bobs: Ask) -> None:
     assert (await bobs("POST", ORDERS + "/count", {"filter": {"customer": "bob"}}, by="ada")).json()["count"] == 2
 
 
+async def test_an_upsert_takes_the_value_of_a_grant_once_and_only_where_its_filter_has_none(bobs: Ask) -> None:
+    async def upsert(path: str, filter: dict[str, Any], **members: Any) -> int:
+        body = {"filter": filter, "update": {"$set": {"seen": True, **members}}, "upsert": True}
+        return (await bobs("POST", ORDERS + path, body, by="bob")).status
+
+    assert await upsert("/update", {"qty": 5}, customer="bob") == 200
+    assert await upsert("/update", {"_id": "6", "qty": 6, "customer": "bob"}) == 200
+    assert await upsert("/find-and-modify", {"_id": "7"}, qty=7, customer="bob") == 200
+    assert await upsert("/update", {"qty": 8}) == 200
+    for filter in ({"qty": 9, "customer": "eve"}, {"_id": "2", "customer": "bob"}):
+        assert await upsert("/update", filter) == 403
+    assert await upsert("/update", {"$and": [{"qty": 9}, {"qty": 10}]}) == 400
+    seen = (await bobs("POST", ORDERS + "/query", {"filter": {"seen": True}}, by="ada")).json()["documents"]
+    assert sorted((each["qty"], each["customer"]) for each in seen) == [(qty, "bob") for qty in (5, 6, 7, 8)]
+
+
 async def test_an_update_by_a_filter_does_not_tell_what_is_in_another_ones_document(bobs: Ask) -> None:
     """Whoever may write a document that he may not read has to know its id."""
     grants = [{"database": "shop", "collection": "orders", "verbs": {"read": OWN, "write": {}}}]

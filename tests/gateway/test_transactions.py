@@ -192,6 +192,21 @@ async def test_a_user_with_a_filter_needs_no_right_to_write_what_his_transaction
         assert await bob.shop.orders.distinct("_id") == [1]
 
 
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_a_user_with_a_filter_can_upsert_by_its_field(client: Any, world: World, parts: int) -> None:
+    await renew(world, client, parts)
+    own = {"filter": {"of": "$user.name"}}
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=parse_grants([{"database": "shop", "verbs": {"read": own, "write": own}}]))
+    host, port = await client.address
+    async with AsyncMongoClient(host, port, username="bob", password=PASSWORD) as bob:
+        orders, dated = bob.shop.orders, {"$currentDate": {"at": True}}
+        await orders.update_one({"of": "bob", "sku": "ink"}, dated, upsert=True)
+        async with bob.start_session() as session, await session.start_transaction():
+            await orders.update_one({"of": "bob", "sku": "pen"}, dated, upsert=True, session=session)
+        assert sorted(await orders.distinct("sku")) == ["ink", "pen"]
+
+
 async def test_an_aborted_transaction_leaves_nothing(client: Any, shop: Any) -> None:
     async with client.start_session() as session:
         await session.start_transaction()

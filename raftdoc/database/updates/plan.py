@@ -13,7 +13,7 @@ command carries the new document: apply then checks the revision only.
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
@@ -70,6 +70,12 @@ class Wanted:
     bytes_max: int = DOCUMENT_BYTES_MAX
     is_share: bool = False
     """Other parts of the database do the same with their documents: refusals are counted, and judged together."""
+    own_filter: JsonValue = None
+    """The filter as the caller sent it, if his grants have narrowed it. They may repeat its values."""
+
+    def narrowed_to(self, filter: JsonValue) -> Wanted:
+        """Return the same for the documents that the caller may change: `filter` has those of his grants."""
+        return self if filter is self.filter else replace(self, filter=filter, own_filter=self.filter)
 
     @property
     def tells(self) -> bool:
@@ -99,7 +105,10 @@ class Plan:
         self.wanted = wanted
         self.context = Context(now=tagged_date(now_ms, ""), seed=seed)
         self._rested_at = self.context.budget.steps_left
+        # First, so that an error points into the request.
+        own = None if wanted.own_filter is None else parse_filter(wanted.own_filter, "/filter").checked()
         self.filter = parse_filter(wanted.filter, "/filter").checked()
+        self._own_filter = own
         self.sort: Sort | None = None if wanted.sort is None else parse_sort(wanted.sort, "/sort")
         self._projection = None if wanted.projection is None else parse_projection(wanted.projection, "/projection")
         if self._projection is not None:
@@ -277,10 +286,18 @@ class Plan:
         after = self.changed(found.document)
         return self.result_step(found.key, after, expected=found.revision), id_, after
 
+    def _required(self) -> dict[str, JsonValue]:
+        """Return the values that the filter gives a new document."""
+        assert self._update is not None
+        own, id_only = self._own_filter, self._update.is_replacement
+        if own is None:
+            return document_from(self.filter.root, id_only=id_only)
+        return document_from(own.root, id_only=id_only, granted=self.filter.root)
+
     def _base(self) -> dict[str, JsonValue]:
         """Return what the new document starts from, with the `_id` that it will have."""
         assert self._update is not None
-        base = document_from(self.filter.root, id_only=self._update.is_replacement)
+        base = self._required()
         if "_id" not in base:
             made = self._applied(base, is_insert=True)
             base = {"_id": made.get("_id", self.wanted.new_id), **base}
@@ -303,7 +320,7 @@ class Plan:
             InvalidQuery, InvalidId: the filter and the update make none.
         """
         assert self._update is not None
-        made = self._applied(document_from(self.filter.root, id_only=self._update.is_replacement), is_insert=True)
+        made = self._applied(self._required(), is_insert=True)
         # The new id comes after the update, because a pipeline may tell a new document by its missing `_id`.
         made = {"_id": self.wanted.new_id, **made}
         return check_id(made["_id"]), self._stored(made)

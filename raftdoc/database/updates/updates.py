@@ -11,7 +11,6 @@ the recorded outcomes that say how far the first attempt came: where to go on, a
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -109,7 +108,7 @@ class Updates:
         """
         if request.caller is not None:
             filter_ = narrowed(request, database, collection, wanted.filter, tells=wanted.tells)
-            wanted = replace(wanted, filter=filter_)
+            wanted = wanted.narrowed_to(filter_)
         now_ms, seed = self._reads.wall_ms(), self._reads.now_ns()
         is_long = is_long_request(wanted.filter, SPEC_PARTS_MAX) or is_long_request(wanted.update, SPEC_PARTS_MAX)
         return await self._queries.aside(Plan, wanted, now_ms, seed) if is_long else Plan(wanted, now_ms, seed)

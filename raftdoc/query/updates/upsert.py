@@ -16,7 +16,7 @@ NOT_SINGLE_VALUE: Final = 54
 NOT_WHOLE_ID: Final = 111
 
 
-def _equalities(node: Node, *, id_only: bool) -> dict[Path, JsonValue]:
+def _equalities(node: Node, granted: Node | None, *, id_only: bool) -> dict[Path, JsonValue]:
     """Return the value that each path, or each within the `_id`, has in every document that the filter matches.
 
     Raises:
@@ -25,11 +25,14 @@ def _equalities(node: Node, *, id_only: bool) -> dict[Path, JsonValue]:
     found: dict[Path, JsonValue] = {}
     above: set[Path] = set()
     """Every proper beginning of a found path."""
-    for path, value in _collect(node):
+    own = _collect(node)
+    for position, (path, value) in enumerate(own if granted is None else own + _collect(granted)):
         if id_only and path[0] != "_id":
             continue
         beginnings = [path[:length] for length in range(1, len(path))]
         if path in found or path in above or any(beginning in found for beginning in beginnings):
+            if position >= len(own):
+                continue
             detail = f"the filter has two values for {'.'.join(path)!r}: the document to insert cannot be made from it"
             raise InvalidQuery(detail, pointer="/filter", mongo_code=NOT_SINGLE_VALUE)
         found[path] = value
@@ -49,14 +52,16 @@ def _collect(node: Node) -> list[tuple[Path, JsonValue]]:
     return []
 
 
-def document_from(node: Node, *, id_only: bool) -> dict[str, JsonValue]:
+def document_from(node: Node, *, id_only: bool, granted: Node | None = None) -> dict[str, JsonValue]:
     """Return the new document before the update is applied. For a replacement, it has at most the `_id`.
+
+    `granted` is the filter as grants have narrowed it. Its values count where a path has none yet.
 
     Raises:
         InvalidQuery: the filter has two values for one path, or a replacement would have only a part of its `_id`.
     """
     document: dict[str, JsonValue] = {}
-    found = _equalities(node, id_only=id_only)
+    found = _equalities(node, granted, id_only=id_only)
     for path in sorted(found, key=lambda path: path[0] != "_id"):
         if id_only and len(path) > 1:
             detail = f"the filter has {'.'.join(path)!r}, but a document that is to be inserted needs its whole _id"
