@@ -125,7 +125,8 @@ class Question:
             answer = await run.caller.call(method, path, run.left(), **details)
         except NotFound as missing:
             # The function may take that for an answer: there is nothing.
-            if missing.as_of is not None:
+            # But a missing document is that of a held write: the query was not done, and not every part was asked.
+            if missing.as_of is not None and missing.code != "document_not_found":
                 self._check(path, details, missing.as_of)
             raise
         index = answer.fields.get("Raftdoc-Index", "")

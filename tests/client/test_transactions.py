@@ -368,6 +368,24 @@ async def test_a_collection_that_was_not_there_is_checked_like_one_that_was_empt
     assert sent["checks"] == [{"collection": "orders", "filter": {"room": 1}, "since": "7:991"}]
 
 
+async def test_a_read_that_a_held_write_has_failed_is_not_checked() -> None:
+    """With parts, its answer names only some of the groups that a check of the query needs: that would never hold."""
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        missing = problem(404, "document_not_found", fields="Raftdoc-Index: 7:991\r\n")
+        writer.write(DONE if request.path.endswith("/txn") else missing)
+
+    async def clear(txn: AsyncTransaction) -> int:
+        await txn["stock"].get("ink")
+        txn["stock"].delete_one({"_id": "ink"})
+        return await txn["orders"].count_documents({})
+
+    async with running(server := ScriptedServer(act)) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.NotFound):
+            await client["shop"].transaction(clear)
+    assert json.loads(server.received[-1].body)["checks"] == [{"collection": "stock", "id": "ink", "absent": True}]
+
+
 async def test_a_pipeline_in_a_transaction_does_not_write() -> None:
     async def wrong(txn: AsyncTransaction) -> None:
         await txn["stock"].aggregate([{"$out": "report"}])
