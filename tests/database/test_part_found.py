@@ -12,12 +12,15 @@ import pytest
 import pytest_asyncio
 from world import DEADLINE_S, World
 
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
 from raftdoc.database.transactions.found import FoundChanges
 from raftdoc.database.updates import rivals
 from raftdoc.database.updates.plan import Plan, Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.updates.updates import Updates
-from raftdoc.errors import AnswerForgotten, DeadlineExceeded, NotFound, UpdateRefused
+from raftdoc.errors import AnswerForgotten, DeadlineExceeded, DuplicateKey, NotFound, UpdateRefused
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import Answer
@@ -67,6 +70,15 @@ async def test_the_one_document_that_a_filter_has_drawn_is_changed(world: World)
     matched = [(await change(world, "n1", filter=rare, update=TAKE)).matched for _ in range(30)]
     # About 26 find a document, with a standard deviation of 2. With a second draw, about 2 would.
     assert sum(matched) > 10
+
+
+async def test_an_upsert_is_refused_at_once_if_a_document_that_its_user_may_not_read_has_the_id(world: World) -> None:
+    grants = [Grant("work", "*", {Verb.READ: {"of": "bob"}, Verb.WRITE: {}})]
+    bob = Caller(Identity("bob", "password"), Rights("bob", grants), 0)
+    wanted = Wanted(filter={"_id": {"$in": [JOBS[0]]}}, update=TAKE, upsert=True)
+    with pytest.raises(DuplicateKey):
+        await world.database("n1").change_documents(replace(world.request(), caller=bob), "work", "jobs", wanted)
+    assert set(await states(world)) == {"free"}
 
 
 async def test_a_repeat_under_the_same_key_changes_no_other_document(world: World) -> None:

@@ -210,8 +210,10 @@ class FoundChanges:
         Raises:
             DuplicateKey: a document has its id, and the filter does not mean it.
         """
+        # Not as the caller: a document that he may not read takes the id too.
+        own = self._road.own_request(request.deadline_ns)
         try:
-            there = await self._road.do(calls.GET, replace(request, idempotency=None), database, collection, id)
+            there = await self._road.do(calls.GET, own, database, collection, id)
         except NotFound:
             return
         if there is not None and not plan.matches(orjson.loads(there.body)):
