@@ -641,3 +641,16 @@ def test_after_the_warning_a_user_can_get_back_the_rights_that_the_form_began_wi
         find("form").requestSubmit();
         return (await until(() => asked.find(({request}) => request.startsWith("PATCH")))).body;"""
     assert act(run, "pages/operations/users.js", script, ACCESS) == '{"grants":[]}'
+
+
+def test_rows_with_the_same_key_all_stay_when_the_page_is_drawn_anew(run: Any) -> None:
+    """Several parts of one database can have the same finding."""
+    drawn = """(m, rounds) => {
+        const list = m.h("ul");
+        return rounds.map((texts) => {
+            m.show(list, texts.map((text) => m.h("li", { "data-key": text[0] }, text)));
+            return [...list.children].map((row) => row.textContent);
+        });
+    }"""
+    rounds = [["a1", "a2", "b1"], ["a1", "a2", "b1"], ["b1", "a1", "a2", "a3"], ["a2"], ["a1", "a2"]]
+    assert run("core/dom.js", drawn, rounds) == rounds

@@ -94,10 +94,12 @@ export function show(element, ...children) {
  * @param {ParentNode} next
  */
 function mergeChildren(live, next) {
-  const keyed = new Map([...live.children].flatMap((child) => (keyOf(child) ? [[keyOf(child), child]] : [])));
+  /** @type {Map<string | null, Element[]>} Several children can have one key, and each stands for only one of the next. */
+  const keyed = new Map();
+  for (const child of live.children) if (keyOf(child)) keyed.set(keyOf(child), [...(keyed.get(keyOf(child)) ?? []), child]);
   let place = live.firstChild;
   for (const wanted of [...next.childNodes]) {
-    const known = keyOf(wanted) ? keyed.get(keyOf(wanted)) : place;
+    const known = keyOf(wanted) ? keyed.get(keyOf(wanted))?.shift() : place;
     if (known && isAlike(known, wanted)) {
       if (known !== place) live.insertBefore(known, place);
       else place = place?.nextSibling ?? null;
