@@ -125,6 +125,17 @@ async def test_a_feed_names_the_groups_whose_changes_come_later(stream: Any, sho
     assert polled.json()["waits_for"] == [7, 9]
 
 
+async def test_a_busy_feed_says_once_that_it_waits_no_more(stream: Any, backend: FakeBackend) -> None:
+    feed = await stream(Accept=NDJSON)
+    await feed.lines()
+    told = []
+    for missing in (GroupId(7),), (), ():
+        backend.feeds.missing = missing
+        backend.feeds.tell("insert", "a", b"{}")
+        told.append([(line["op"], line.get("waits_for")) for line in await feed.lines()])
+    assert told == [[("insert", None), ("token", [7])], [("insert", None), ("token", None)], [("insert", None)]]
+
+
 async def test_a_feed_asks_for_what_the_request_says(stream: Any, backend: FakeBackend) -> None:
     filter = quote('{"qty":{"$gt":1}}')
     await stream(f"{CHANGES}?snapshot=true&filter={filter}")

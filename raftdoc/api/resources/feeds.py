@@ -195,10 +195,13 @@ class Feeds:
         shown = first.batch.reached.position
         told: Told | None = first
         del first
+        has_waited = False
         while told is not None:
             lines = self._lines_of(feed, told)
-            if not lines or told.missing:
+            # Only such a line says that the feed waits no more, and a busy feed has no other reason to send one.
+            if not lines or told.missing or has_waited:
                 lines = [*lines, self._quiet_line(feed, told, shown)]
+            has_waited = bool(told.missing)
             texts = [join(lines)]
             del lines
             shown = told.batch.reached.position
