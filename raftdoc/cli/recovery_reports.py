@@ -115,6 +115,12 @@ def _log_report(node: StoppedNode, group: GroupId, applied_index: Index) -> LogR
 
 
 def write_report(path: Path, report: Report) -> None:
+    """Raises FileExistsError if the file is something else: it may be one of the last node that has the data."""
+    if path.is_file():
+        with path.open("rb") as file:
+            # A report whose writing was broken off may be shorter than its head.
+            if not HEAD.startswith(file.read(len(HEAD))):
+                raise FileExistsError(f"{path} exists, and is not a report: choose another name")
     body = msgpack.packb(report)
     path.write_bytes(HEAD + sha256(body).digest() + body)
 

@@ -202,6 +202,19 @@ def test_a_recovery_with_reports_replaces_one_that_no_election_has_followed(firs
 
 
 @pytest.mark.usefixtures("survivors")
+def test_a_report_replaces_no_file_but_a_report(capsys: pytest.CaptureFixture[str]) -> None:
+    for file in Path("n1/identity.json"), next(Path("n2/log").glob("*.log")):
+        before = file.read_bytes()
+        assert main(["cluster", "recover", "n1", "--write-report", str(file)]) != 0
+        assert "is not a report" in capsys.readouterr().err
+        assert file.read_bytes() == before
+    Path("n1.report").write_bytes(b"")
+    write("n1")
+    write("n1")
+    assert accept("n1") == 0
+
+
+@pytest.mark.usefixtures("survivors")
 def test_reports_that_do_not_fit_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     make(tmp_path / "n3", 1, cluster="other")
     Path("cut.report").write_bytes(Path("n2.report").read_bytes()[:-1])
