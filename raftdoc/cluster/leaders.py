@@ -16,6 +16,11 @@ SILENT_NS: Final = PEER_SILENCE_MS_MAX * NS_PER_MS
 """How long the word of a peer that answers no more shows that it leads."""
 
 
+def silent_peers(node: Node) -> set[NodeId]:
+    """Return the peers that answer no more, although their links may be up: a process that hangs keeps them."""
+    return node.staleness.silent(node.clock.now_ns() - SILENT_NS)
+
+
 class Leaders:
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -26,7 +31,11 @@ class Leaders:
         """Return the leader that this node's own replica knows, else the last one that was reported, else None."""
         replica = self._node.replicas.get(group)
         leader = None if replica is None else replica.core.leader
-        return leader or self._heard.get(group) or self._node.staleness.leader(group)
+        if leader is not None:
+            return leader
+        guess = self._heard.get(group) or self._node.staleness.leader(group)
+        # A node that hangs gives no answer that would correct the guess.
+        return self.shown(group) if guess in silent_peers(self._node) else guess
 
     def shown(self, group: GroupId) -> NodeId | None:
         """Return the leader to show to users, or None. `of` is only a guess: no answer may have corrected it for
@@ -36,7 +45,7 @@ class Leaders:
         leader = None if replica is None else replica.core.leader
         is_recent = group in self._heard and now_ns - self._heard_ns[group] < HEARD_NS
         heard = self._heard[group] if is_recent else None
-        silent = node.staleness.silent(now_ns - SILENT_NS)
+        silent = silent_peers(node)
         return leader or node.staleness.leader(group, but=silent) or heard or node.loads.leader(group, but=silent)
 
     def learn(self, group: GroupId, leader: NodeId) -> None:

@@ -400,3 +400,23 @@ async def test_a_removal_that_a_database_without_a_leader_prevents_names_it_and_
         leader = next(id for id in world.processes if world.node(id).replicas[CATALOG_GROUP].is_leader)
         with pytest.raises(NoLeader, match=rf"group 1 \(shop\) .* on {dead}: .*cluster recover"):
             await world.database(leader).remove_member(world.request(), dead)
+
+
+async def test_a_node_that_hangs_is_not_alive_and_nobody_takes_it_for_the_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It keeps its links and answers nothing, so no answer corrects a node that has no replica."""
+    async with World(4) as world:
+        created = (await world.database("n1").create_database(world.request(), DB, {}))[-1]
+        (outsider,) = set(world.ids) - set(created.replicas)
+        node, known = world.node(outsider), world.processes[outsider].leaders
+        await world.until("the leader is told", lambda: node.staleness.leader(created.group) is not None, timeout_s=5)
+        leader = node.staleness.leader(created.group)
+        former = next(id for id in created.replicas if id != leader)
+        known.learn(created.group, former)
+        assert known.of(created.group) == former
+        monkeypatch.setattr(node.staleness, "silent", lambda _: {former})
+        assert known.of(created.group) == leader
+        database = world.database(outsider)
+        for members in database.cluster_status().members, await database.members(world.request()):
+            assert [member.id for member in members if not member.alive] == [former]

@@ -83,6 +83,23 @@ async def test_leaderships_that_stay_uneven_are_evened_out_without_being_asked(
         assert world.processes[NodeId("n1")].directory.catalog.rebalancing.number == 0
 
 
+async def test_no_leadership_is_evened_out_while_a_node_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A group takes no writes while it is handed to such a node, and that would be tried again and again."""
+    looks: list[View] = []
+    monkeypatch.setattr(conductor, "IDLE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(rebalancing, "LOOK_INTERVAL_NS", 0)
+    monkeypatch.setattr(rebalancing, "leaderships", lambda view: looks.append(view) or [])
+    async with World() as world:
+        await world.until("it was looked at", lambda: bool(looks))
+        for id in world.ids:
+            monkeypatch.setattr(world.node(id).staleness, "silent", lambda _, id=id: set(world.ids) - {id})
+        rounds: list[int] = []
+        look = conductor.Conductor._look_for_life
+        monkeypatch.setattr(conductor.Conductor, "_look_for_life", lambda self: rounds.append(len(looks)) or look(self))
+        await world.until("there were some rounds", lambda: len(rounds) > 2)
+        assert len(set(rounds)) == 1
+
+
 async def test_a_leadership_that_was_handed_over_by_hand_stays_until_a_pass_is_asked_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -302,7 +302,7 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "id": NODE,
             **_ADDRESSES,
             "state": NODE_STATE,
-            "alive": {"type": "boolean", "description": "Whether the answering node is connected to it."},
+            "alive": {"type": "boolean", "description": "Whether the answering node hears from it."},
             "groups": array_of(COUNT) | {"description": "The groups of databases with a replica on this node."},
             "version": VERSION,
         }

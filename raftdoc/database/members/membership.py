@@ -226,7 +226,7 @@ class Membership:
 
     def _info(self, record: NodeRecord) -> MembershipInfo:
         view = self._views.view().nodes.get(record.id)
-        is_alive = view is not None and view.is_alive
+        is_alive = view is not None and self._status.answers(record.id)
         return MembershipInfo(
             record.id,
             record.http,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 from raftdoc import limits
 from raftdoc.cluster.directory import Directory
-from raftdoc.cluster.leaders import Leaders
+from raftdoc.cluster.leaders import Leaders, silent_peers
 from raftdoc.cluster.releases import Releases
 from raftdoc.database.requests import ClusterStatus, GroupStatus, MemberStatus, ReplicaStatus, UpgradeStatus
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, Term
@@ -82,7 +82,7 @@ class Status:
                 record.http,
                 record.peer,
                 record.host,
-                self.is_alive(record.id),
+                self.answers(record.id),
                 record.state,
                 self.version_of(record.id),
             )
@@ -156,6 +156,10 @@ class Status:
     def is_alive(self, node: NodeId) -> bool:
         """Return whether a node is this one, or connected to it."""
         return node == self._node.node or self._is_connected(node)
+
+    def answers(self, node: NodeId) -> bool:
+        """Return whether to show a node as alive: one that hangs is connected, too."""
+        return self.is_alive(node) and node not in silent_peers(self._node)
 
     async def spread(self, index: Index, deadline_ns: int) -> tuple[NodeId, ...]:
         """Wait until all nodes that can be reached know what this one knows of the catalog. Return the others."""
