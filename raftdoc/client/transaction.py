@@ -63,6 +63,8 @@ class Run:
         """Of how many moments the reads are: two need not be of the same, nor need the parts of a database."""
         self.is_over = False
         """The function has ended, and what it has asked for is sent."""
+        self.refusal: RaftdocError | None = None
+        """Of a held write, by which a read has failed."""
 
     def left(self) -> CallOptions:
         """Return the options for the next call: with the time that is left of the whole.
@@ -123,11 +125,13 @@ class Question:
             details["body"] = orjson.dumps(orjson.loads(details["body"]) | {"pending": self._pending})
         try:
             answer = await run.caller.call(method, path, run.left(), **details)
-        except NotFound as missing:
-            # The function may take that for an answer: there is nothing.
-            # But a missing document is that of a held write: the query was not done, and not every part was asked.
-            if missing.as_of is not None and missing.code != "document_not_found":
-                self._check(path, details, missing.as_of)
+        except RaftdocError as error:
+            if self._pending and _is_of_held_write(error):
+                # The query was not done, and not every part was asked: there is nothing to check.
+                run.refusal = run.refusal or error
+            elif isinstance(error, NotFound) and error.as_of is not None:
+                # The function may take that for an answer: there is nothing.
+                self._check(path, details, error.as_of)
             raise
         index = answer.fields.get("Raftdoc-Index", "")
         run.moment_count += index.count(",")
@@ -149,6 +153,12 @@ class Question:
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
     ) -> AsyncIterator[bytes]:
         raise InvalidUse("a transaction reads pages, no streams")
+
+
+def _is_of_held_write(error: RaftdocError) -> bool:
+    """Return whether a read has failed because a write that it was to see cannot be done."""
+    pointers = [each.get("pointer", "") for each in (error.problem or {}).get("errors", ())]
+    return error.code == "document_not_found" or any(pointer.startswith("/pending/") for pointer in pointers)
 
 
 class AsyncTransactionCollection:
@@ -314,6 +324,11 @@ class Attempts:
         """
         run, is_named = transaction.run, self._options.idempotency_key is not None
         run.is_over = True
+        if run.refusal is not None:
+            # Safety: the write may succeed by now, and no check stands for what the function has made of the error.
+            if await self.is_overtaken(transaction):
+                return False
+            raise run.refusal
         # Under a key of the caller's, what a run returned without a write is kept as well, if anything was read.
         if not run.writes and (not run.checks if is_named else run.moment_count < 2):
             return True

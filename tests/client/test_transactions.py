@@ -386,6 +386,30 @@ async def test_a_read_that_a_held_write_has_failed_is_not_checked() -> None:
     assert json.loads(server.received[-1].body)["checks"] == [{"collection": "stock", "id": "ink", "absent": True}]
 
 
+@pytest.mark.parametrize(("status", "code"), [(404, "document_not_found"), (409, "duplicate_key")])
+async def test_a_run_is_not_committed_if_a_held_write_has_failed_one_of_its_reads(status: int, code: str) -> None:
+    """The write may succeed by then, and no check stands for what the function has made of the error."""
+    body = {"status": status, "code": code, "outcome": "not_applied", "errors": [{"pointer": "/pending/0"}]}
+    refusal = answer(status, json.dumps(body).encode(), media="application/problem+json")
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(DONE if request.path.endswith("/txn") else refusal)
+
+    async def report(txn: AsyncTransaction) -> None:
+        txn["stock"].update_one({"_id": "ink"}, {"$set": {"sku": 1}})
+        try:
+            count = await txn["orders"].count_documents({})
+        except errors.RaftdocError:
+            count = 0
+        txn["totals"].put("orders", {"count": count})
+
+    async with running(server := ScriptedServer(act)) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.RaftdocError) as raised:
+            await client["shop"].transaction(report)
+    assert raised.value.code == code
+    assert not any(request.path.endswith("/txn") for request in server.received)
+
+
 async def test_a_pipeline_in_a_transaction_does_not_write() -> None:
     async def wrong(txn: AsyncTransaction) -> None:
         await txn["stock"].aggregate([{"$out": "report"}])
