@@ -20,7 +20,7 @@ from raftdoc.database.updates import rivals
 from raftdoc.database.updates.plan import Plan, Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.updates.updates import Updates
-from raftdoc.errors import AnswerForgotten, DeadlineExceeded, DuplicateKey, NotFound, UpdateRefused
+from raftdoc.errors import AccessDenied, AnswerForgotten, DeadlineExceeded, DuplicateKey, NotFound, UpdateRefused
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import Answer
@@ -72,11 +72,15 @@ async def test_the_one_document_that_a_filter_has_drawn_is_changed(world: World)
     assert sum(matched) > 10
 
 
-async def test_an_upsert_is_refused_at_once_if_a_document_that_its_user_may_not_read_has_the_id(world: World) -> None:
-    grants = [Grant("work", "*", {Verb.READ: {"of": "bob"}, Verb.WRITE: {}})]
+@pytest.mark.parametrize(("written", "refusal"), [({}, DuplicateKey), ({"of": "bob"}, AccessDenied)])
+async def test_an_upsert_is_refused_at_once_if_a_document_that_its_user_may_not_read_has_the_id(
+    world: World, written: dict[str, Any], refusal: type[Exception]
+) -> None:
+    """The error is the same as without parts."""
+    grants = [Grant("work", "*", {Verb.READ: {"of": "bob"}, Verb.WRITE: written})]
     bob = Caller(Identity("bob", "password"), Rights("bob", grants), 0)
     wanted = Wanted(filter={"_id": {"$in": [JOBS[0]]}}, update=TAKE, upsert=True)
-    with pytest.raises(DuplicateKey):
+    with pytest.raises(refusal):
         await world.database("n1").change_documents(replace(world.request(), caller=bob), "work", "jobs", wanted)
     assert set(await states(world)) == {"free"}
 

@@ -15,7 +15,8 @@ from typing import Final, TypeAlias
 
 import orjson
 
-from raftdoc.database.access.permits import as_told
+from raftdoc.access.grants import Verb
+from raftdoc.database.access.permits import as_told, filter_of
 from raftdoc.database.calls import values as calls
 from raftdoc.database.outcomes import error_of
 from raftdoc.database.places import Places
@@ -48,6 +49,7 @@ from raftdoc.query.filters.named import named_id
 from raftdoc.query.reads.answers import find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_find
+from raftdoc.statemachine.guards import filter_of_grants
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.update_steps import MISSED, Answer
 
@@ -216,7 +218,12 @@ class FoundChanges:
             there = await self._road.do(calls.GET, own, database, collection, id)
         except NotFound:
             return
-        if there is not None and not plan.matches(orjson.loads(there.body)):
+        if there is None:
+            return
+        document, writable = orjson.loads(there.body), filter_of(request, Verb.WRITE, database, collection)
+        # If he may not write that document, apply refuses the upsert, as it does without parts.
+        may_write = writable is None or filter_of_grants(encode_json(writable)).matches(document)
+        if may_write and not plan.matches(document):
             raise error_of(DuplicateKey.code, {"collection": collection, "document": id_text(id)})
 
 
