@@ -591,7 +591,9 @@ def test_an_export_tells_of_its_filter(run: Any) -> None:
     assert told == '2 documents are in shop-orders-filtered.ndjson: only those that match {"a":1}.'
 
 
-def test_live_names_the_groups_whose_changes_come_later(run: Any) -> None:
+@pytest.mark.parametrize("end", ['tell({op: "token", token: "b"})', "feed.close()"], ids=["token", "closed"])
+def test_live_names_the_groups_whose_changes_come_later(run: Any, end: str) -> None:
+    """The next feed does not know what a closed one has said, so it would not take that back."""
     script = """let feed;
         const others = window.fetch, body = new ReadableStream({start: (controller) => feed = controller});
         const tell = (line) => feed.enqueue(new TextEncoder().encode(`${JSON.stringify(line)}\\n`));
@@ -600,8 +602,8 @@ def test_live_names_the_groups_whose_changes_come_later(run: Any) -> None:
         await m.open(view, signal, {path: ["shop", "orders"], query: {}});
         tell({op: "token", token: "a", waits_for: [7]});
         const told = await until(warning);
-        tell({op: "token", token: "b"});
-        return [told, await until(() => !warning())];"""
+        END;
+        return [told, await until(() => !warning())];""".replace("END", end)
     answers = {
         "GET /v1/dbs": {"databases": [{"name": "shop"}]},
         f"GET {SHOP}": {"changes": {}},

@@ -153,6 +153,8 @@ class Feed {
         isLost = true;
         this.status.textContent = "The connection is lost. The changes go on where they ended…";
       }
+      // The next feed takes back only what it has said itself.
+      this.drawLate([]);
       await api.sleep(AGAIN_MS, signal).catch(() => {});
     }
   }
