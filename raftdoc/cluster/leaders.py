@@ -6,19 +6,11 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.limits import NS_PER_MS, PEER_SILENCE_MS_MAX
 from raftdoc.node.loads import INTERVAL_NS
 from raftdoc.node.node import Node
 
 HEARD_NS: Final = 2 * INTERVAL_NS
 """How long an answer shows who leads. By then the leader has told it itself."""
-SILENT_NS: Final = PEER_SILENCE_MS_MAX * NS_PER_MS
-"""How long the word of a peer that answers no more shows that it leads."""
-
-
-def silent_peers(node: Node) -> set[NodeId]:
-    """Return the peers that answer no more, although their links may be up: a process that hangs keeps them."""
-    return node.staleness.silent(node.clock.now_ns() - SILENT_NS)
 
 
 class Leaders:
@@ -35,7 +27,7 @@ class Leaders:
             return leader
         guess = self._heard.get(group) or self._node.staleness.leader(group)
         # A node that hangs gives no answer that would correct the guess.
-        return self.shown(group) if guess in silent_peers(self._node) else guess
+        return self.shown(group) if guess in self._node.staleness.silent() else guess
 
     def shown(self, group: GroupId) -> NodeId | None:
         """Return the leader to show to users, or None. `of` is only a guess: no answer may have corrected it for
@@ -45,7 +37,7 @@ class Leaders:
         leader = None if replica is None else replica.core.leader
         is_recent = group in self._heard and now_ns - self._heard_ns[group] < HEARD_NS
         heard = self._heard[group] if is_recent else None
-        silent = silent_peers(node)
+        silent = node.staleness.silent()
         return leader or node.staleness.leader(group, but=silent) or heard or node.loads.leader(group, but=silent)
 
     def learn(self, group: GroupId, leader: NodeId) -> None:

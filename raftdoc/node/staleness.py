@@ -12,11 +12,15 @@ from collections.abc import Container, Iterable
 from statistics import median, median_low
 
 from raftdoc.ids import GroupId, Index, NodeId
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS, PEER_SILENCE_MS_MAX
 from raftdoc.node.replica import Replica
 from raftdoc.wire.messages import Ping, Pong
 
 PENDING_MAX = 64
+SILENT_NS = PEER_SILENCE_MS_MAX * NS_PER_MS
+"""A peer that is asked for this long, and does not answer, is silent."""
+PING_GAP_NS_MAX = 5 * HEARTBEAT_INTERVAL_MS * NS_PER_MS
+"""Of a longer time between two Pings, the rest was a pause of this node."""
 
 
 class Staleness:
@@ -30,9 +34,15 @@ class Staleness:
         self._applied: dict[NodeId, dict[GroupId, Index]] = {}
         self._leads: dict[NodeId, frozenset[GroupId]] = {}
         self._answered_ns: dict[NodeId, int] = {}
+        """When each peer last answered, moved on by the pauses that this node has made since."""
+        self._asked_ns = 0
 
     def ping(self, replicas: Iterable[Replica], now_ns: int, wall_ms: int) -> Ping:
         """Return the question to the peers. It also says how far this node has applied each group."""
+        pause_ns = now_ns - self._asked_ns - PING_GAP_NS_MAX
+        if pause_ns > 0:
+            self._answered_ns = {peer: min(now_ns, at_ns + pause_ns) for peer, at_ns in self._answered_ns.items()}
+        self._asked_ns = now_ns
         return Ping(now_ns, wall_ms, tuple((replica.group, replica.machine.applied_index) for replica in replicas))
 
     def pong(self, peer: NodeId, ping: Ping, replicas: Iterable[Replica], now_ns: int, wall_ms: int) -> Pong:
@@ -75,8 +85,12 @@ class Staleness:
         self._fresh_ns.clear()
         self._pending.clear()
 
-    def silent(self, since_ns: int) -> set[NodeId]:
-        """Return the peers that have answered before, but not since then. A process that hangs keeps its links."""
+    def silent(self) -> set[NodeId]:
+        """Return the peers that answer no more, although their links may be up: a process that hangs keeps them.
+
+        Only time in which this node has asked counts. Else it would take all peers for silent after its own pause.
+        """
+        since_ns = self._asked_ns - SILENT_NS
         return {peer for peer, answered_ns in self._answered_ns.items() if answered_ns < since_ns}
 
     def leader(self, group: GroupId, *, but: Container[NodeId] = ()) -> NodeId | None:

@@ -27,6 +27,7 @@ from raftdoc.errors import (
 from raftdoc.ids import CATALOG_GROUP, ClusterId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import NS_PER_MS
+from raftdoc.node import staleness
 from raftdoc.sharding import GiveUp, GroupState, Step
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import DatabaseRecord, GroupRecord
@@ -380,9 +381,9 @@ async def test_a_leader_that_hangs_is_not_shown(monkeypatch: pytest.MonkeyPatch,
         leader = world.node(created.replicas[0]).replicas[created.group].core.leader
         assert leader is not None
         world.node(leader).tell_loads([outsider])
-        await world.until("it has answered a ping", lambda: leader in node.staleness.silent(1 << 62), timeout_s=5)
+        await world.until("it has answered a ping", lambda: leader in node.staleness._answered_ns, timeout_s=5)
         await world.until("the leader is shown", lambda: shown(created.group) == leader, timeout_s=5)
-        monkeypatch.setattr(leaders, "SILENT_NS", 50 * NS_PER_MS)
+        monkeypatch.setattr(staleness, "SILENT_NS", 50 * NS_PER_MS)
         monkeypatch.setattr(node, "_inbox", deque(maxlen=0))
         await world.until("no leader is shown", lambda: shown(created.group) is None, timeout_s=5)
 
@@ -415,7 +416,7 @@ async def test_a_node_that_hangs_is_not_alive_and_nobody_takes_it_for_the_leader
         former = next(id for id in created.replicas if id != leader)
         known.learn(created.group, former)
         assert known.of(created.group) == former
-        monkeypatch.setattr(node.staleness, "silent", lambda _: {former})
+        monkeypatch.setattr(node.staleness, "silent", lambda: {former})
         assert known.of(created.group) == leader
         database = world.database(outsider)
         for members in database.cluster_status().members, await database.members(world.request()):

@@ -92,7 +92,7 @@ async def test_no_leadership_is_evened_out_while_a_node_hangs(monkeypatch: pytes
     async with World() as world:
         await world.until("it was looked at", lambda: bool(looks))
         for id in world.ids:
-            monkeypatch.setattr(world.node(id).staleness, "silent", lambda _, id=id: set(world.ids) - {id})
+            monkeypatch.setattr(world.node(id).staleness, "silent", lambda id=id: set(world.ids) - {id})
         rounds: list[int] = []
         look = conductor.Conductor._look_for_life
         monkeypatch.setattr(conductor.Conductor, "_look_for_life", lambda self: rounds.append(len(looks)) or look(self))

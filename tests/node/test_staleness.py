@@ -67,3 +67,23 @@ def test_the_others_see_whose_wall_clock_is_wrong() -> None:
     staleness.heard(N3, Pong(NOW_NS, right_ms + 3_600_000, ()), NOW_NS)
     skews_ms = [staleness.wall_skew_ms(NOW_NS, right_ms, peer) for peer in (None, N2, N3, NodeId("n4"))]
     assert skews_ms == [0, 0, 3_600_000, 0]
+
+
+def test_a_pause_of_this_node_makes_no_peer_silent_and_none_that_is_silent_well() -> None:
+    staleness = Staleness()
+
+    def ask(from_ms: int, to_ms: int, *answering: NodeId) -> None:
+        for now_ns in range(from_ms * NS_PER_MS, to_ms * NS_PER_MS, 100 * NS_PER_MS):
+            staleness.ping((), now_ns, 0)
+            for peer in answering:
+                staleness.heard(peer, Pong(now_ns, 0, ()), now_ns)
+
+    ask(0, 100, N2, N3)
+    ask(100, 3000, N2)
+    assert staleness.silent() == set()
+    ask(3000, 3200, N2)
+    assert staleness.silent() == {N3}
+    ask(60_000, 62_000)
+    assert staleness.silent() == {N3}
+    ask(62_000, 63_000)
+    assert staleness.silent() == {N2, N3}

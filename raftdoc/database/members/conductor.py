@@ -19,7 +19,6 @@ from typing import Final
 
 from raftdoc.cluster.directory import Directory
 from raftdoc.cluster.group_calls import OK, GroupCalls
-from raftdoc.cluster.leaders import silent_peers
 from raftdoc.cluster.view import ClusterView
 from raftdoc.database.chores import Chores
 from raftdoc.database.members.rebalancing import LeadershipCare, LeadershipPass
@@ -129,7 +128,7 @@ class Conductor:
         await self._check_one(view)
         if self._directory.catalog.rebalancing.is_open:
             await self._rebalance(view, is_moving=bool(moving))
-        elif not moving and not any(node.id in silent_peers(self._node) for node in view.members()):
+        elif not moving and not any(node.id in self._node.staleness.silent() for node in view.members()):
             # A group would take no writes while it is handed to a node that hangs, again and again.
             await self._leaderships.look(view, self._node.clock.now_ns())
 

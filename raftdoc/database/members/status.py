@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 from raftdoc import limits
 from raftdoc.cluster.directory import Directory
-from raftdoc.cluster.leaders import Leaders, silent_peers
+from raftdoc.cluster.leaders import Leaders
 from raftdoc.cluster.releases import Releases
 from raftdoc.database.requests import ClusterStatus, GroupStatus, MemberStatus, ReplicaStatus, UpgradeStatus
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, Term
@@ -159,7 +159,7 @@ class Status:
 
     def answers(self, node: NodeId) -> bool:
         """Return whether to show a node as alive: one that hangs is connected, too."""
-        return self.is_alive(node) and node not in silent_peers(self._node)
+        return self.is_alive(node) and node not in self._node.staleness.silent()
 
     async def spread(self, index: Index, deadline_ns: int) -> tuple[NodeId, ...]:
         """Wait until all nodes that can be reached know what this one knows of the catalog. Return the others."""
