@@ -39,7 +39,7 @@ class ClusterView:
 
         Args:
             settled: who votes in the groups that move; where it is not given, all that have a replica.
-            is_alive: instead of being connected.
+            is_alive: instead of answering now.
             left: the nodes that groups have left lately.
             chosen: the leader that an operator wants for a group; None: the one that it has.
         """

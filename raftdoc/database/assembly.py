@@ -202,13 +202,13 @@ class Assembly:
         places = Places(directory, router)
         gate = Gate(node, directory, router, random, callers, settings.secret, settings.access_grace_ms)
         accounts = Accounts(node, directory, router, random, status.spread)
-        road = Road(node, directory, router, places, leaders, is_connected, random, callers)
+        road = Road(node, directory, router, places, leaders, random, callers)
         home = Home(node, directory, router, places, road)
         self.chores = chores = Chores(node.clock.now_ns, platform.registry, platform.on_bug)
         keeper = TransactionKeeper(node, directory, router, road, chores)
         self.diagnostics = Diagnostics(node, directory, road, status, chores, settings.node_groups_max)
         group_calls = GroupCalls(node, leaders, random)
-        views = ClusterView(directory, leaders, node.loads, status.is_alive, node.can_lead)
+        views = ClusterView(directory, leaders, node.loads, status.answers, node.can_lead)
         catalog = Catalog(node, directory, router, views, leaders, settings.replica_count, settings.node_groups_max)
         membership = Membership(directory, router, views, group_calls, platform.reaches, status, node.clock.now_ns)
         rebalancing = Rebalancing(directory, router, views, group_calls)
@@ -237,7 +237,7 @@ class Assembly:
             Steward(
                 node, directory, router, catalog, home, settings.me, settings.cluster_id, surroundings, random, chores
             ),
-            Conductor(node, directory, router, views, group_calls, is_connected, chores),
+            Conductor(node, directory, router, views, group_calls, node.answers, chores),
             IndexDriver(node, directory, chores),
             keeper,
             FileKeeper(node, directory, callers, self.database, chores),

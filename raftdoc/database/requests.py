@@ -233,7 +233,7 @@ class MembershipInfo(NamedTuple):
     host: str
     state: NodeState
     alive: bool
-    """Whether the node that answered is connected to it."""
+    """Whether the node that answered hears from it."""
     groups: tuple[GroupId, ...]
     """Of databases with a replica there."""
     version: str | None

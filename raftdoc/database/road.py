@@ -50,7 +50,6 @@ class Road:
         router: Router,
         places: Places,
         leaders: Leaders,
-        is_connected: Callable[[NodeId], bool],
         random: Random,
         callers: Callers,
     ) -> None:
@@ -58,7 +57,7 @@ class Road:
         self._router = router
         self._places = places
         self._leaders = leaders
-        self._is_connected = is_connected
+        self._is_up = node.answers
         self._callers = callers
         self._me = node.node
         self._beside = node.beside
@@ -125,7 +124,7 @@ class Road:
         So the nodes share the work of reads over many groups. Raises as `do` does.
         """
         leader = self._leaders.of(group)
-        if leader is not None and leader != self._me and self._is_connected(leader):
+        if leader is not None and leader != self._me and self._is_up(leader):
             asked = request.in_part(group)
             try:
                 return await self._ask(asked, kind, database, arguments, leader, group)
@@ -152,7 +151,7 @@ class Road:
             if node == self._me:
                 result: Result = await self._acts[kind.name](asked, database, *arguments)
                 return result
-            if not self._is_connected(node):
+            if not self._is_up(node):
                 raise NoLeader(f"{node} cannot be reached now")
             return await self._ask(asked, kind, database, arguments, node, group)
         finally:
@@ -178,7 +177,7 @@ class Road:
         if node == self._me:
             result: Result = await self._acts[kind.name](request, *arguments)
             return result
-        if self._directory.level < CALLS_SINCE or not self._is_connected(node):
+        if self._directory.level < CALLS_SINCE or not self._is_up(node):
             raise NoLeader(f"node {node} cannot be asked now")
         operation = encode_call(kind, "", arguments, request)
         answer = await self._caller.ask(node, CATALOG_GROUP, operation, request.deadline_ns, is_write=kind.is_write)
@@ -198,7 +197,7 @@ class Road:
                     await self._router.hosted(place.group, request.deadline_ns)
                     if self._replica(request, database) is not None:
                         continue
-                peer = attempts.choose(place.hosts, self._leaders.of(place.group), self._is_connected)
+                peer = attempts.choose(place.hosts, self._leaders.of(place.group), self._is_up)
                 if peer is not None:
                     return await self._ask(request, kind, database, arguments, peer, place.group)
                 last = last or NoLeader("none of the nodes that have this database can be reached")

@@ -87,6 +87,9 @@ class Companion(Protocol):
     def unreachable(self, peer: NodeId) -> None:
         """Take note that the link to a peer broke: what was under way may be lost."""
 
+    def silent(self, peer: NodeId) -> None:
+        """Take note that a peer hangs: its links are up, so nothing is lost, but an answer may never come."""
+
     def close(self) -> None:
         """Fail everything that waits: the node takes no more turns."""
 
@@ -190,6 +193,10 @@ class Node:
             replica.core.on_unreachable(peer, now_ns)
             self.touch(replica)
 
+    def answers(self, peer: NodeId) -> bool:
+        """Return whether it is of use to ask a peer: it is connected, and does not hang."""
+        return self._transport.connected(peer) and peer not in self.staleness.silent()
+
     def persisted(self, tickets: list[Ticket]) -> None:
         """Note what the log writer has made durable."""
         self._durable.extend(tickets)
@@ -263,13 +270,15 @@ class Node:
         """Send a command to the leader of its group; same answer as `propose`.
 
         Raises:
-            NoLeader: there is no link to the leader; nothing was sent.
+            NoLeader: there is no link to the leader, or it hangs; nothing was sent.
             OverBudget: too many commands wait for leaders elsewhere.
             UpgradeUnfinished: it needs a higher level than the cluster has.
         """
         refuse_early(proposal.command, self.level)
         if not self._transport.connected(peer):
             raise NoLeader(f"this node is not connected to {peer}, the leader of group {group}", retry_after_ms=200)
+        if peer in self.staleness.silent():
+            raise NoLeader(f"{peer}, the leader of group {group}, does not answer", retry_after_ms=200)
         if self._forwarding.waiting_count >= PROPOSALS_WAITING_MAX:
             raise OverBudget("too many writes wait for leaders on other nodes")
         self._forwarding.add(peer, group, proposal)
@@ -420,6 +429,9 @@ class Node:
         for peer in peers:
             self.send(peer, CATALOG_GROUP, self._promise)
             self.send(peer, CATALOG_GROUP, ping)
+        for peer in sorted(self.staleness.silent()):
+            for companion in self._companions:
+                companion.silent(peer)
 
     def close(self) -> None:
         """Take no more turns, and fail everything that waits."""

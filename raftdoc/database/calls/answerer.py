@@ -51,6 +51,9 @@ class Answerer:
             if name[0] == peer and not call.kind.is_write:
                 task.cancel()
 
+    def silent(self, peer: NodeId) -> None:
+        """Do nothing: the peer still waits for its answers when it wakes up."""
+
     def close(self) -> None:
         for task, _ in list(self._tasks.values()):
             task.cancel()

@@ -83,7 +83,7 @@ class Caller:
 
         Raises:
             Cancelled: `cancellation` has ended a read.
-            NoLeader: the link broke with a read on it.
+            NoLeader: the link broke with a read on it, or the peer hangs.
             OutcomeUnknown: the link broke with a write on it.
             DeadlineExceeded: no answer came in time.
             OverBudget: too many calls, or too long answers, are under way.
@@ -127,6 +127,12 @@ class Caller:
                     waiting.fail(OutcomeUnknown(f"the link to {peer} broke after the write was sent"))
                 else:
                     waiting.fail(NoLeader(f"the link to {peer} broke before the read was answered"))
+
+    def silent(self, peer: NodeId) -> None:
+        """Fail the reads that wait for a peer that hangs, so that they go to another. A write may still be answered."""
+        for waiting in self._waiting.values():
+            if waiting.peer == peer and not waiting.is_write:
+                waiting.fail(NoLeader(f"{peer} does not answer"))
 
     def close(self) -> None:
         for waiting in self._waiting.values():

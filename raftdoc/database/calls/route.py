@@ -23,7 +23,7 @@ class Attempts:
         self._asked: set[NodeId] = set()
 
     def choose(self, hosts: Iterable[NodeId], leader: NodeId | None, is_up: Callable[[NodeId], bool]) -> NodeId | None:
-        """Return the node to ask: the leader, else any that was not asked yet; None if no connected node is left."""
+        """Return the node to ask: the leader, else any that was not asked yet; None if no node that is up is left."""
         left = [node for node in hosts if node not in self._asked and is_up(node)]
         if not left:
             return None

@@ -98,6 +98,9 @@ class Pins:
     def unreachable(self, peer: NodeId) -> None:
         """Do nothing: what is kept for a peer goes by itself."""
 
+    def silent(self, peer: NodeId) -> None:
+        """Do nothing, for the same reason."""
+
     def close(self) -> None:
         for pin in list(self._kept):
             self.let_go(pin)

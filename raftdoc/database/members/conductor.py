@@ -55,7 +55,7 @@ STEP_TIMEOUT_MS: Final = 5000
 MOVES_MAX: Final = 4
 """Maximum number of groups that move at the same time."""
 ALIVE_GRACE_NS: Final = 3 * NS_PER_S
-"""How long a node still counts as alive after its link broke."""
+"""How long a node still counts as alive after its link broke, or it fell silent."""
 UNSEEN_RETRY_NS: Final = 5 * NS_PER_S
 """How long to wait before a group whose leader did not answer is asked again whether it can be moved."""
 RETRY_AFTER_NS: Final = 30 * NS_PER_S
@@ -75,7 +75,7 @@ class Conductor:
         router: Router,
         views: ClusterView,
         calls: GroupCalls,
-        is_connected: Callable[[NodeId], bool],
+        answers: Callable[[NodeId], bool],
         chores: Chores,
     ) -> None:
         self._node = node
@@ -83,7 +83,7 @@ class Conductor:
         self._router = router
         self._views = views
         self._calls = calls
-        self._is_connected = is_connected
+        self._answers = answers
         self._chores = chores
         self._seen_ns: dict[NodeId, int] = {}
         self._given_up_ns: dict[GroupId, int] = {}
@@ -175,7 +175,7 @@ class Conductor:
         could not register at all.
         """
         late = catalog.voters - self._directory.catalog.nodes.keys()
-        nodes = {node: NodeView(node, host="", state="member", is_alive=self._is_connected(node)) for node in late}
+        nodes = {node: NodeView(node, host="", state="member", is_alive=self._answers(node)) for node in late}
         return view._replace(nodes={**view.nodes, **nodes})
 
     def _has_replicas(self, node: NodeId) -> bool:
@@ -322,17 +322,17 @@ class Conductor:
     # What is alive ----------------------------------------------------------------------------------
 
     def _look_for_life(self) -> None:
-        """Note which nodes are connected. Nodes that this conductor has not checked yet count as alive."""
+        """Note which nodes answer. Nodes that this conductor has not checked yet count as alive."""
         now_ns = self._node.clock.now_ns()
         for node in self._directory.nodes():
-            if node == self._node.node or self._is_connected(node) or node not in self._seen_ns:
+            if node == self._node.node or self._answers(node) or node not in self._seen_ns:
                 self._seen_ns[node] = now_ns
 
     def _is_alive(self, node: NodeId) -> bool:
         return self._node.clock.now_ns() - self._seen_ns.get(node, 0) < ALIVE_GRACE_NS
 
     def _living(self, view: View) -> list[NodeId]:
-        return [node for node in view.nodes if node == self._node.node or self._is_connected(node)]
+        return [node for node in view.nodes if node == self._node.node or self._answers(node)]
 
     async def _write(self, command: bytes) -> None:
         # Every command here is idempotent, so it can be repeated if its outcome is unknown.

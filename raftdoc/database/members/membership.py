@@ -184,7 +184,7 @@ class Membership:
         records = [record for record in self._directory.catalog.groups.values() if node in record.replicas]
         groups = [(CATALOG_GROUP, tuple(self._directory.nodes())), *((r.group, r.replicas) for r in records)]
         voters = dict(await asyncio.gather(*(self._voters(group, hosts) for group, hosts in groups)))
-        endangered = at_risk(self._views.view(), voters, node)
+        endangered = at_risk(self._views.view(is_alive=self._status.is_alive), voters, node)
         if endangered:
             names = ", ".join(
                 f"{group} ({self._directory.database_of(group) or 'the catalog'})" for group in endangered
@@ -226,7 +226,7 @@ class Membership:
 
     def _info(self, record: NodeRecord) -> MembershipInfo:
         view = self._views.view().nodes.get(record.id)
-        is_alive = view is not None and self._status.answers(record.id)
+        is_alive = view is not None and view.is_alive
         return MembershipInfo(
             record.id,
             record.http,

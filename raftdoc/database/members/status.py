@@ -143,14 +143,14 @@ class Status:
         return f"group {group} has {lag} entries to apply" if is_behind else ""
 
     def urls_of(self, record: DatabaseRecord | None) -> tuple[str, ...]:
-        """Return the URLs of the nodes that have a database: its leader first, then who is connected.
+        """Return the URLs of the nodes that have a database: its leader first, then who answers.
 
         Nothing where this node is one of them, or knows of no such database.
         """
         if record is None or self._node.node in record.replicas:
             return ()
         leader, nodes = self._leaders.of(record.group), self._directory.nodes()
-        ranked = sorted(record.replicas, key=lambda node: (node != leader, not self.is_alive(node), node))
+        ranked = sorted(record.replicas, key=lambda node: (node != leader, not self.answers(node), node))
         return tuple(nodes[node].http for node in ranked if node in nodes)
 
     def is_alive(self, node: NodeId) -> bool:
@@ -158,7 +158,7 @@ class Status:
         return node == self._node.node or self._is_connected(node)
 
     def answers(self, node: NodeId) -> bool:
-        """Return whether to show a node as alive: one that hangs is connected, too."""
+        """Return whether a node is alive and does not hang: one that hangs is connected, too."""
         return self.is_alive(node) and node not in self._node.staleness.silent()
 
     async def spread(self, index: Index, deadline_ns: int) -> tuple[NodeId, ...]:
@@ -167,7 +167,7 @@ class Status:
         now_ns = self._node.clock.now_ns
         until_ns = min(now_ns() + HEARD_MS_MAX * limits.NS_PER_MS, deadline_ns)
         while behind := self._behind(index):
-            if now_ns() >= until_ns or not any(map(self._is_connected, behind)):
+            if now_ns() >= until_ns or not any(map(self.answers, behind)):
                 break
             await asyncio.sleep(LOOK_S)
         return behind

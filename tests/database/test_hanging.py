@@ -1,0 +1,71 @@
+"""A node that hangs keeps its links and answers nothing. Nobody chooses it, or waits for it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+import pytest
+from world import World
+
+from raftdoc.database.members import conductor, status
+from raftdoc.errors import NoLeader
+from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.limits import NS_PER_MS
+from raftdoc.node.proposals import Proposal
+from raftdoc.statemachine import commands
+
+DB = "shop"
+
+
+def hang(monkeypatch: pytest.MonkeyPatch, world: World, id: NodeId) -> None:
+    """Let a node take no more messages, as if that had been so for some seconds."""
+    monkeypatch.setattr(world.node(id), "_inbox", deque(maxlen=0))
+    for other in set(world.ids) - {id}:
+        monkeypatch.setattr(world.node(other).staleness, "silent", lambda: {id})
+
+
+async def test_no_database_is_placed_on_it_and_no_change_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status, "HEARD_MS_MAX", 60_000)
+    async with World(4) as world:
+        created = (await world.database("n1").create_database(world.request(), DB, {}))[-1]
+        (hung,) = set(world.ids) - set(created.replicas)
+        hang(monkeypatch, world, hung)
+        database = world.database("n1")
+        assert hung not in (await database.create_database(world.request(), "other", {}))[-1].replicas
+        async with asyncio.timeout(10):
+            await database.drop_database(world.request(timeout_ms=60_000), "other")
+
+
+async def test_a_read_that_waits_for_it_goes_to_another_node_and_no_write_is_sent_to_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with World(4) as world:
+        created = (await world.database("n1").create_database(world.request(), DB, {}))[-1]
+        (outsider,) = set(world.ids) - set(created.replicas)
+        node, database = world.node(outsider), world.database(outsider)
+        leader = world.node(created.replicas[0]).replicas[created.group].core.leader
+        hung = max(set(created.replicas) - {leader})
+        monkeypatch.setattr(world.processes[outsider].leaders, "of", lambda _: hung)
+        monkeypatch.setattr(world.node(hung), "_inbox", deque(maxlen=0))
+        read = asyncio.ensure_future(database.checksums(world.request(), DB))
+        await world.until("the read waits", lambda: database._road._caller._waiting)
+        hang(monkeypatch, world, hung)
+        assert await read == {}
+        waiter = asyncio.get_running_loop().create_future()
+        with pytest.raises(NoLeader, match="does not answer"):
+            node.forward(hung, created.group, Proposal(commands.serve(None), waiter, world.request().deadline_ns))
+
+
+async def test_the_conductor_plans_no_move_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conductor, "ALIVE_GRACE_NS", 50 * NS_PER_MS)
+    monkeypatch.setattr(conductor, "IDLE_INTERVAL_S", 0.01)
+    dead: list[list[NodeId]] = []
+    monkeypatch.setattr(
+        conductor, "plan", lambda view: dead.append([n.id for n in view.members() if not n.is_alive]) or []
+    )
+    async with World() as world:
+        await world.until("there was a round", lambda: dead)
+        hung = max(id for id in world.ids if not world.node(id).replicas[CATALOG_GROUP].is_leader)
+        hang(monkeypatch, world, hung)
+        await world.until("it does not count as alive", lambda: dead[-1] == [hung], timeout_s=5)
