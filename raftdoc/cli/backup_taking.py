@@ -85,11 +85,13 @@ def definition_of(index: dict[str, Any]) -> dict[str, Any]:
 
 def follower_of(cluster: dict[str, Any], database: str) -> str | None:
     """Return the follower of a database that is furthest, by what a node tells of the cluster; None: all are behind."""
+    # The last word of a node that hangs may still be the furthest.
+    down = {member["id"] for member in cluster.get("members", ()) if not member["alive"]}
     for group in cluster["groups"]:
         if group["database"] == database and group.get("part") is None:
             indexes = {replica["node"]: replica["applied_index"] or 0 for replica in group["replicas"]}
             followers = [replica["node"] for replica in group["replicas"] if replica["role"] == "follower"]
-            best = max(followers, key=indexes.__getitem__, default=None)
+            best = max((node for node in followers if node not in down), key=indexes.__getitem__, default=None)
             if best is not None and indexes[best] >= max(indexes.values()) - BEHIND_MAX:
                 return str(best)
     return None

@@ -58,7 +58,7 @@ def _node_of(member: Mapping[str, Any]) -> NodeState | None:
         node = parse_node(url)
     except InvalidUse:
         return None  # a node that advertises an address of another kind is reached through the others
-    node.id = id
+    node.id, node.is_absent = id, member.get("alive") is False
     return node
 
 

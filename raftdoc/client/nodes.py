@@ -34,6 +34,8 @@ class NodeState:
     """As it has said last."""
     is_checked: bool = False
     """Whether it has said so since it was last out of reach."""
+    is_absent: bool = False
+    """Whether the cluster has told of it as not alive, and it has never answered. It may hang, so it is asked last."""
     takes_packed: bool = True
     """Whether it takes compressed bodies; one of release 0.1.0 refuses them."""
     in_flight: int = 0
@@ -141,7 +143,7 @@ class Balancer:
     ) -> NodeState:
         """Return the node to ask. There is at least one."""
         fresh = [node for node in nodes if node not in tried] or list(nodes)
-        awake = [node for node in fresh if node.resting_until_s <= now_s]
+        awake = [node for node in fresh if node.resting_until_s <= now_s and not node.is_absent]
         if not awake:
             return min(fresh, key=lambda node: node.resting_until_s)
         if len(awake) == 1:

@@ -188,7 +188,7 @@ class Topology:
         if not node.is_checked:
             # It may have been upgraded while it was away.
             node.takes_packed = True
-        node.cluster_id = view.cluster_id
+        node.cluster_id, node.is_absent = view.cluster_id, False
         self._compare()
         # Calls that are under way must not go to one of another cluster.
         node.is_checked = self._fault is None if self.cluster_id is None else node.cluster_id == self.cluster_id

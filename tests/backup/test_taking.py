@@ -52,6 +52,11 @@ def test_a_backup_reads_the_follower_that_is_furthest_and_the_leader_only_if_all
     assert follower_of(_cluster(**applied), "shop") == wanted
 
 
+def test_a_backup_does_not_read_a_follower_that_hangs() -> None:
+    members = [{"id": "n2", "alive": True}, {"id": "n3", "alive": False}]
+    assert follower_of(_cluster(n1=9000, n2=8990, n3=8999) | {"members": members}, "shop") == "n2"
+
+
 class _Another:
     """A cluster where the database is not what was backed up, but has as many entries."""
 

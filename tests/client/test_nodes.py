@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from raftdoc.client import errors
+from raftdoc.client.cluster_view import view_of
 from raftdoc.client.nodes import BREAK_AFTER, REST_S_MAX, Balancer, NodeState, parse_node, parse_nodes
 from raftdoc.client.options import BALANCES, Balance
 
@@ -25,6 +26,15 @@ def test_round_robin_asks_each_in_turn() -> None:
     ids = chosen("round_robin", nodes_of(3), 6)
     assert ids[:3] == ids[3:]
     assert sorted(map(str, ids[:3])) == ["n1", "n2", "n3"]
+
+
+@pytest.mark.parametrize("balance", BALANCES)
+def test_a_member_that_is_told_of_as_not_alive_is_asked_last(balance: Balance) -> None:
+    members = [{"id": f"n{port}", "http": f"http://10.0.0.1:{port}", "alive": port != 1} for port in (1, 2, 3)]
+    view = view_of({"cluster_id": "c", "members": members})
+    assert view is not None
+    assert "n1" not in chosen(balance, view.members, 30)
+    assert Balancer(balance, Random(7)).choose(view.members, leader=None, tried=view.members[1:], now_s=0.0).id == "n1"
 
 
 def test_random_asks_all_alike() -> None:
