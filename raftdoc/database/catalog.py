@@ -73,9 +73,9 @@ class Catalog:
             if known is not None and known.state == "opening":
                 await self.finish_opening(known, request.deadline_ns)
                 await self._router.catalog_barrier(request)
-            record = self._record(name)
-            await self._until_ready(record, request)
-        return outcome, self._info(record)
+            await self._until_ready(self._record(name), request)
+            # Looked up again: it may have been dropped meanwhile.
+            return outcome, self._info(self._record(name))
 
     def _obstacle(self) -> str:
         """Return why no database can be placed now; empty if one can.

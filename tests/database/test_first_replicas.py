@@ -7,10 +7,13 @@ import asyncio
 import pytest
 from world import World
 
+from raftdoc.database.catalog import Catalog
 from raftdoc.database.members import steward
-from raftdoc.errors import DeadlineExceeded
+from raftdoc.database.requests import Request
+from raftdoc.errors import DeadlineExceeded, NotFound
 from raftdoc.ids import CATALOG_GROUP, NodeId, StoreId
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_records import DatabaseRecord
 
 FOUNDERS = ("n1", "n2", "n3")
 
@@ -76,3 +79,20 @@ async def test_a_database_that_is_there_is_found_while_no_new_one_can_be_placed(
         assert (outcome.created, info.replicas) == (False, ("n1",))
         with pytest.raises(DeadlineExceeded, match="too few nodes"):
             await world.database("n1").create_database(world.request(timeout_ms=200), "new", {})
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_database_that_is_dropped_before_its_creation_is_answered_is_told_as_gone(
+    parts: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    until_ready = Catalog._until_ready
+
+    async def ready_and_dropped(catalog: Catalog, record: DatabaseRecord, request: Request) -> None:
+        await until_ready(catalog, record, request)
+        await catalog.drop(request, record.name)
+
+    monkeypatch.setattr(Catalog, "_until_ready", ready_and_dropped)
+    async with World(1) as world:
+        with pytest.raises(NotFound) as raised:
+            await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+        assert raised.value.outcome == "applied"
