@@ -18,6 +18,7 @@ from raftdoc.database.feeds.batches import Event, Told
 from raftdoc.database.feeds.feeds import Since
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import encode_token
+from raftdoc.database.members import conductor
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk_writes import BulkItem
@@ -198,6 +199,25 @@ async def test_a_feed_goes_on_when_a_node_is_lost(world: World) -> None:
     while len(seen) < 30:
         seen += map(value, await feed.next("n3", 1000))
     assert sorted(seen) == list(range(30))
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_feed_that_waits_goes_on_when_the_replica_leaves_its_node(
+    monkeypatch: pytest.MonkeyPatch, parts: int
+) -> None:
+    monkeypatch.setattr(conductor, "IDLE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(conductor, "BUSY_INTERVAL_S", 0.01)
+    async with World(4) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+        await put(world, "n1", IDS[0], 0)
+        feed, node = Feed(world), world.node("n2")
+        await feed.next("n2", 0)
+        assert len(node.replicas) > 1
+        waiting = asyncio.ensure_future(feed.next("n2", 30_000))
+        await world.database("n1").drain_member(world.request(), NodeId("n2"), undo=False)
+        await world.until("only the catalog is left", lambda: len(node.replicas) == 1)
+        await put(world, "n1", IDS[0], 1)
+        assert list(map(value, await waiting)) == [1]
 
 
 async def test_a_part_without_a_leader_holds_up_only_its_own_changes(monkeypatch: pytest.MonkeyPatch) -> None:
