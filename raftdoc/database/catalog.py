@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 from raftdoc.cluster.directory import Directory
@@ -11,6 +10,7 @@ from raftdoc.cluster.view import ClusterView
 from raftdoc.database.outcomes import applied, result_of
 from raftdoc.database.requests import DatabaseInfo, PartInfo, Request
 from raftdoc.database.router import Router
+from raftdoc.database.together import together
 from raftdoc.document.place import spans
 from raftdoc.errors import InvalidRequest, NoLeader, NotFound, OutcomeUnknown, shown, unknown_member
 from raftdoc.ids import CATALOG_GROUP, NodeId
@@ -119,7 +119,7 @@ class Catalog:
         """Tell the groups of a database with parts what they serve, then open it. Safe to repeat."""
         groups = [(record.group, None), *zip(record.parts, spans(len(record.parts)), strict=True)]
         told = [self._router.write(group, commands.serve(span), deadline_ns, has_key=True) for group, span in groups]
-        outcomes = await asyncio.gather(*told)
+        outcomes = await together(told)
         for outcome in outcomes:
             result_of(outcome, {"database": record.name})
         command = commands.open_database(record.name, record.group)
@@ -161,9 +161,7 @@ class Catalog:
             if self._node.node in record.replicas:
                 await self._router.hosted(record.group, deadline_ns)
             await self._router.write(record.group, command, deadline_ns, has_key=True)
-            await asyncio.gather(
-                *(self._router.write(part, command, deadline_ns, has_key=True) for part in record.parts)
-            )
+            await together(self._router.write(part, command, deadline_ns, has_key=True) for part in record.parts)
         except (NotFound, OutcomeUnknown):
             await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
             if self._directory.group_record(record.group) is None:

@@ -23,6 +23,7 @@ from raftdoc.database.parts.home import Home
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
+from raftdoc.database.router import Router
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.updates.plan import Wanted
@@ -106,6 +107,33 @@ async def test_every_node_reads_and_writes_every_document(world: World) -> None:
         await put(world, "n1", IDS[0], if_none_match=True)
     await world.database("n4").delete_document(world.request(), "shop", "orders", IDS[0], if_match=None)
     assert await get(world, "n1", IDS[0]) is None
+
+
+@pytest.mark.parametrize("change", ["create_collection", "create_database", "drop_database"])
+async def test_no_write_to_other_parts_goes_on_after_one_part_has_failed_a_change(
+    world: World, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    """Nobody would wait for it, not even a node that stops."""
+    directory, write = world.processes[NodeId("n1")].directory, Router.write
+    request = world.request()
+    waiting: list[asyncio.Task[Any] | None] = []
+
+    async def fail_or_wait(router: Router, group: GroupId, command: bytes, deadline_ns: int, **terms: Any) -> Any:
+        record = directory.catalog.owner_of(group)
+        if record is None or group not in record.parts or deadline_ns != request.deadline_ns:
+            return await write(router, group, command, deadline_ns, **terms)
+        if group == record.parts[0]:
+            raise NoLeader("none")
+        waiting.append(asyncio.current_task())
+        return await asyncio.Event().wait()
+
+    monkeypatch.setattr(Router, "write", fail_or_wait)
+    arguments = {"create_collection": ("shop", "new", {}), "create_database": ("new", {"parts": 2})}
+    with pytest.raises(NoLeader):
+        await getattr(world.database("n1"), change)(request, *arguments.get(change, ("shop",)))
+    await asyncio.sleep(0)
+    assert waiting
+    assert all(task is not None and task.done() for task in waiting)
 
 
 async def test_who_asks_about_one_collection_has_no_group_list_all(

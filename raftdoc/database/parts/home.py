@@ -429,9 +429,7 @@ class Home:
         if not collections:
             return False
         command = commands.align(as_of, collections, life)
-        outcomes = await asyncio.gather(
-            *(self._router.write(part, command, deadline_ns, has_key=True) for part in parts)
-        )
+        outcomes = await together(self._router.write(part, command, deadline_ns, has_key=True) for part in parts)
         for outcome in outcomes:
             if outcome.code != "outdated":
                 result_of(outcome, {"database": database})
