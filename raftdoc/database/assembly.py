@@ -237,7 +237,7 @@ class Assembly:
             Steward(
                 node, directory, router, catalog, home, settings.me, settings.cluster_id, surroundings, random, chores
             ),
-            Conductor(node, directory, router, views, group_calls, node.answers, chores),
+            Conductor(node, directory, router, views, group_calls, chores),
             IndexDriver(node, directory, chores),
             keeper,
             FileKeeper(node, directory, callers, self.database, chores),

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable
 from typing import Final
 
 from raftdoc.cluster.directory import Directory
@@ -75,7 +74,6 @@ class Conductor:
         router: Router,
         views: ClusterView,
         calls: GroupCalls,
-        answers: Callable[[NodeId], bool],
         chores: Chores,
     ) -> None:
         self._node = node
@@ -83,7 +81,6 @@ class Conductor:
         self._router = router
         self._views = views
         self._calls = calls
-        self._answers = answers
         self._chores = chores
         self._seen_ns: dict[NodeId, int] = {}
         self._given_up_ns: dict[GroupId, int] = {}
@@ -128,7 +125,7 @@ class Conductor:
         await self._check_one(view)
         if self._directory.catalog.rebalancing.is_open:
             await self._rebalance(view, is_moving=bool(moving))
-        elif not moving and not any(node.id in self._node.staleness.silent() for node in view.members()):
+        elif not moving and self._node.staleness.silent().isdisjoint(node.id for node in view.members()):
             # A group would take no writes while it is handed to a node that hangs, again and again.
             await self._leaderships.look(view, self._node.clock.now_ns())
 
@@ -175,7 +172,7 @@ class Conductor:
         could not register at all.
         """
         late = catalog.voters - self._directory.catalog.nodes.keys()
-        nodes = {node: NodeView(node, host="", state="member", is_alive=self._answers(node)) for node in late}
+        nodes = {node: NodeView(node, host="", state="member", is_alive=self._node.answers(node)) for node in late}
         return view._replace(nodes={**view.nodes, **nodes})
 
     def _has_replicas(self, node: NodeId) -> bool:
@@ -325,14 +322,14 @@ class Conductor:
         """Note which nodes answer. Nodes that this conductor has not checked yet count as alive."""
         now_ns = self._node.clock.now_ns()
         for node in self._directory.nodes():
-            if node == self._node.node or self._answers(node) or node not in self._seen_ns:
+            if node == self._node.node or self._node.answers(node) or node not in self._seen_ns:
                 self._seen_ns[node] = now_ns
 
     def _is_alive(self, node: NodeId) -> bool:
         return self._node.clock.now_ns() - self._seen_ns.get(node, 0) < ALIVE_GRACE_NS
 
     def _living(self, view: View) -> list[NodeId]:
-        return [node for node in view.nodes if node == self._node.node or self._answers(node)]
+        return [node for node in view.nodes if node == self._node.node or self._node.answers(node)]
 
     async def _write(self, command: bytes) -> None:
         # Every command here is idempotent, so it can be repeated if its outcome is unknown.

@@ -158,8 +158,8 @@ class Status:
         return node == self._node.node or self._is_connected(node)
 
     def answers(self, node: NodeId) -> bool:
-        """Return whether a node is alive and does not hang: one that hangs is connected, too."""
-        return self.is_alive(node) and node not in self._node.staleness.silent()
+        """Return whether a node is this one, or a peer that answers: one that hangs is connected, too."""
+        return node == self._node.node or self._node.answers(node)
 
     async def spread(self, index: Index, deadline_ns: int) -> tuple[NodeId, ...]:
         """Wait until all nodes that can be reached know what this one knows of the catalog. Return the others."""
