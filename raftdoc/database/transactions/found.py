@@ -215,12 +215,12 @@ class FoundChanges:
         # Not as the caller: a document that he may not read takes the id too.
         own = self._road.own_request(request.deadline_ns)
         try:
-            there = await self._road.do(calls.GET, own, database, collection, id)
+            stored = await self._road.do(calls.GET, own, database, collection, id)
         except NotFound:
             return
-        if there is None:
+        if stored is None:
             return
-        document, writable = orjson.loads(there.body), filter_of(request, Verb.WRITE, database, collection)
+        document, writable = orjson.loads(stored.body), filter_of(request, Verb.WRITE, database, collection)
         # If he may not write that document, apply refuses the upsert, as it does without parts.
         may_write = writable is None or filter_of_grants(encode_json(writable)).matches(document)
         if may_write and not plan.matches(document):

@@ -118,7 +118,7 @@ class Bulk:
 
 
 def gate_of(byte_counts: Iterable[int]) -> asyncio.Semaphore:
-    """Return the gate for chunks of these sizes: so many pass at a time that even the largest fit together."""
+    """Return the gate for chunks of these sizes. It lets so few pass at a time that the largest fit in the budget."""
     sums = accumulate(nlargest(CHUNKS_IN_FLIGHT, byte_counts))
     return asyncio.Semaphore(max(1, sum([byte_count <= BYTES_IN_FLIGHT for byte_count in sums])))
 
