@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import nullcontext, suppress
 from dataclasses import replace
+from itertools import permutations, product
 from random import Random
 from typing import Any, cast
 
@@ -442,11 +443,11 @@ async def test_a_retry_gets_its_first_answer_though_a_collection_that_it_has_que
 async def test_the_refusal_that_a_part_remembers_of_one_retry_does_not_deny_the_next(
     world: World, is_made_again: bool
 ) -> None:
-    """Home has committed the transaction. After the drop, one part has all its documents, and misses one of them."""
+    """Home has committed the transaction. After the drop, it goes to a part, which misses the document."""
     first, name = world.database("n1"), NAMES[0]
     await first.create_collection(world.request(), "bank", "limits", {"whole": True})
     await first.commit_transaction(world.request(), "bank", [], [insert("limits", name)], bytes_max=MIB)
-    writes = [add(name, 1), add(name, 1)._replace(collection="limits")]
+    writes = [add(name, 1)._replace(collection="limits")]
     await first.commit_transaction(made_for_it(world, "pay"), "bank", [], writes, bytes_max=MIB)
     await first.drop_collection(world.request(), "bank", "limits")
     with pytest.raises(KeyExpired):
@@ -488,6 +489,35 @@ async def test_a_transaction_is_not_done_again_in_a_collection_that_a_broken_off
     is_replayed = (await commit("n3")).replayed
     assert (is_replayed, (await sums(world, "n1"))[0]) == (True, START + 1)
     assert (await first.request_outcome(world.request(), "bank", "loan")).outcome.is_ok
+
+
+@pytest.mark.parametrize("is_key_fresh", [True, False], ids=["client's retry", "user's retry"])
+async def test_a_transaction_is_not_done_again_when_one_of_its_collections_is_spread_anew(
+    world: World, is_key_fresh: bool
+) -> None:
+    """In each form, other groups have the documents: one part has all of them, or home decides."""
+    first, name = world.database("n1"), NAMES[0]
+    in_its_part_if_plain = next(
+        id for number in range(20) if part(id := f"{number}/a") == part(name) != part(str(number))
+    )
+    ids = {"plain": in_its_part_if_plain, "near": near_ids(name)[0]}
+    forms: list[dict[str, object]] = [{}, {"near": "/"}, {"whole": True}]
+    for number, (before, after) in enumerate(permutations(forms, 2)):
+        loans = f"loans-{number}"
+        asked = {f"{loans} {kind}": [add(name, 1), insert(loans, id)] for kind, id in ids.items()}
+        await first.create_collection(world.request(), "bank", loans, before)
+        answers = {
+            key: await first.commit_transaction(made_for_it(world, key), "bank", [], writes, bytes_max=MIB)
+            for key, writes in asked.items()
+        }
+        await first.drop_collection(world.request(), "bank", loans)
+        await first.create_collection(world.request(), "bank", loans, after)
+        for (key, writes), node in product(asked.items(), ("n1", "n2")):
+            request = made_for_it(world, key) if is_key_fresh else world.request(key=key)
+            again = await world.database(node).commit_transaction(request, "bank", [], writes, bytes_max=MIB)
+            assert (again.replayed, again.results) == (True, answers[key].results), (before, after, key)
+    assert (await sums(world, "n3"))[0] == START + 12
+    await world.until("nothing is locked", lambda: is_at_rest(world))
 
 
 async def test_a_step_of_a_long_request_is_done_though_its_part_has_forgotten_newer_keys(world: World) -> None:

@@ -157,27 +157,32 @@ class Home:
         if claimed != collection_id and not has_made_it:
             raise KeyExpired(CLAIMED_EARLIER)
 
-    async def is_kept_in(self, part: GroupId, request: Request, database: str) -> bool:
-        """Return whether a part decides about a caller's own key: he may first have made it for one request alone.
+    async def claim_in(self, parts: Sequence[GroupId], request: Request, database: str) -> dict[GroupId, Outcome]:
+        """Tell parts that home decides about a key. Return the answers of those that have decided about it already.
 
-        After a lost answer, the key is all that he has, and he sends the same again under it.
+        A part decides alone about a key that was made for one request. But a retry may be divided in another way, or
+        come under the same key as the caller's own: after a lost answer, the key is all that he has.
 
-        Safety: the part is told, not asked. The first request may still be on its way to the part's log, or wait there
+        Safety: the parts are told, not asked. The first request may still be on its way to a part's log, or wait there
         for a quorum. If it has not been done yet, it finds that home decides.
         """
         key = request.idempotency
         assert key is not None, database
         if PART_MARK in key.key:
             # It is of one step of a request, and home decides about all of them.
-            return False
-        outcome = await self._router.write(part, commands.claim(0, key), request.deadline_ns, has_key=True)
-        if outcome.code == KeysFull.code:
-            # Home may have room.
-            return False
-        if outcome.code == KeyExpired.code:
-            # The part may have done it, unless home has.
-            return await self._remembered(request, database) is None
-        return not is_claim(outcome.data)
+            return {}
+        command = commands.claim(0, key)
+        told = await together(self._router.write(part, command, request.deadline_ns, has_key=True) for part in parts)
+        # If a part has no room for the key, home may have.
+        passed = {KeysFull.code}
+        if any(outcome.code == KeyExpired.code for outcome in told) and await self._remembered(request, database):
+            # A part that has forgotten keys of this time may have done it, unless home has.
+            passed.add(KeyExpired.code)
+        return {
+            part: outcome
+            for part, outcome in zip(parts, told, strict=True)
+            if outcome.code not in passed and not is_claim(outcome.data)
+        }
 
     async def _remembered(self, request: Request, database: str, part: GroupId | None = None) -> Fate | None:
         """Return what home, or a part, remembers of the key of a request."""
@@ -284,7 +289,7 @@ class Home:
         at_home = await self._remembered(request, database)
         if at_home is not None and is_decision(at_home.outcome.data):
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
-            await together(self.is_kept_in(part, request, database) for part in record.parts)
+            await self.claim_in(record.parts, request, database)
 
     async def refuse_if_done(self, request: Request, database: str, collections: Iterable[str], group: GroupId) -> None:
         """Look for a transaction in all other groups, if one group does not have all of its collections.

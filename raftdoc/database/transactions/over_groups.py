@@ -5,13 +5,16 @@ group prepare its part, and the home group decide. A key that a caller chose is 
 same program may write elsewhere when it runs again.
 
 A key that was made for one request is known only to the group that has decided. After the drop of a collection, a retry
-may be divided in another way, and be decided elsewhere. So a transaction that needs the collection looks for an earlier
-attempt before it is refused, and before it creates the collection. One that could do without is decided in home.
+may be divided in another way, and be decided elsewhere. But the documents of its other collections are still where they
+were. So a part that has all its documents of a written collection takes part in every attempt, and knows the key: it
+has decided, or it was told that home does. A transaction that needs a missing collection looks for an earlier attempt
+in all groups before it is refused, and before it creates the collection.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Collection, Container, Mapping, Sequence
 from functools import partial
 from random import Random
@@ -48,7 +51,7 @@ NONE: Final[Mapping[int, StepResult]] = MappingProxyType({})
 NO_FINGERPRINT: Final = bytes(16)
 """Of a key that only this module knows."""
 KEPT: Final = "kept"
-"""The code for a transaction that was not tried, because its part may have done it under the same key."""
+"""The code for a transaction that was not tried, because a part may have done it under the same key."""
 
 
 class GroupTransactions:
@@ -89,7 +92,6 @@ class GroupTransactions:
         """
         commands.check_counts(len(checks), len(writes))
         collections = dict.fromkeys([check.collection for check in checks] + [write.collection for write in writes])
-        needs_home = _checks_absence_elsewhere(checks, writes)
         attempt = 0
         while True:
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
@@ -98,7 +100,7 @@ class GroupTransactions:
             for position, result in refused.items():
                 results[position] = encode_results([result])[0]
             outcome, answers = await self._commit(
-                request, database, record.group, parts, results, bytes_max, answer, undecided, needs_home=needs_home
+                request, database, record.group, parts, results, bytes_max, answer, undecided
             )
             if outcome.code != Moved.code:
                 for group, told in answers.items():
@@ -173,25 +175,26 @@ class GroupTransactions:
         bytes_max: int,
         answer: bytes | None,
         undecided: Collection[str],
-        *,
-        needs_home: bool,
     ) -> Decided:
         key, ask = request.idempotency, partial(self._send, request, database)
         is_alone = len(parts) == 1 and home not in parts and not any(results)
-        in_part = partial(self._commit_in_part, request, database, dict(parts), bytes_max, answer)
-        if is_alone and (key is None or (request.is_key_fresh and not undecided and not needs_home)):
-            decided = await in_part()
+        claiming = None
+        if is_alone and (key is None or (request.is_key_fresh and not undecided)):
+            decided = await self._commit_in_part(request, database, parts, bytes_max, answer)
             if not is_claim(decided.outcome.data):
                 return decided
-            # Its sender has sent it again meanwhile, as under a key of his own: home decides.
-        elif is_alone and not undecided:
-            # At the same time as the part is prepared, so that nobody waits longer.
-            claiming = asyncio.ensure_future(self._home.is_kept_in(next(iter(parts)), request, database))
+            # Another attempt has told the part that home decides.
+        elif key is not None and not undecided and (told := list(parts) if is_alone else _could_decide(parts, home)):
+            # At the same time as the parts are prepared, so that nobody waits longer.
+            claiming = asyncio.ensure_future(self._home.claim_in(told, request, database))
             ask, undecided = partial(_ask_beside, claiming, home, ask), (KEPT,)
         own = parts.pop(home, Part())
         work = Work(home, own, parts, results, bytes_max, key or self._own_key(), ask, answer, undecided)
         decided = await self._coordinator.commit(work, request.deadline_ns)
-        return await in_part() if decided.outcome.code == KEPT else decided
+        if claiming is None or decided.outcome.code != KEPT:
+            return decided
+        group, outcome = next(iter(claiming.result().items()))
+        return Decided(outcome, {group: outcome})
 
     async def _commit_in_part(
         self, request: Request, database: str, parts: Mapping[GroupId, Part], bytes_max: int, answer: bytes | None
@@ -271,24 +274,26 @@ class GroupTransactions:
         return Idempotency(key, NO_FINGERPRINT)
 
 
-def _checks_absence_elsewhere(checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]) -> bool:
-    """Return whether a transaction has a check that can hold without its collection, and does not write there.
+def _could_decide(parts: Mapping[GroupId, Part], home: GroupId) -> list[GroupId]:
+    """Return the parts that could do a transaction alone if its other collections were spread in another way.
 
-    That is a check that a document is absent, or of a query, which may have found nothing.
+    These have all its documents of a collection in which it writes.
     """
-    absent = {name for name, _, (kind, _, revision) in checks if kind == CheckKind.REVISION and not revision}
-    absent |= {name for name, _, (kind, _, _) in checks if kind == CheckKind.SINCE}
-    return bool(writes) and not absent <= {write.collection for write in writes}
+    named = {group: {name for name, _ in (*part.checks, *part.writes)} for group, part in parts.items()}
+    groups = Counter(name for names in named.values() for name in names)
+    return [
+        group for group, part in parts.items() if group != home and any(groups[name] == 1 for name, _ in part.writes)
+    ]
 
 
 async def _ask_beside(
-    claiming: Awaitable[bool], home: GroupId, ask: Ask, group: GroupId, command: bytes, deadline_ns: int
+    claiming: Awaitable[object], home: GroupId, ask: Ask, group: GroupId, command: bytes, deadline_ns: int
 ) -> Outcome:
-    """Return the vote of a part; KEPT, if the part decides about the key."""
+    """Return the vote of a part; KEPT, if some part has decided about the key."""
     if group == home:
         return await ask(group, command, deadline_ns)
-    vote, is_kept = await asyncio.gather(ask(group, command, deadline_ns), claiming)
-    return Outcome(KEPT, time_ms=vote.time_ms) if is_kept else vote
+    vote, kept = await asyncio.gather(ask(group, command, deadline_ns), claiming)
+    return Outcome(KEPT, time_ms=vote.time_ms) if kept else vote
 
 
 def _note(request: Request, group: GroupId, outcome: Outcome) -> None:
