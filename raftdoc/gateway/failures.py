@@ -65,6 +65,7 @@ WRITE_CONFLICT: Final = 112
 UNSATISFIABLE: Final = 100
 QUERY_PLAN_KILLED: Final = 175
 NO_SUCH_TRANSACTION: Final = 251
+TRANSACTION_COMMITTED: Final = 256
 NOT_IN_TRANSACTIONS: Final = 263
 INVALID_TOKEN: Final = 260
 HISTORY_LOST: Final = 286
@@ -109,6 +110,7 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
         171: "CannotIndexParallelArrays",
         175: "QueryPlanKilled",
         251: "NoSuchTransaction",
+        256: "TransactionCommitted",
         260: "InvalidResumeToken",
         263: "OperationNotSupportedInTransaction",
         286: "ChangeStreamHistoryLost",

@@ -18,7 +18,7 @@ from pymongo.errors import BulkWriteError, ClientBulkWriteException, DuplicateKe
 from world import World
 
 from raftdoc.access.grants import parse_grants
-from raftdoc.errors import DiskFull, OutcomeUnknown, OverBudget, RaftdocError
+from raftdoc.errors import DiskFull, KeyReused, OutcomeUnknown, OverBudget, RaftdocError
 from raftdoc.gateway import transactions
 from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.pending import FEW
@@ -723,6 +723,45 @@ async def test_a_write_is_refused_behind_a_commit_whose_outcome_is_unknown(
     assert (await wire.command(insert="orders", documents=[{"_id": 2}], **numbered(1))).get("code") == 251
     assert (await wire.command("admin", **commit))["ok"]
     assert (await shop.stock.distinct("qty"), await shop.orders.distinct("_id")) == ([2, 5], [])
+
+
+@pytest.mark.parametrize("is_answer_lost", [False, True])
+async def test_an_abort_does_not_deny_a_commit(
+    world: World, wires: tuple[Wire, Wire], shop: Any, monkeypatch: pytest.MonkeyPatch, is_answer_lost: bool
+) -> None:
+    wire, _ = wires
+    assert (await wire.command(**first(1)))["ok"]
+    if is_answer_lost:
+        lose_the_first_answer(monkeypatch, world, "commit_transaction", [])
+    assert (await wire.command("admin", commitTransaction=1, **numbered(1)))["ok"] != is_answer_lost
+    assert (await wire.command("admin", abortTransaction=1, **numbered(1))).get("code") == 256
+    assert await shop.orders.distinct("_id") == [1]
+
+
+async def test_an_abort_keeps_a_commit_on_its_way_from_being_done(
+    world: World, wires: tuple[Wire, Wire], shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (wire, _), database, late = wires, world.database("n1"), []
+    commit = database.commit_transaction
+
+    async def delayed(*arguments: Any, **options: Any) -> None:
+        late.append(commit(*arguments, **options))
+        raise OutcomeUnknown("the leader has changed")
+
+    assert (await wire.command(**first(1)))["ok"]
+    with monkeypatch.context() as patch:
+        patch.setattr(database, "commit_transaction", delayed)
+        assert (await wire.command("admin", commitTransaction=1, **numbered(1)))["code"] == 89
+    assert (await wire.command("admin", abortTransaction=1, **numbered(1)))["ok"]
+    with pytest.raises(KeyReused):
+        await late[0]
+    assert await shop.orders.count_documents({}) == 0
+
+
+async def test_a_write_is_refused_if_its_number_cannot_be_its_key(wires: tuple[Wire, Wire], shop: Any) -> None:
+    wire, _ = wires
+    assert (await wire.command(insert="orders", documents=[{}], lsid=SESSION, txnNumber=1.0)).get("code") == 14
+    assert await shop.orders.count_documents({}) == 0
 
 
 @pytest.mark.parametrize("end", ["commitTransaction", "abortTransaction"])

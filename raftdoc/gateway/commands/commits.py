@@ -27,7 +27,7 @@ from raftdoc.errors import (
 )
 from raftdoc.gateway.command import Command, Row, settled
 from raftdoc.gateway.databases import in_database
-from raftdoc.gateway.failures import NO_SUCH_TRANSACTION, TRANSIENT, CommandRefused
+from raftdoc.gateway.failures import NO_SUCH_TRANSACTION, TRANSACTION_COMMITTED, TRANSIENT, CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.retries import RETENTION_MS, key_of
 from raftdoc.gateway.settings import GatewaySettings
@@ -199,8 +199,18 @@ class Commits:
             del transaction.made[0]
 
     async def abort(self, command: Command) -> Body:
-        if self._transactions.find(command) is None:
+        """Make sure that a transaction is never done, also if a commit of it is still on its way.
+
+        Raises:
+            CommandRefused: it was committed, or this node does not know it.
+        """
+        transaction = self._transactions.find(command)
+        if transaction is None:
             raise gone(key_of(command) or "")
+        if transaction.is_committed or (
+            transaction.is_sealed and await self._was_done(command, transaction.database, transaction.key)
+        ):
+            raise CommandRefused("the transaction has been committed", TRANSACTION_COMMITTED)
         self._transactions.end(command)
         return {"ok": 1.0}
 
