@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeAlias
 
-from raftdoc.client.call import Answer
 from raftdoc.client.caller import Caller
 from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import InvalidUse
@@ -198,11 +197,6 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
             raise answer.invalid(f"the answer's cursor leads nowhere: {following!r:.60}")
         documents = answer.checked(page, "documents", list)
         return read_typed(documents) if self._options.typed else documents, following
-
-    async def _ask(self, name: str, body: Mapping[str, Any]) -> Answer:
-        options = self._options
-        data = encode(body, typed=options.typed)
-        return await self._caller.call("POST", f"{self._path}/{name}", options, database=self._database, body=data)
 
     def _with(self, **changes: Any) -> AsyncCursor[DocumentT]:
         if self._is_started:

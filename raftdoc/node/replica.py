@@ -253,11 +253,11 @@ class Replica:
         is_waited_for = self.is_leader or self.proposals.in_flight or self.reads.waiting_count
         return bool(is_waited_for) or self.group == CATALOG_GROUP
 
-    def apply(self, until_ns: int, now_ns: int) -> bool:
+    def apply(self, now_ns: int) -> bool:
         """Apply one slice of the committed entries, and answer the calls that waited for it; return whether more can be
         done now.
 
-        At least one entry is applied, then until `until_ns` at most as much as APPLY_BYTES_MAX.
+        A slice ends with the entry that reaches APPLY_BYTES_MAX, or at which a digest is due.
         """
         entries: list[Entry] = []
         byte_count = 0
@@ -292,7 +292,7 @@ class Replica:
 
         Where `is_working_out` is set afterwards, the next entry has to be worked out beside the loop.
         """
-        while self.apply(until_ns, now_ns):
+        while self.apply(now_ns):
             if read_ns() >= until_ns:
                 return True
         return False

@@ -78,7 +78,6 @@ class Gate:
         self._grace_ms = grace_ms
         self._now_ns = node.clock.now_ns
         self._wall_ms = node.clock.wall_ms
-        self._random = random
         self._key = random.randbytes(32)
         """Passwords in memory are told apart by this key, and not kept."""
         self._nobody = PasswordKeys(random.randbytes(SALT_BYTES), ITERATIONS, random.randbytes(32), b"")
@@ -174,7 +173,7 @@ class Gate:
         if credential.secret:
             return self._admit_secret(access, credential.secret)
         if credential.password is not None:
-            return self._admit_password(access, credential.user, credential.password, address)
+            return self._admit_password(credential.user, credential.password, address)
         if credential.certificate:
             return self._callers.of(Identity(credential.certificate, "certificate"))
         raise LoginRequired(
@@ -269,9 +268,7 @@ class Gate:
 
     # Passwords --------------------------------------------------------------------------------------
 
-    def _admit_password(
-        self, access: AccessState, name: str, password: str, address: str
-    ) -> Caller | Awaitable[Caller]:
+    def _admit_password(self, name: str, password: str, address: str) -> Caller | Awaitable[Caller]:
         mark = hmac.digest(self._key, f"{name}\0{password}".encode("utf-8", "surrogatepass"), "sha256")
         caller = self._known_by_password(mark)
         if caller is not None:

@@ -259,7 +259,7 @@ class Cuts:
             return at_home, *in_parts
         finally:
             if not is_taken:
-                self._begin(self._release(request, database, groups, name, ticket_count))
+                self._begin(self._release(request, database, groups, name))
 
     async def _hold(
         self, request: Request, database: str, groups: Sequence[GroupId], name: str, hold_ms: int, wait_ms: int
@@ -270,9 +270,7 @@ class Cuts:
         await together(ask(group, calls.HOLD, asked, database, name, hold_ms) for group in groups)
         return asked
 
-    async def _release(
-        self, request: Request, database: str, groups: Iterable[GroupId], name: str, ticket_count: int
-    ) -> None:
+    async def _release(self, request: Request, database: str, groups: Iterable[GroupId], name: str) -> None:
         """End the holds of a cut that was given up. What is kept for it goes by itself."""
         asked = replace(request, deadline_ns=self._now_ns() + LET_GO_MS * NS_PER_MS)
         calls_ = [self._road.do_at_leader(group, calls.LET_GO, asked, database, name, None) for group in groups]

@@ -91,7 +91,7 @@ class Outputs:
             if output.name == "$out":
                 await self._replace_all(progress, output, made, bytes_max)
             else:
-                await self._merge(progress, output, made, Merging(self._store, request, output, bytes_max))
+                await self._merge(progress, made, Merging(self._store, request, output, bytes_max))
             return await progress.finish()
         except RaftdocError as error:
             if error.pointer is None or not error.pointer.startswith(output.pointer):
@@ -108,7 +108,7 @@ class Outputs:
 
     # $merge ---------------------------------------------------------------------------------------
 
-    async def _merge(self, progress: Progress, output: Output, made: list[Made], merging: Merging) -> None:
+    async def _merge(self, progress: Progress, made: list[Made], merging: Merging) -> None:
         await merging.check_index()
         places = [each.place for each in made]
         count, refused = MERGED_AT_ONCE, b""

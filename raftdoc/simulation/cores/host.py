@@ -409,7 +409,7 @@ class Host:
             self.world.schedule(self.paused_until_ns - self.world.now_ns, self._apply, boot)
             return
         self._is_applying = False
-        while self.replica.to_apply and self.replica.apply(self.clock(), self.clock()):
+        while self.replica.to_apply and self.replica.apply(self.clock()):
             pass
         due = self._plan.compaction_entries
         if due and self.machine.applied_index - self._flushed_index >= due:

@@ -28,7 +28,6 @@ class Nemesis:
         self._world = world
         self._seed = seed
         self._suppressed = suppressed
-        self._random = Random(seed * DECISION_FACTOR)
         self.decision_count = 0
         self._deposed: Host | None = None
         """A leader that was left with a minority, and that the next leader will meet."""
@@ -41,7 +40,7 @@ class Nemesis:
         number = self.decision_count
         self.decision_count += 1
         # Each decision has its own random numbers, so leaving one out changes no other.
-        self._random = random = Random(self._seed * DECISION_FACTOR + number)
+        random = Random(self._seed * DECISION_FACTOR + number)
         world.schedule(int(world.plan.fault_interval_ns * (0.5 + random.random())), self.decide)
         mends = random.random() < MEND_SHARE
         if number in self._suppressed:
