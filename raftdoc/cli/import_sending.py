@@ -250,8 +250,8 @@ class Import:
             while pending:
                 await pending.popleft()
                 show()
-        except BadFile:
-            # What was read before the bad line is created: then it is clear where the import stands.
+        except (BadFile, OSError):
+            # What was read before the fault is created: then it is clear where the import stands.
             await asyncio.gather(*pending)
             raise
         finally:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import uuid
+from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
-from raftdoc.cli.files.bad_file import Record
+from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.reading import Reading
 from raftdoc.cli.import_runs import CannotGoOn, Policy, Run, Runs, Source, forgotten_marks, mark_of, open_run, source_of
-from raftdoc.cli.import_sending import Import, Tally, batches_of
+from raftdoc.cli.import_sending import BATCH_DOCUMENTS, Import, Tally, batches_of
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import AccessDenied
 from raftdoc.client.values import CollectionInfo
@@ -188,3 +190,27 @@ async def test_an_import_that_begins_anew_counts_what_is_refused_once() -> None:
     records = [Record(b'{"_id":1}', 1, line) for line in (1, 2)]
     await work.run(Reading(iter(records), lambda: None), "host:/orders.ndjson", skip=0)
     assert (tally.summary(), tally.faults) == ("1 created, 1 refused", ["line 2"])
+
+
+@pytest.mark.parametrize("error", [BadFile("line 2001 is not JSON"), FileNotFoundError("b.ndjson")])
+async def test_all_batches_before_a_file_that_cannot_be_read_are_done_and_counted(
+    error: Exception, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def send(run: Run, position: int, number: int, batch: list[Record]) -> None:
+        tally.created += len(batch)
+
+    async def at_once(work: Callable[..., object], *arguments: object) -> object:
+        return work(*arguments)
+
+    def records() -> Iterator[Record]:
+        yield from [Record(b'{"_id":1}', 1, line) for line in range(2 * BATCH_DOCUMENTS + 1)]
+        raise error
+
+    work, tally = _importing(Policy.RESTART)
+    work._runs = cast(Runs, _Emptied())
+    monkeypatch.setattr(work, "_send", send)
+    # So the fault comes while the second batch still waits for its turn.
+    monkeypatch.setattr(asyncio, "to_thread", at_once)
+    with pytest.raises(type(error)):
+        await work.run(Reading(records(), lambda: None), "host:/orders", skip=0)
+    assert tally.created == 2 * BATCH_DOCUMENTS
