@@ -479,6 +479,26 @@ async def test_every_kind_of_write_finds_a_database_that_was_made_anew_while_its
         assert [(info.name, info.document_count) for info in collections] == [(COLLECTION, 5)]
 
 
+async def test_a_node_without_a_replica_finds_a_database_that_was_made_anew_while_it_was_away() -> None:
+    async with World(count=4) as world:
+        hosts = await create_among_five(world)
+        (away,) = set(world.ids) - set(hosts)
+        await put(world, away, "old", 1)
+        for other in hosts:
+            world.hub.cut(away, other)
+        await world.database(hosts[0]).drop_database(world.request(key="drop"), DB)
+        await world.database(hosts[0]).create_database(world.request(key="create"), DB, {})
+        item = BulkItem("a", insert("a", b'{"_id":"a"}'), None, 11)
+        writing = asyncio.gather(
+            world.database(away).write_bulk(world.request(), DB, COLLECTION, [item], mode=Mode.ORDERED, bytes_max=100),
+            put(world, away, "b", 1),
+        )
+        await asyncio.sleep(0)
+        world.hub.heal()
+        await writing
+        assert (await world.database(away).collection_info(world.request(), DB, COLLECTION)).document_count == 2
+
+
 async def test_a_drop_that_is_not_finished_in_time_says_that_it_took_effect() -> None:
     async with World(count=5) as world:
         hosts = await create_among_five(world)

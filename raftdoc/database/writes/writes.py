@@ -145,14 +145,12 @@ class Writes:
         try:
             return await self._send(request, place.group, command, names)
         except NotFound as error:
-            if error.what != "database":
-                raise
-            # The name may belong to another group by now, and this node has not heard of it yet.
-            newer = await self._places.record(names[0], deadline_ns=request.deadline_ns, is_doubted=True)
+            # `in_newest` does not repeat a bulk whose later commands have already found the new database.
+            is_anew = await self._places.is_anew(request, names[0], place.group, error)
             # With parts, the whole operation has to begin again.
-            if newer.group == place.group or newer.parts:
+            if not is_anew or await self._places.has_parts(names[0], request.deadline_ns):
                 raise
-            return await self._send(request, newer.group, command, names)
+        return await self._write_later(request, command, names)
 
     async def _write_in_parts(
         self, request: Request, command: bytes, names: Names, moved: Moved | NotFound | None = None
