@@ -9,7 +9,7 @@ import pytest
 from world import World
 
 from raftdoc.database.members import conductor, status
-from raftdoc.errors import NoLeader
+from raftdoc.errors import NoLeader, QuorumAtRisk
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.proposals import Proposal
@@ -69,3 +69,14 @@ async def test_the_conductor_plans_no_move_to_it(monkeypatch: pytest.MonkeyPatch
         hung = max(id for id in world.ids if not world.node(id).replicas[CATALOG_GROUP].is_leader)
         hang(monkeypatch, world, hung)
         await world.until("it does not count as alive", lambda: dead[-1] == [hung], timeout_s=5)
+
+
+async def test_no_node_is_removed_whose_vote_is_needed_while_another_one_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World() as world:
+        leader = world.node("n1").replicas[CATALOG_GROUP].core.leader
+        assert leader is not None
+        hung, needed = sorted(set(world.ids) - {leader})
+        hang(monkeypatch, world, hung)
+        with pytest.raises(QuorumAtRisk):
+            await world.database(leader).remove_member(world.request(), needed)
+        assert (await world.database(leader).remove_member(world.request(), hung)).state == "leaving"

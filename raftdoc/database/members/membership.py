@@ -184,7 +184,7 @@ class Membership:
         records = [record for record in self._directory.catalog.groups.values() if node in record.replicas]
         groups = [(CATALOG_GROUP, tuple(self._directory.nodes())), *((r.group, r.replicas) for r in records)]
         voters = dict(await asyncio.gather(*(self._voters(group, hosts) for group, hosts in groups)))
-        endangered = at_risk(self._views.view(is_alive=self._status.is_alive), voters, node)
+        endangered = at_risk(self._views.view(), voters, node)
         if endangered:
             names = ", ".join(
                 f"{group} ({self._directory.database_of(group) or 'the catalog'})" for group in endangered

@@ -153,10 +153,6 @@ class Status:
         ranked = sorted(record.replicas, key=lambda node: (node != leader, not self.answers(node), node))
         return tuple(nodes[node].http for node in ranked if node in nodes)
 
-    def is_alive(self, node: NodeId) -> bool:
-        """Return whether a node is this one, or connected to it."""
-        return node == self._node.node or self._is_connected(node)
-
     def answers(self, node: NodeId) -> bool:
         """Return whether a node is this one, or a peer that answers: one that hangs is connected, too."""
         return node == self._node.node or self._node.answers(node)
