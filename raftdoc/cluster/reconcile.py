@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from raftdoc.cluster.directory import Directory
 from raftdoc.cluster.factory import ReplicaFactory
-from raftdoc.errors import NotLeader, RaftdocError
+from raftdoc.errors import NotHosted, RaftdocError
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.node.node import Node
 from raftdoc.raft import Configuration
@@ -50,7 +50,7 @@ class Reconciler:
         if self._directory.is_current:
             for group, record in wanted.items():
                 if group in self._node.replicas and self._node.node not in record.replicas:
-                    self._drop(group, NotLeader(group, None), is_gone=False)
+                    self._drop(group, NotHosted(group, record.replicas), is_gone=False)
         # Safety: a group at or above next_group is not known to this node's catalog *yet*; only a
         # group that the catalog has already numbered and no longer lists is gone.
         for group in list(self._node.replicas):

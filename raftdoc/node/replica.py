@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
-from raftdoc.errors import DiskFull, NoLeader, NotLeader, OverBudget, RaftdocError, Unavailable
+from raftdoc.errors import DiskFull, NoLeader, NotHosted, NotLeader, OverBudget, RaftdocError, Unavailable
 from raftdoc.ids import CATALOG_GROUP, GroupId, Incarnation, Index
 from raftdoc.limits import APPLY_REST_MS, DIGEST_INTERVAL_ENTRIES, NS_PER_MS, NS_PER_US
 from raftdoc.node.health import Verdict
@@ -334,5 +334,6 @@ class Replica:
             self.reads.sweep(now_ns)
 
     def close(self, error: RaftdocError) -> None:
-        self.proposals.close(error)
+        """Fail all that waits. If the replica leaves this node, reads go to another node, and writes to the leader."""
+        self.proposals.close(NotLeader(self.group, None) if isinstance(error, NotHosted) else error)
         self.reads.close(error)

@@ -12,6 +12,7 @@ from raftdoc.database.feeds.batches import Batch
 from raftdoc.database.feeds.feeds import Feeds
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import Reached, encode_token
+from raftdoc.database.members import conductor
 from raftdoc.database.updates.plan import Found, Wanted
 from raftdoc.database.updates.search import Bounds, Search
 from raftdoc.errors import NotFound, NotHosted, NotLeader, RaftdocError
@@ -115,6 +116,26 @@ async def test_a_replica_that_left_takes_no_reads_and_no_writes_into_the_log() -
         replica.core.tick(1 << 62)
         await put(world, "b")
         assert replica.group not in world.processes[N3].log.groups
+
+
+async def test_a_read_that_waits_for_an_index_goes_to_another_node_when_the_replica_leaves(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(conductor, "IDLE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(conductor, "BUSY_INTERVAL_S", 0.01)
+    async with World() as world:
+        await world.create()
+        await put(world, "a")
+        replica = replica_at(world, N3)
+        assert replica is not None
+        request = world.request(timeout_ms=60_000)
+        # Beyond the entries of the move itself.
+        request.min_index = ((replica.group, Index(replica.machine.applied_index + 10)),)
+        read = asyncio.ensure_future(world.database(N3).get_document(request, DB, COLLECTION, "b"))
+        await drain(world, N3)
+        for _ in range(10):
+            await put(world, "b")
+        assert await read is not None
 
 
 async def test_a_replica_that_comes_back_keeps_to_what_was_promised_before_it() -> None:

@@ -113,7 +113,7 @@ async def test_a_patient_command_of_a_group_that_leaves_is_refused() -> None:
     async with World(count=1) as world:
         replica = await database(world, "a")
         patient = propose(world, replica, "p", 10, is_patient=True)
-        world.node("n1").remove_replica(replica.group, NotLeader(replica.group, None), is_gone=True)
+        world.node("n1").remove_replica(replica.group, NotHosted(replica.group, ()), is_gone=True)
         with pytest.raises(NotLeader):
             await patient
 

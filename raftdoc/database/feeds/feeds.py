@@ -20,7 +20,7 @@ from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
-from raftdoc.errors import Compacted, DatabaseReplaced, DeadlineExceeded, InvalidRequest, NoLeader, NotHosted, NotLeader
+from raftdoc.errors import Compacted, DatabaseReplaced, DeadlineExceeded, InvalidRequest, NoLeader, NotHosted
 from raftdoc.ids import CATALOG_GROUP, REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
@@ -215,10 +215,6 @@ class Feeds:
             await self._node.wait_applied(replica, index, until_ns)
         except DeadlineExceeded:
             return False
-        except NotLeader:
-            # A replica that leaves says this to all who wait. Only NotHosted sends the feed to another node.
-            self._reads.check_here(replica)
-            raise
         return True
 
     async def _read(self, replica: Replica, scope: Scope, reached: Reached, deadline_ns: int) -> Batch:

@@ -18,7 +18,7 @@ from raftdoc.database.feeds.batches import AT_ONCE_MAX, UNBOUNDED, Batch, Change
 from raftdoc.database.feeds.scope import Scope
 from raftdoc.database.feeds.token import Reached
 from raftdoc.database.queries import Queries
-from raftdoc.errors import Compacted, DeadlineExceeded, NotHosted, NotLeader, QueryOverBudget
+from raftdoc.errors import Compacted, DeadlineExceeded, NotHosted, QueryOverBudget
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index, NodeId
 from raftdoc.limits import KIB, NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
@@ -192,8 +192,8 @@ class Tail:
             following = Index((self.position >> REVISION_ORDINAL_BITS) + 1)
             try:
                 await self._node.wait_applied(self.replica, following, self._node.clock.now_ns() + PATIENCE_NS)
-            except (DeadlineExceeded, NotLeader):
-                # Maybe nobody waits any more, or the replica has left.
+            except DeadlineExceeded:
+                # Maybe nobody waits any more.
                 continue
             await self._read()
             await asyncio.sleep(REST_S)
