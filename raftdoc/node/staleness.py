@@ -62,7 +62,9 @@ class Staleness:
         flight_ms = (now_ns - pong.sent_ns) // NS_PER_MS
         if flight_ms < 0:
             return  # The question was asked by another clock.
-        self._wall_ahead_ms[peer] = pong.wall_ms + flight_ms // 2 - now_ns // NS_PER_MS
+        if flight_ms <= PEER_SILENCE_MS_MAX:
+            # The estimate may be wrong by half of the flight, and that is long if one of the two nodes hung.
+            self._wall_ahead_ms[peer] = pong.wall_ms + flight_ms // 2 - now_ns // NS_PER_MS
         self._answered_ns[peer] = now_ns
         self._leads[peer] = frozenset(group for group, _ in pong.commits)
         for group, commit_index in pong.commits:

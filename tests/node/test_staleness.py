@@ -87,3 +87,12 @@ def test_a_pause_of_this_node_makes_no_peer_silent_and_none_that_is_silent_well(
     assert staleness.silent() == {N3}
     ask(62_000, 63_000)
     assert staleness.silent() == {N2, N3}
+
+
+def test_answers_that_waited_while_a_node_hung_say_nothing_of_the_wall_clocks() -> None:
+    staleness, right_ms, hung_ms = Staleness(), 1_000_000, 25_000
+    woken_ns = NOW_NS + hung_ms * NS_PER_MS
+    for now_ns in (NOW_NS, woken_ns):
+        for peer in (N2, N3):
+            staleness.heard(peer, Pong(NOW_NS, right_ms, ()), now_ns)
+    assert staleness.wall_skew_ms(woken_ns, right_ms + hung_ms) == 0
