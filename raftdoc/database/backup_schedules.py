@@ -66,5 +66,7 @@ class BackupSchedules:
         result_of(outcome, {"backup": schedule.database})
 
     async def _write(self, request: Request, database: str, command: bytes, *, is_repeatable: bool) -> bool:
-        outcome = await self._router.write(CATALOG_GROUP, command, request.deadline_ns, has_key=is_repeatable)
+        outcome = await self._router.write(
+            CATALOG_GROUP, command, request.deadline_ns, has_key=is_repeatable, request=request
+        )
         return result_of(outcome, {"database": database, "backup": database}).created

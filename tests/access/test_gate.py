@@ -63,3 +63,18 @@ async def test_a_certificate_that_names_no_user_is_not_told_of_a_password(locked
     gate, deadline_ns = world.database("n1").access, world.node("n1").clock.now_ns() + 10**10
     with pytest.raises(LoginRequired, match="the certificate names 'nobody', but there is no such user"):
         gate.admit(Credential(certificate="nobody"), "127.0.0.1", deadline_ns)
+
+
+async def test_a_token_that_was_revoked_after_it_got_in_changes_no_schedule_of_backups(
+    locked: Ask, world: World
+) -> None:
+    """A node that wakes up lets it in, and learns of the revocation while the write looks for the leader."""
+    database, request = world.database("n1"), world.request()
+    secret = (await locked("PUT", "/v1/tokens/ci", {}, by="ada")).json()["token"]
+    caller = database.access.admit(Credential(secret=secret), "127.0.0.1", request.deadline_ns)
+    request.caller = caller if isinstance(caller, Caller) or caller is None else await caller
+    assert (await locked("DELETE", "/v1/tokens/ci", by="ada")).status == 200
+    with pytest.raises(LoginRequired):
+        await database.backups.set(request, "shop", "s3://elsewhere", {})
+    with pytest.raises(LoginRequired):
+        await database.backups.drop(request, "shop")
