@@ -63,6 +63,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "idempotency: the commands of bulks and updates record what the whole is and how far it came",
                 "idempotency: ids made for the lines of a bulk with a key rise in their order",
                 "updates: a bulk that reads or writes much is done with several commands, instead of in part",
+                "updates: an entry that has changed 8 MiB leaves its other changes of single documents to later ones",
                 "updates: an ordered bulk may go on behind documents that are not there",
                 "updates: an upsert that another one forestalled under a unique index is looked for again",
                 "updates: a condition on elements that compares them with a regular expression is refused",

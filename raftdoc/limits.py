@@ -189,6 +189,9 @@ ENTRY_COMMANDS_MAX: Final = 256
 ENTRY_BYTES_MAX: Final = 128 * KIB
 """A batch is cut here, because an entry is applied in one go: some 300 small documents, 3 ms. One command alone may be
 larger, up to COMMAND_BYTES_MAX."""
+ENTRY_WORK_BYTES_MAX: Final = 8 * MIB
+"""After an entry has changed this many bytes of documents, its other changes of single documents are sent again. The
+leader cuts entries by the documents as they are then, and entries in front can make them larger."""
 APPLY_WORK_BYTES_MAX: Final = 512 * KIB
 """After commands have changed this many bytes of documents, the next entries wait for the next call."""
 COMMAND_BYTES_MAX: Final = 17 * MIB

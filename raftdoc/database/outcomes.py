@@ -214,7 +214,7 @@ DETAILS = {
     ),
     "locked": (
         "a transaction has locked a document, or a condition of one does not allow the change; or the collection is "
-        "being created or dropped"
+        "being created or dropped; or many changes of large documents came at once"
     ),
     "conflict": "it already exists with other options",
     "other_cluster": "the node belongs to another cluster",

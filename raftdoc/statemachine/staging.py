@@ -167,6 +167,7 @@ class Staged:
 
     __slots__ = (
         "_effort_stop",
+        "_work_bytes_before",
         "answers",
         "changes",
         "command",
@@ -216,7 +217,7 @@ class Staged:
         """The same, by the time of the first command."""
         self.recent, self.kept, self.answers = QueueSlice(), QueueSlice(), QueueSlice()
         """The changes of this slice to the orders in which idempotency records are forgotten."""
-        self.work_bytes = 0
+        self.work_bytes = self._work_bytes_before = 0
         """The size of examined documents, besides those in the commands themselves."""
         self.effort = 0
         self.effort_max = self._effort_stop = effort_max
@@ -233,6 +234,12 @@ class Staged:
         progress.log_time_ms = self.time_ms = max(progress.log_time_ms, entry.time_ms)
         self.ordinal = 0
         self._effort_stop = self.effort + self.effort_max
+        self._work_bytes_before = self.work_bytes
+
+    @property
+    def entry_work_bytes(self) -> int:
+        """The `work_bytes` of the current entry. They are the same on every replica."""
+        return self.work_bytes - self._work_bytes_before
 
     def spend(self, effort: int) -> None:
         """Add the effort of the next piece of work.

@@ -16,6 +16,7 @@ from raftdoc.database.feeds.token import encode_token
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.errors import NotFound, PreconditionFailed, UpdateRefused
+from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import Answer, ChangeKind
 
@@ -61,6 +62,23 @@ async def test_apply_gets_the_result_of_a_long_change(world: World) -> None:
     assert (document["n"], len(document["a"]), document["a"][:2]) == (1, ELEMENTS - 2, [0, 3])
     assert outcome.data == {"modified": True, "document": None}
     assert entries_beside(world) == 0
+
+
+async def test_changes_for_which_an_entry_has_no_room_are_done_once_with_the_next(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.statemachine.update_commands.ENTRY_WORK_BYTES_MAX", 1)
+    database = world.database("n1")
+    await database.create_document(world.request(), "shop", "c", "a", b'{"_id":"a","n":0}')
+    terms: dict[str, Any] = {"kind": ChangeKind.UPDATE, "if_match": None, "bytes_max": BYTES_MAX}
+    outcomes = await asyncio.gather(
+        *[
+            database.patch_document(world.request(key=key), "shop", "c", "a", body={"$inc": {"n": 1}}, **terms)
+            for key in (None, None, "once")
+        ]
+    )
+    assert len({outcome.revision >> REVISION_ORDINAL_BITS for outcome in outcomes}) == 3
+    assert (await stored(world))["n"] == 3
 
 
 async def test_apply_gets_the_result_also_in_a_part(world: World) -> None:

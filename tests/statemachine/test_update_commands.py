@@ -12,7 +12,13 @@ from hypothesis import strategies as st
 from raftdoc.document import id_key
 from raftdoc.errors import InvalidQuery, TooLarge
 from raftdoc.levels import LEVEL_MAX
-from raftdoc.limits import APPLY_WORK_BYTES_MAX, ENTRY_BYTES_MAX, IDEMPOTENCY_ANSWER_BYTES_MAX
+from raftdoc.limits import (
+    APPLY_WORK_BYTES_MAX,
+    ENTRY_BYTES_MAX,
+    ENTRY_WORK_BYTES_MAX,
+    IDEMPOTENCY_ANSWER_BYTES_MAX,
+    MIB,
+)
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -124,6 +130,28 @@ def test_a_command_weighs_as_much_as_the_old_document_that_the_change_log_keeps(
     assert list(map(runner.machine.weight, short)) == list(map(len, short))
     runner.one(commands.set_changes(commands.ChangesAction.KEEP, old=True))
     assert min(map(runner.machine.weight, short)) > ENTRY_BYTES_MAX
+
+
+@pytest.mark.parametrize(("level", "codes"), [(1, ["ok"] * 10), (2, ["ok"] * 9 + ["locked"])])
+def test_an_entry_takes_no_more_changes_of_documents_that_have_grown_since_it_was_cut(
+    level: int, codes: list[str]
+) -> None:
+    """The leader weighs a command by the document as it is then, before the entries in front of it are applied."""
+    runner = Runner(level=level)
+    runner.one(
+        commands.put("c", "a", orjson.dumps({"_id": "a", "n": 0, "text": "x" * (ENTRY_WORK_BYTES_MAX // 8 - 1000)}))
+    )
+    changes = [
+        commands.modify("c", update_steps.update(KEY_A), [INCREMENT], idempotency=Idempotency(f"k{n}", b"f" * 16, 500))
+        for n in range(10)
+    ]
+    runner.one(commands.put("c", "b", orjson.dumps({"_id": "b", "n": 0, "text": "x" * (MIB // 4)})))
+    # What earlier entries of the same slice have done does not count: replicas divide them differently.
+    before = entry(3, [commands.modify("c", update_steps.update(KEY_B), [INCREMENT])], level=level)
+    _, outcomes = runner.machine.apply([before, entry(4, changes, level=level)])
+    assert [outcome.code for outcome in outcomes] == codes
+    assert runner.one(changes[-1]).is_ok
+    assert stored(runner)["n"] == 10
 
 
 def test_two_patches_do_not_overwrite_each_other(runner: Runner) -> None:
