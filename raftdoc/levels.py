@@ -90,6 +90,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "databases: revisions begin by the time of the first command, so that no earlier ETag fits",
                 "databases: the commands BEGIN_RESTORE, NOTE_RESTORE and RENAME_DATABASE",
                 "databases: the command BEGIN_LIFE, behind a log that has lost its end",
+                "databases: BEGIN_LIFE notes that a group has begun anew",
                 "backups: the commands SET_BACKUP and NOTE_BACKUP",
                 "access: the commands SET_USER, SET_ROLE, ADD_TOKEN and DROP_ACCESS",
                 "access: if there is no room for a token, it takes the place of the one that has expired first",

@@ -44,9 +44,6 @@ from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
 
 LOST_MAX: Final = 1 << 28
 """More entries than a group writes while a survivor is behind."""
-ANEW_MAX: Final = 1 << 42
-"""The same for a group that begins anew: nobody knows how many lives it had. The revisions of others begin by the time
-(`DatabaseSlice`), and are above this in 2060."""
 
 Catalog: TypeAlias = CatalogMachine | CatalogReport
 
@@ -200,7 +197,7 @@ def continuation() -> bytes:
 
 def beginning(owner: DatabaseRecord, group: GroupId) -> bytes:
     """Return the payload of the entry with which a group begins anew: if its database has parts, which it serves."""
-    steps = [commands.begin_life(ANEW_MAX)]
+    steps = [commands.begin_life(commands.ANEW_MAX)]
     if owner.parts:
         span = None if group == owner.group else spans(len(owner.parts))[owner.parts.index(group)]
         steps.insert(0, commands.serve(span))

@@ -115,7 +115,8 @@ def _recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is
         print(
             f"\n{record.name} loses whole parts, which begin anew, empty. Restore it from a backup under another name, "
             "and delete this one. If it has a schedule of backups, that ends. If its home group "
-            f"({record.group}) is lost, the documents of its other parts are deleted too: copy this directory first."
+            f"({record.group}) is lost, a client that creates a collection or an index deletes the documents of that "
+            "collection in the other parts: copy this directory first, and save them with `raftdoc copy`."
         )
     if is_guess:
         print(WITHOUT_REPORTS)

@@ -117,6 +117,10 @@ NEVER: Final = -1
 CREATE_MANY_ITEMS_MAX: Final = 16_384
 """The maximal number of items in one command. Its answer has to fit a stored answer, and it is applied in one go."""
 
+ANEW_MAX: Final = 1 << 42
+"""The `lost_max` of a group that begins anew: nobody knows how many lives it had. The revisions of others begin by the
+time (`DatabaseSlice`), and are above this in 2060."""
+
 CURSOR_KEY_BYTES: Final = 32
 
 Described: TypeAlias = tuple[int, int, bytes, Sequence[bytes], bool]

@@ -12,8 +12,8 @@ from raftdoc.errors import InvalidRequest
 from raftdoc.query.rules.rules import merged_options
 from raftdoc.statemachine.change_commands import set_changes
 from raftdoc.statemachine.changes import SET_COLLECTION
-from raftdoc.statemachine.commands import Op, encode_options
-from raftdoc.statemachine.database_slice import CLOSED_NAME, REVISIONS_NAME, DatabaseSlice
+from raftdoc.statemachine.commands import ANEW_MAX, Op, encode_options
+from raftdoc.statemachine.database_slice import ANEW_NAME, CLOSED_NAME, REVISIONS_NAME, DatabaseSlice
 from raftdoc.statemachine.decide_commands import decide, resolve
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.document_commands import DOCUMENT_HANDLERS
@@ -109,6 +109,8 @@ def begin_life(target: DatabaseSlice, command: Command) -> Outcome:
     staged = target.staged
     staged.revisions_above += lost_max
     staged.put_meta(staged.keys.meta(REVISIONS_NAME), b"%d" % staged.revisions_above)
+    if lost_max == ANEW_MAX:
+        staged.put_meta(staged.keys.meta(ANEW_NAME), b"1")
     begin_alignment(target, lost_max)
     return Outcome(OK, time_ms=staged.time_ms)
 

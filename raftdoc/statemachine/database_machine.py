@@ -25,6 +25,7 @@ from raftdoc.statemachine.collection import Collection, load_collections, stored
 from raftdoc.statemachine.commands import Described, Op, bulk_size
 from raftdoc.statemachine.database_commands import handlers_of
 from raftdoc.statemachine.database_slice import (
+    ANEW_NAME,
     CLOSED_NAME,
     FIRST_COLLECTION_ID,
     NEXT_COLLECTION_NAME,
@@ -161,6 +162,11 @@ class DatabaseMachine:
         """What is added to the log index in revisions. It rises when the end of the log was lost: see
         `commands.begin_life`."""
         return self._revisions_above
+
+    @property
+    def has_begun_anew(self) -> bool:
+        """Whether all replicas of the group were lost, and a recovery has put an empty one in its place."""
+        return self._engine.get(self._keys.meta(ANEW_NAME)) is not None
 
     @property
     def is_closed(self) -> bool:

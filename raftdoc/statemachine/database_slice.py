@@ -37,6 +37,9 @@ REVISIONS_BEGIN_NAME: Final = "revisions_begin"
 DROPPED_PREFIX: Final = "dropped/"
 """The META names: the next collection id; the name of a closed database; remains of a dropped collection or index."""
 
+ANEW_NAME: Final = "begun_anew"
+"""The META record of a group that a recovery has begun anew, empty."""
+
 DROPPED_CHANGES_PREFIX: Final = DROPPED_PREFIX + "changes/"
 
 FIRST_COLLECTION_ID: Final = 1

@@ -248,6 +248,7 @@ def test_a_lost_part_of_a_database_begins_anew_so_that_the_database_can_be_delet
     machine.apply(logs[0])
     assert machine.service is not None
     assert machine.service.span == spans(2)[0]
+    assert machine.has_begun_anew
 
 
 def test_a_lost_part_does_not_begin_anew_on_a_survivor_that_is_joining() -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from world import World
 
+from raftdoc.cli.quorum_recovery import LOST_MAX
 from raftdoc.database.diagnostics.activity import Doing
 from raftdoc.database.requests import Request
 from raftdoc.errors import NotFound
@@ -16,6 +17,7 @@ from raftdoc.query.plans.execute import Counters
 from raftdoc.query.reads.answers import aggregate_work, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_aggregate, parse_find
+from raftdoc.statemachine import commands
 
 
 async def test_any_node_tells_of_all() -> None:
@@ -36,6 +38,18 @@ async def test_a_part_is_named_with_its_number() -> None:
         info = await world.database("n1").diagnostics.health.look(world.request())
         (found,) = [finding for finding in info.findings if finding.code == "few_replicas"]
         assert found.text.startswith("big, big (part 1) and big (part 2) have fewer than 3 replicas")
+
+
+async def test_a_part_that_began_anew_is_named_but_not_one_that_lost_only_the_end_of_its_log() -> None:
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), "big", {"parts": 2})
+        parts = world.processes[NodeId("n1")].directory.catalog.databases["big"].parts
+        for part, lost_max in zip(parts, (LOST_MAX, commands.ANEW_MAX), strict=True):
+            command = commands.begin_life(lost_max)
+            await world.router("n1").write(part, command, world.request().deadline_ns, has_key=False)
+        info = await world.database("n1").diagnostics.health.look(world.request())
+        (found,) = [finding for finding in info.findings if finding.code == "group_lost"]
+        assert found.text.startswith("big (part 2) was lost")
 
 
 async def test_a_node_that_is_gone_is_named() -> None:

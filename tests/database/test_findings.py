@@ -75,6 +75,13 @@ def test_a_cluster_that_is_well_has_no_findings() -> None:
             "The clock of n2 is 11.0 s behind: it may not lead.",
         ),
         (
+            with_report(N1, begun_anew=[SHOP, GroupId(8)]),
+            "critical",
+            "group_lost",
+            "shop was lost with all its replicas, and began anew, empty. Reads and new backups of the database lack "
+            "what it had.",
+        ),
+        (
             with_report(N1, ahead=[(SHOP, 365 * 24 * 60 * MINUTE_MS)]),
             "warning",
             "time_ahead",

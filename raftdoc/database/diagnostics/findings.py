@@ -138,6 +138,23 @@ def _group_without_leader(cluster: Cluster) -> Iterator[Finding]:
         )
 
 
+def _group_lost(cluster: Cluster) -> Iterator[Finding]:
+    """Nothing else shows it: the database answers as if it had never had these documents."""
+    lost = {group for report in cluster.reports.values() for group in report.begun_anew}
+    for group in cluster.groups:
+        if group.id in lost:
+            yield Finding(
+                "critical",
+                "group_lost",
+                f"{group.name} was lost with all its replicas, and began anew, empty. Reads and new backups of the "
+                "database lack what it had.",
+                "Restore an earlier backup under another name, and delete this database. To go on with what is left, "
+                "copy it first: raftdoc copy.",
+                group=group.id,
+                database=group.database,
+            )
+
+
 def _replica_lags(cluster: Cluster) -> Iterator[Finding]:
     groups = {group.id: group for group in cluster.groups}
     for report in cluster.reports.values():
@@ -399,6 +416,7 @@ def _few_replicas(cluster: Cluster) -> Iterator[Finding]:
 
 RULES: Final[tuple[Rule, ...]] = (
     _group_without_leader,
+    _group_lost,
     _open_to_all,
     _disk_fills,
     _clock_wrong,

@@ -10,6 +10,7 @@ from raftdoc.database.chores import Failing
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
+from raftdoc.statemachine.database_machine import DatabaseMachine
 
 AHEAD_MS_MIN: Final = 10 * 60 * 1000
 """Log time may be this far ahead of a clock that was set right."""
@@ -55,6 +56,8 @@ class Report(Vitals):
     """Of the groups that this node leads: replicas that are far behind."""
     ahead: Sequence[tuple[GroupId, int]] = ()
     """Of the groups that this node leads: those whose log time is ahead of its clock, and by how many milliseconds."""
+    begun_anew: Sequence[GroupId] = ()
+    """Of the groups that this node leads: those that a recovery has begun anew, empty."""
     failing: Sequence[Failing] = ()
     """Background work that has met a bug on this node recently."""
 
@@ -74,6 +77,11 @@ def report(node: Node, vitals: Vitals, failing: Sequence[Failing], lag_min: int)
         "lags": [lag for replica in led for lag in _lags(node, replica) if lag[2] >= lag_min],
         "ahead": [
             (replica.group, ms) for replica in led if (ms := replica.machine.log_time_ms - wall_ms) > AHEAD_MS_MIN
+        ],
+        "begun_anew": [
+            replica.group
+            for replica in led
+            if isinstance(replica.machine, DatabaseMachine) and replica.machine.has_begun_anew
         ],
         "failing": failing,
     }
