@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -132,7 +133,17 @@ def _recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is
     if lost and any(plan.group == CATALOG_GROUP for plan in changed):
         print(f"\n{', '.join(record.name for record in lost)} will not exist any more: restore from a backup.")
     print(f"\nnode {me} continues with {', '.join(survivors)}. Do the same on every survivor, then start them.")
+    if len(files) > 1:
+        print(
+            f"This is plan {_plan_name(files)}. Start no survivor until each has shown the same: with another plan, "
+            "one can undo writes of the others. If they differ, write ALL reports again, and recover each with them."
+        )
     return 0
+
+
+def _plan_name(files: list[Path]) -> str:
+    """Return a name that differs if a report does. A node can only check its own one."""
+    return sha256(b"".join(sorted(file.read_bytes() for file in files))).hexdigest()[:8]
 
 
 def _refusal_of_reports(own: Report, reports: dict[Path, Report | None], survivors: tuple[NodeId, ...]) -> str | None:

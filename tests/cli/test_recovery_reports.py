@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import permutations
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from raftdoc.cli import recover
 from raftdoc.cli.main import main
 from raftdoc.cli.quorum_recovery import damaged_databases, lost_databases
 from raftdoc.cli.recovery_agreement import agree
-from raftdoc.cli.recovery_reports import FENCE, TERM_BLOCK, CatalogReport, LogReport, Report, read_report
+from raftdoc.cli.recovery_reports import FENCE, TERM_BLOCK, CatalogReport, LogReport, Report, read_report, write_report
 from raftdoc.cli.stopped_node import open_stopped
 from raftdoc.errors import HistoryDiffers
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, StoreId, Term
@@ -199,6 +200,24 @@ def test_a_recovery_with_reports_replaces_one_that_no_election_has_followed(firs
     assert decode_configuration(entries_of("n1")[1].payload) == FENCE
     with open_stopped(Path("n2")) as node:
         assert (node.log.groups[CATALOG_GROUP].last_index, list(node.catalog.databases)) == (5, ["shop"])
+
+
+@pytest.mark.usefixtures("survivors")
+@pytest.mark.parametrize("is_old", [False, True])
+def test_survivors_show_the_same_plan_only_if_they_had_the_same_reports(
+    capsys: pytest.CaptureFixture[str], *, is_old: bool
+) -> None:
+    """A node cannot know that the report of another one is old."""
+    own = Path("n2.report").read_bytes()
+    if is_old:
+        old = read_report(Path("n2.report"))
+        assert old is not None
+        write_report(Path("n2.report"), old._replace(logs={CATALOG_GROUP: log(ALL, "1", commit=1)}))
+    assert accept("n1") == 0
+    Path("n2.report").write_bytes(own)
+    assert accept("n2", "n2 n1") == 0
+    first, second = re.findall(r"This is plan (\w+)", capsys.readouterr().out)
+    assert (first != second) == is_old
 
 
 @pytest.mark.usefixtures("survivors")
