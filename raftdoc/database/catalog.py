@@ -12,7 +12,7 @@ from raftdoc.database.requests import DatabaseInfo, PartInfo, Request
 from raftdoc.database.router import Router
 from raftdoc.database.together import together
 from raftdoc.document.place import spans
-from raftdoc.errors import InvalidRequest, NoLeader, NotFound, OutcomeUnknown, shown, unknown_member
+from raftdoc.errors import Conflict, InvalidRequest, NoLeader, NotFound, OutcomeUnknown, shown, unknown_member
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.limits import NODE_GROUPS_MAX, PARTS_MAX
 from raftdoc.node.node import Node
@@ -132,7 +132,7 @@ class Catalog:
             Conflict: there is one of the new name.
         """
         command = commands.rename_database(name, to, idempotency=request.idempotency)
-        outcome = await self._write(request, command, name)
+        outcome = await self._write(request, command, name, to=to)
         with applied():
             await self._router.catalog_barrier(request)
             return outcome, self._info(self._record(to))
@@ -205,10 +205,18 @@ class Catalog:
             raise NotFound("database", name)
         return record
 
-    async def _write(self, request: Request, command: bytes, name: str) -> Outcome:
+    async def _write(self, request: Request, command: bytes, name: str, *, to: str | None = None) -> Outcome:
         outcome = await self._router.write(
             CATALOG_GROUP, command, request.deadline_ns, has_key=request.idempotency is not None, request=request
         )
+        holder = self._directory.catalog.databases.get(to or name)
+        if outcome.code == Conflict.code and holder is not None and holder.state == "closing":
+            # Nobody can see this database any more.
+            detail = (
+                f"{holder.name} is still being deleted, and each of its groups needs a leader for that "
+                "(raftdoc status): try again later, or choose another name"
+            )
+            outcome = outcome._replace(data={"detail": detail})
         return result_of(outcome, {"database": name})
 
 

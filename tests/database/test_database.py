@@ -15,6 +15,7 @@ from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import (
+    Conflict,
     DeadlineExceeded,
     DuplicateKey,
     KeyReused,
@@ -550,6 +551,24 @@ async def test_a_drop_that_another_has_finished_meanwhile_is_done(is_answer_lost
 
             router._attempt = lose  # type: ignore[assignment]
         await catalog.finish_drop(record, world.request().deadline_ns)
+
+
+async def test_a_name_that_a_deletion_still_holds_is_told_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The database is not listed any more, so a restore under its name finds the name free."""
+
+    async def never(*_: object) -> None:
+        """Do what a group without a leader does."""
+
+    monkeypatch.setattr(Catalog, "finish_drop", never)
+    async with World(1) as world:
+        database = world.database("n1")
+        await world.create(DB)
+        await world.create("new")
+        await database.drop_database(world.request(), DB)
+        with pytest.raises(Conflict, match=f"{DB} is still being deleted"):
+            await database.create_database(world.request(), DB, {})
+        with pytest.raises(Conflict, match=f"{DB} is still being deleted"):
+            await database.rename_database(world.request(), "new", DB)
 
 
 async def create_among_five(world: World) -> list[NodeId]:
