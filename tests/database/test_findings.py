@@ -78,8 +78,8 @@ def test_a_cluster_that_is_well_has_no_findings() -> None:
             with_report(N1, begun_anew=[SHOP, GroupId(8)]),
             "critical",
             "group_lost",
-            "shop was lost with all its replicas, and began anew, empty. Reads and new backups of the database lack "
-            "what it had.",
+            "The home group of shop was lost with all its replicas, and began anew, empty. Reads and new backups of "
+            "the database lack what it had.",
         ),
         (
             with_report(N1, ahead=[(SHOP, 365 * 24 * 60 * MINUTE_MS)]),

@@ -143,10 +143,12 @@ def _group_lost(cluster: Cluster) -> Iterator[Finding]:
     lost = {group for report in cluster.reports.values() for group in report.begun_anew}
     for group in cluster.groups:
         if group.id in lost:
+            # The parts of this database may still have their documents.
+            name = f"The home group of {group.name}" if group.database and group.part is None else group.name
             yield Finding(
                 "critical",
                 "group_lost",
-                f"{group.name} was lost with all its replicas, and began anew, empty. Reads and new backups of the "
+                f"{name} was lost with all its replicas, and began anew, empty. Reads and new backups of the "
                 "database lack what it had.",
                 "Restore an earlier backup under another name, and delete this database. To go on with what is left, "
                 "copy it first: raftdoc copy.",
