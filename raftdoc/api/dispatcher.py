@@ -442,7 +442,9 @@ class Dispatcher:
         except Fatal as error:
             return self._bug(call, error)
         except RaftdocError as error:
-            if isinstance(error, NotHosted) and call.route.has_database and call.route.body not in STREAMED_BODIES:
+            # Safety: the other node would repeat what the request has written here.
+            may_go_on = isinstance(error, NotHosted) and error.outcome == "not_applied"
+            if may_go_on and call.route.has_database and call.route.body not in STREAMED_BODIES:
                 # The database has moved, or was created, since the request came: its nodes are known by now.
                 handed_on = self._forwarding.hand_on(call)
                 if handed_on is not None:

@@ -14,7 +14,7 @@ import pytest_asyncio
 
 from raftdoc.api.server import HttpServer
 from raftdoc.database.requests import DatabaseInfo
-from raftdoc.errors import NotHosted
+from raftdoc.errors import NotHosted, OutcomeKind
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.entrance import ClientTls
@@ -118,6 +118,19 @@ async def test_a_database_that_moves_meanwhile_is_followed(filled: Api, backend:
     backend.failures = [NotHosted(GroupId(1), (NodeId("n2"),))]
     assert (await filled("GET", f"{DOCS}/1")).json() == {"_id": "1", "n": 1}
     assert backend.written["shop"].collections == {}
+
+
+@pytest.mark.parametrize("outcome", ["unknown", "applied"])
+async def test_a_request_that_has_written_does_not_follow_its_database(
+    filled: Api, backend: FakeBackend, outcome: OutcomeKind
+) -> None:
+    """An update of many documents would change the first ones twice."""
+    backend.written["shop"] = Database(DatabaseInfo("shop", GroupId(1), 0, {}, ()))
+    error = NotHosted(GroupId(1), (NodeId("n2"),))
+    error.outcome = outcome
+    backend.failures = [error]
+    answer = await filled("PUT", f"{DOCS}/1", {"n": 1})
+    assert (answer.status, answer.json().get("outcome")) == (503, outcome)
 
 
 async def test_without_a_node_that_answers_it_is_503(filled: Api) -> None:
