@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 from raftdoc.statemachine.atomic_limit import TOO_MANY_KEYS, key_count_min, keys_max
+from raftdoc.statemachine.changes import WRITER_WITH_OLD
 from raftdoc.statemachine.collection import Collection, revision_of
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command, Handler
-from raftdoc.statemachine.document_writes import create_plain, delete_document, write_document
+from raftdoc.statemachine.document_writes import check_room, create_plain, delete_document, write_document
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Refused
 from raftdoc.statemachine.results import ItemResult
@@ -21,6 +22,7 @@ def put(target: DatabaseSlice, command: Command) -> Outcome:
     if collection is None:
         return Outcome("limit_reached", 0, False, False, None, target.staged.time_ms)
     old = target.staged.get(collection.prefix + id_key)
+    _count_old(target, old)
     revision = write_document(target, collection, id_key, document, old)
     return Outcome(OK, revision, old is None, False, None, target.staged.time_ms)
 
@@ -35,6 +37,7 @@ def put_if(target: DatabaseSlice, command: Command) -> Outcome:
     collection = collection or target.create_collection(name)
     if collection is None:
         return Outcome("limit_reached", time_ms=time_ms)
+    _count_old(target, old)
     revision = write_document(target, collection, id_key, document, old)
     return Outcome(OK, revision, old is None, time_ms=time_ms)
 
@@ -107,8 +110,16 @@ def delete(target: DatabaseSlice, command: Command) -> Outcome:
         return Outcome("precondition_failed", time_ms=staged.time_ms)
     if old is None:
         return Outcome("document_not_found", time_ms=staged.time_ms)
+    _count_old(target, old)
     delete_document(target, collection, id_key, old)
     return Outcome(OK, time_ms=staged.time_ms)
+
+
+def _count_old(target: DatabaseSlice, old: bytes | None) -> None:
+    """Count the document that a command ends, if the change log keeps it. Raises as `check_room` does."""
+    if old is not None and target.writer is WRITER_WITH_OLD:
+        check_room(target)
+        target.staged.work_bytes += len(old)
 
 
 def _create_one(target: DatabaseSlice, collection: Collection, id_key: bytes, document: bytes) -> ItemResult:

@@ -8,15 +8,15 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.document.json_writer import encode_json
-from raftdoc.errors import InvalidRequest, Locked, PatchConflict, TooLarge
-from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, ENTRY_WORK_BYTES_MAX, MIB
+from raftdoc.errors import InvalidRequest, PatchConflict, TooLarge
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.statemachine.atomic_limit import TOO_MANY_KEYS, keys_max
 from raftdoc.statemachine.changes import DELETE, INSERT, REPLACE, UPDATE
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command, Handler
-from raftdoc.statemachine.document_writes import delete_document, write_document
+from raftdoc.statemachine.document_writes import check_room, delete_document, write_document
 from raftdoc.statemachine.effort import ENDLESS, effort_of_change
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Refused, Undecided
@@ -271,9 +271,8 @@ class WriteMany(NamedTuple):
 def modify(target: DatabaseSlice, command: Command) -> Outcome:
     fields = Modify(*command)
     time_ms = target.staged.time_ms
-    if fields.level >= 2 and target.staged.entry_work_bytes >= ENTRY_WORK_BYTES_MAX:
-        # Every replica holds an entry's changes in memory, again after each start. The proposer sends this one again.
-        raise Undecided(Outcome(Locked.code, time_ms=time_ms))
+    if fields.level >= 2:
+        check_room(target)
     upserts = bool(fields.step[-1]) and fields.step[0] in (StepKind.REPLACE, StepKind.UPDATE)
     if target.collection(fields.collection) is None and not upserts:
         return Outcome("collection_not_found", time_ms=time_ms)

@@ -154,6 +154,24 @@ def test_an_entry_takes_no_more_changes_of_documents_that_have_grown_since_it_wa
     assert stored(runner)["n"] == 10
 
 
+@pytest.mark.parametrize("keeps_old", [False, True])
+def test_an_entry_puts_no_more_old_documents_into_the_change_log_than_it_has_room_for(keeps_old: bool) -> None:
+    """The leader weighs these commands as small ones if the entry in front has the log keep old documents."""
+    runner, text = Runner(), "x" * (ENTRY_WORK_BYTES_MAX // 8)
+    revisions = [runner.one(commands.put("c", n, orjson.dumps({"_id": n, "text": text}))).revision for n in range(11)]
+    runner.one(commands.set_changes(commands.ChangesAction.KEEP, old=keeps_old))
+    last = [
+        commands.delete("c", 8, idempotency=Idempotency("k", b"f" * 16, 500)),
+        commands.put("c", 9, b'{"_id":9}'),
+        commands.put("c", 10, b'{"_id":10}', if_match=revisions[10]),
+    ]
+    ending = [*(commands.delete("c", n) for n in range(8)), *last, commands.put("c", 11, b'{"_id":11}')]
+    (outcomes,) = runner.machine.apply([entry(runner.machine.applied_index + 1, ending)])
+    assert [outcome.code for outcome in outcomes] == ["ok"] * 8 + ["locked" if keeps_old else "ok"] * 3 + ["ok"]
+    if keeps_old:
+        assert all(runner.one(command).is_ok for command in last)
+
+
 def test_two_patches_do_not_overwrite_each_other(runner: Runner) -> None:
     changed(runner, ChangeKind.MERGE_PATCH, {"m": {"x": 1}, "tags": None})
     changed(runner, ChangeKind.JSON_PATCH, [{"op": "add", "path": "/m/y", "value": 2}])
