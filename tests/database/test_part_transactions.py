@@ -22,13 +22,23 @@ from raftdoc.client.generated_ids import uuid7
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
+from raftdoc.database.transactions import coordinator
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.bulks import JoinedBulks
 from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import JsonValue, id_key, with_id
 from raftdoc.document.place import part_of, place_of
-from raftdoc.errors import AccessDenied, DuplicateKey, KeyExpired, RaftdocError, TooLarge, TransactionConflict
+from raftdoc.errors import (
+    AccessDenied,
+    DuplicateKey,
+    KeyExpired,
+    KeyReused,
+    NoLeader,
+    RaftdocError,
+    TooLarge,
+    TransactionConflict,
+)
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import MIB, TRANSACTION_MS
 from raftdoc.node.clock import SystemClock
@@ -460,14 +470,18 @@ async def test_the_refusal_that_a_part_remembers_of_one_retry_does_not_deny_the_
         await world.database("n2").commit_transaction(request, "bank", [], writes, bytes_max=MIB)
 
 
-@pytest.mark.parametrize("options", [{"whole": True}, {"near": "/"}], ids=["whole", "near"])
+@pytest.mark.parametrize(
+    ("options", "amount"),
+    [({"whole": True}, 1), ({"near": "/"}, 1), ({"whole": True}, 0)],
+    ids=["whole", "near", "only"],
+)
 async def test_a_transaction_is_not_done_again_in_a_collection_that_a_broken_off_retry_has_created(
-    world: World, options: dict[str, object]
+    world: World, options: dict[str, object], amount: int
 ) -> None:
     """Only home knows the key. The new collection is an ordinary one, so one part has all documents now."""
     name = NAMES[0]
     id = next(id for number in range(20) if part(id := f"{number}/a") == part(name) != part(str(number)))
-    first, writes = world.database("n1"), [add(name, 1), insert("loans", id)]
+    first, writes = world.database("n1"), [add(name, 1)] * amount + [insert("loans", id)]
 
     async def commit(node: str) -> BulkResult:
         request = made_for_it(world, "loan")
@@ -487,7 +501,7 @@ async def test_a_transaction_is_not_done_again_in_a_collection_that_a_broken_off
     retry.cancel()
     await asyncio.wait([retry])
     is_replayed = (await commit("n3")).replayed
-    assert (is_replayed, (await sums(world, "n1"))[0]) == (True, START + 1)
+    assert (is_replayed, (await sums(world, "n1"))[0]) == (True, START + amount)
     assert (await first.request_outcome(world.request(), "bank", "loan")).outcome.is_ok
 
 
@@ -518,6 +532,40 @@ async def test_a_transaction_is_not_done_again_when_one_of_its_collections_is_sp
             assert (again.replayed, again.results) == (True, answers[key].results), (before, after, key)
     assert (await sums(world, "n3"))[0] == START + 12
     await world.until("nothing is locked", lambda: is_at_rest(world))
+
+
+@pytest.mark.parametrize("is_alone", [False, True], ids=["with home", "one part"])
+async def test_a_run_that_broke_off_undecided_does_not_use_up_the_key_for_the_next(
+    world: World, is_alone: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only its part has heard of the key. The lookup finds nothing, so the program runs again, with other writes."""
+    database, name = world.database("n1"), NAMES[0]
+    await database.create_collection(world.request(), "bank", "loans", {"whole": True})
+    await database.commit_transaction(world.request(), "bank", [], [insert("loans", "old")], bytes_max=MIB)
+
+    def commit(amount: int) -> Awaitable[BulkResult]:
+        writes = [add(name, amount)] if is_alone else [add(name, amount), insert("loans", "new")]
+        request = world.request(key="loan", print_of=b"%d" % amount)
+        return database.commit_transaction(request, "bank", [], writes, bytes_max=MIB)
+
+    def break_off(_: object) -> None:
+        raise NoLeader("home has no leader")
+
+    with monkeypatch.context() as patch:
+        # This is the last step in front of the decision.
+        patch.setattr(coordinator, "_check_alike", break_off)
+        with pytest.raises(NoLeader):
+            await commit(1)
+    assert [(await commit(2)).replayed for _ in range(2)] == [False, True]
+    with pytest.raises(KeyReused):
+        await commit(1)
+    assert (await sums(world, "n2"))[0] == START + 2
+
+
+async def test_a_key_that_a_part_has_used_is_refused_for_a_transaction_that_home_decides(world: World) -> None:
+    await transfer(world, "n1", NAMES[0], NAMES[0], 0, made_for_it(world, "pay"))
+    with pytest.raises(KeyReused):
+        await transfer(world, "n1", NAMES[0], NAMES[0], 1, world.request(key="pay", print_of=b"other"))
 
 
 async def test_a_step_of_a_long_request_is_done_though_its_part_has_forgotten_newer_keys(world: World) -> None:

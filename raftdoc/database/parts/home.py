@@ -23,13 +23,13 @@ from raftdoc.database.road import Road
 from raftdoc.database.router import Router
 from raftdoc.database.together import together
 from raftdoc.document import DocumentId
-from raftdoc.errors import NOT_NOW, DeadlineExceeded, KeyExpired, KeysFull, Moved, NotFound, RaftdocError
+from raftdoc.errors import NOT_NOW, DeadlineExceeded, KeyExpired, KeyReused, KeysFull, Moved, NotFound, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.decide_commands import is_decision
-from raftdoc.statemachine.outcome import CollectionInfo, Outcome, Whole
+from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, Outcome, Whole
 from raftdoc.statemachine.requests import PART_MARK
 from raftdoc.statemachine.service import CLAIMED, is_claim
 
@@ -171,18 +171,23 @@ class Home:
         if PART_MARK in key.key:
             # It is of one step of a request, and home decides about all of them.
             return {}
-        command = commands.claim(0, key)
-        told = await together(self._router.write(part, command, request.deadline_ns, has_key=True) for part in parts)
-        # If a part has no room for the key, home may have.
-        passed = {KeysFull.code}
-        if any(outcome.code == KeyExpired.code for outcome in told) and await self._remembered(request, database):
-            # A part that has forgotten keys of this time may have done it, unless home has.
-            passed.add(KeyExpired.code)
-        return {
-            part: outcome
-            for part, outcome in zip(parts, told, strict=True)
-            if outcome.code not in passed and not is_claim(outcome.data)
-        }
+        answers = await together(self._claim_in_part(part, key, request, database) for part in parts)
+        return {part: answer for part, answer in zip(parts, answers, strict=True) if answer is not None}
+
+    async def _claim_in_part(self, part: GroupId, key: Idempotency, request: Request, database: str) -> Outcome | None:
+        """Return the answer of a part to a request. None: home decides."""
+        outcome = await self._router.write(part, commands.claim(0, key), request.deadline_ns, has_key=True)
+        if outcome.code == KeysFull.code:
+            # Home may have room.
+            return None
+        if outcome.code == KeyExpired.code:
+            # The part may have done it, unless home has.
+            return None if await self._remembered(request, database) else outcome
+        if outcome.code == KeyReused.code:
+            # If another request has only told the part, it may never reach home. Then the key is still free.
+            other = await self._remembered(request, database, part)
+            return None if other is not None and is_claim(other.outcome.data) else outcome
+        return None if is_claim(outcome.data) else outcome
 
     async def _remembered(self, request: Request, database: str, part: GroupId | None = None) -> Fate | None:
         """Return what home, or a part, remembers of the key of a request."""
