@@ -34,6 +34,7 @@ from raftdoc.errors import (
     DuplicateKey,
     KeyExpired,
     KeyReused,
+    KeysFull,
     NoLeader,
     RaftdocError,
     TooLarge,
@@ -48,7 +49,7 @@ from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.statemachine import checks, commands, update_commands, update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
-from raftdoc.statemachine.requests import PART_MARK
+from raftdoc.statemachine.requests import PART_MARK, RequestBounds
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, ChangeKind, Mode
 
 NAMES = [f"account-{number}" for number in range(8)]
@@ -566,6 +567,31 @@ async def test_a_key_that_a_part_has_used_is_refused_for_a_transaction_that_home
     await transfer(world, "n1", NAMES[0], NAMES[0], 0, made_for_it(world, "pay"))
     with pytest.raises(KeyReused):
         await transfer(world, "n1", NAMES[0], NAMES[0], 1, world.request(key="pay", print_of=b"other"))
+
+
+async def test_a_transaction_is_not_done_again_by_a_part_that_had_no_room_for_its_key(world: World) -> None:
+    database, name = world.database("n1"), NAMES[0]
+    id = next(id for number in range(20) if part(id := f"loan-{number}") == part(name))
+
+    def commit(request: Request, node: str = "n1") -> Awaitable[BulkResult]:
+        absent = TransactionCheck("loans", id, checks.revision(id_key(id), 0))
+        return world.database(node).commit_transaction(request, "bank", [absent], [add(name, 1)], bytes_max=MIB)
+
+    def bound_parts(bounds: RequestBounds) -> None:
+        for process, group in product(world.processes.values(), parts):
+            database_machine(process.node.replicas[group])._requests._bounds = bounds
+
+    parts = world.processes[world.ids[0]].directory.catalog.databases["bank"].parts
+    await database.create_collection(world.request(), "bank", "loans", {"whole": True})
+    bound_parts(RequestBounds(kept_bytes=0))
+    # A caller's own key only needs room in home.
+    await commit(world.request(key="own"))
+    with suppress(KeysFull):
+        await commit(made_for_it(world, "pay"))
+    bound_parts(RequestBounds())
+    await database.drop_collection(world.request(), "bank", "loans")
+    await commit(made_for_it(world, "pay"), "n2")
+    assert (await sums(world, "n2"))[0] == START + 2
 
 
 async def test_a_step_of_a_long_request_is_done_though_its_part_has_forgotten_newer_keys(world: World) -> None:

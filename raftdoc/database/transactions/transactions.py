@@ -101,10 +101,6 @@ class Transactions:
         for start in range(0, len(checks), READ_AT_ONCE):
             some = checks[start : start + READ_AT_ONCE]
             seen += await together(self._as_seen(request, database, check) for check in some)
-        hiding = {new.collection for old, new in zip(checks, seen, strict=True) if new is not old}
-        if not hiding <= {write.collection for write in writes}:
-            # Safety: a retry also passes after the drop of such a collection, in other groups. So home has to decide.
-            request.is_key_fresh = False
         return seen
 
     async def _as_seen(self, request: Request, database: str, check: TransactionCheck) -> TransactionCheck:
