@@ -203,7 +203,7 @@ class Assembly:
         gate = Gate(node, directory, router, random, callers, settings.secret, settings.access_grace_ms)
         accounts = Accounts(node, directory, router, random, status.spread)
         road = Road(node, directory, router, places, leaders, random, callers)
-        home = Home(node, directory, router, places, road)
+        home = Home(node, router, places, road)
         self.chores = chores = Chores(node.clock.now_ns, platform.registry, platform.on_bug)
         keeper = TransactionKeeper(node, directory, router, road, chores)
         self.diagnostics = Diagnostics(node, directory, road, status, chores, settings.node_groups_max)

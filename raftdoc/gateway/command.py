@@ -140,9 +140,6 @@ class Command:
         body = self.body
         if not body.keys() <= known:
             self._check_others(known)
-        if "txnNumber" in body and not isinstance(body["txnNumber"], int):
-            # Without it the write would have no key, and its retry would be done again.
-            raise CommandRefused(f"BSON field '{self.name}.txnNumber' must be a long", TYPE_MISMATCH)
         if "readConcern" in body:
             check_read_concern(body)
         if "writeConcern" in body:

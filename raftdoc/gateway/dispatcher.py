@@ -39,6 +39,7 @@ from raftdoc.gateway.failures import (
 from raftdoc.gateway.framing import Body, Message
 from raftdoc.gateway.harmless import harmless_for
 from raftdoc.gateway.outputs import is_writing
+from raftdoc.gateway.retries import check_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions
 from raftdoc.limits import NS_PER_S
@@ -131,6 +132,7 @@ class Dispatcher:
             more = "" if instead is None else f"; {instead}"
             raise CommandRefused(f"no such command: '{command.name}'{more}", COMMAND_NOT_FOUND)
         command.check_fields(row.fields | command.body.keys() if row.has_filter else row.fields)
+        check_key(command)
         if command.nodes_wanted > 1 and command.nodes_wanted > len(self._database.nodes()):
             return self._do_in_doubt(command, row)
         return self._do_any(command, row)

@@ -15,8 +15,9 @@ from raftdoc.database.fingerprints import Fingerprint
 from raftdoc.database.requests import Request
 from raftdoc.document import DocumentId, encode_json
 from raftdoc.errors import RaftdocError
+from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.command import Command
-from raftdoc.gateway.failures import is_for_all
+from raftdoc.gateway.failures import CommandRefused, is_for_all
 from raftdoc.statemachine.outcome import Idempotency
 
 RETENTION_MS: Final = 30 * 60 * 1000
@@ -31,6 +32,16 @@ def key_of(command: Command, position: int = 0) -> str | None:
     if not isinstance(number, int) or not isinstance(id, bytes):
         return None
     return f"m:{id.hex()}:{number}" + (f":{position}" if position else "")
+
+
+def check_key(command: Command) -> None:
+    """Refuse a command that may be sent again, if its retry could not be told from a new one.
+
+    Raises:
+        CommandRefused: it has a number, but no key.
+    """
+    if "txnNumber" in command.body and key_of(command) is None:
+        raise CommandRefused("a txnNumber must be a long, and needs an lsid whose id is a UUID", TYPE_MISMATCH)
 
 
 def ends_command(command: Command, error: RaftdocError, count: int) -> bool:

@@ -760,7 +760,8 @@ async def test_an_abort_keeps_a_commit_on_its_way_from_being_done(
 
 async def test_a_write_is_refused_if_its_number_cannot_be_its_key(wires: tuple[Wire, Wire], shop: Any) -> None:
     wire, _ = wires
-    assert (await wire.command(insert="orders", documents=[{}], lsid=SESSION, txnNumber=1.0)).get("code") == 14
+    for fields in ({"lsid": SESSION, "txnNumber": 1.0}, {"txnNumber": 1}, {"lsid": {"id": "a"}, "txnNumber": 1}):
+        assert (await wire.command(insert="orders", documents=[{}], **fields)).get("code") == 14
     assert await shop.orders.count_documents({}) == 0
 
 

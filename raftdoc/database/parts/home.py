@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
-from raftdoc.cluster.directory import Directory, database_machine
+from raftdoc.cluster.directory import database_machine
 from raftdoc.database.calls.values import COLLECTION, COLLECTIONS, REQUEST, UNSETTLED, Unsettled
 from raftdoc.database.outcomes import CLAIMED_EARLIER, NO_COLLECTION, not_applied, result_of
 from raftdoc.database.places import Places
@@ -42,9 +42,8 @@ OPENING_MS: Final = 1000
 
 
 class Home:
-    def __init__(self, node: Node, directory: Directory, router: Router, places: Places, road: Road) -> None:
+    def __init__(self, node: Node, router: Router, places: Places, road: Road) -> None:
         self._now_ns = node.clock.now_ns
-        self._directory = directory
         self._router = router
         self._places = places
         self._road = road

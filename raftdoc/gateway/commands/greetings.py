@@ -61,7 +61,6 @@ HELLO_FIELDS: Final = frozenset(
 
 class Greetings:
     def __init__(self, database: Database, settings: GatewaySettings, logins: Logins) -> None:
-        self._settings = settings
         self._set = ReplicaSet(database, settings) if settings.replica_set else None
         self._logins = logins
         self._gate = database.access

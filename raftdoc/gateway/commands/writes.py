@@ -46,7 +46,6 @@ class Writes:
         self._statements = Statements(database, settings, parser, transactions)
         self._database = database
         self._bytes_max = settings.document_bytes_max
-        self._parser = parser
         self._hints = Hints(database)
 
     def rows(self) -> Mapping[str, Row]:
