@@ -220,6 +220,7 @@ async def _first_copy(
     An attempt that was broken off goes on, if the changes since then are still kept. One into parts begins anew when a
     collection is renamed. One that has all documents gives way only to the database that it has them from.
     """
+    from raftdoc.backup.manifest import HOME
     from raftdoc.cli.backup_taking import Taking
     from raftdoc.cli.new_database import CannotFollow
     from raftdoc.client.errors import RaftdocError
@@ -237,15 +238,18 @@ async def _first_copy(
         elif found.has_all:
             new.refuse_to_replace(f"it is of the database {found.database} in the cluster {found.cluster}")
     while True:
+        # An attempt that goes on has all documents, or has got them in order.
+        is_in_order = True
         if left is None:
             end = await taking.end()
+            is_in_order = HOME not in end.positions
             count = max(1, len(end.positions) - 1) if parts is None else parts
             highest = max(end.positions.values())
             await new.create(highest >> REVISION_ORDINAL_BITS, state._asdict(), end.collections, count)
         elif left.last:
             # What was stored behind it may have been deleted since: the feed only tells what is there now.
             await new.cut_back(*left.last)
-        copy = Copy(client, left or state, new, progress)
+        copy = Copy(client, left or state, new, progress, is_in_order=is_in_order)
         try:
             async with new:
                 await copy.make_equal()
@@ -265,9 +269,13 @@ async def _first_copy(
 class Copy:
     """Does in a new database what a feed tells, and notes how far that has come."""
 
-    def __init__(self, client: AsyncClient, state: State, new: NewDatabase, progress: Progress) -> None:
+    def __init__(
+        self, client: AsyncClient, state: State, new: NewDatabase, progress: Progress, *, is_in_order: bool
+    ) -> None:
+        """`is_in_order`: the documents that the copy lacks come in the order of collections and ids."""
         self._client = client
         self._state = state
+        self._is_in_order = is_in_order
         self.new = new
         self.progress = progress
         self._noted = state
@@ -345,8 +353,6 @@ class Copy:
         return end
 
     async def _take(self, batch: Batch, *, has_all: bool, is_before_rename: bool = False) -> None:
-        from raftdoc.backup.manifest import WHOLE
-
         await self.new.take(batch)
         if batch:
             self.record_count += len(batch)
@@ -355,7 +361,7 @@ class Copy:
         last = (told[-1].collection, told[-1].id) if told else self._state.last
         self._state = self._state._replace(token=self.taking.token, last=None if has_all else last, has_all=has_all)
         # The documents of several parts come side by side: nobody could tell which ones are behind a note.
-        is_in_order = has_all or (bool(batch) and batch[-1].place == WHOLE)
+        is_in_order = has_all or (bool(batch) and self._is_in_order)
         if is_before_rename or batch.ends_with_rename or (is_in_order and time.monotonic() - self._noted_s >= NOTE_S):
             await self._note()
 

@@ -14,7 +14,7 @@ import pytest
 
 from raftdoc.backup.archive import Archive
 from raftdoc.backup.manifest import ArchiveFault, StoredCollection, shown_time
-from raftdoc.backup.records import Record, parse_record
+from raftdoc.backup.records import ORDINAL_MAX, Record, parse_record
 from raftdoc.backup.target import Folder
 from raftdoc.cli import copy_database, new_database
 from raftdoc.cli.backup_restoring import restore
@@ -248,6 +248,34 @@ async def test_a_note_behind_the_last_document_says_that_the_copy_has_all(monkey
     with pytest.raises(Unreachable):
         await _followed(Ready(), Empty())
     assert notes == [("ready", True)]
+
+
+@pytest.mark.parametrize(("parts", "noted"), [(1, ["1", "2"]), (2, [])])
+async def test_a_copy_notes_its_last_document_only_if_the_database_has_no_parts(
+    monkeypatch: pytest.MonkeyPatch, parts: int, noted: list[str]
+) -> None:
+    """The next attempt deletes what is behind that document, and other parts do not send theirs again.
+
+    The first part has the same place as a database without parts.
+    """
+
+    class BrokenOff(Source):
+        async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+            for id in (1, 2, 3):
+                head = {"op": "insert", "at": f"0:{ORDINAL_MAX}", "collection": "orders", "_id": id}
+                yield orjson.dumps({**head, "document": {"_id": id}, "token": str(id)}) + b"\n"
+            raise InvalidRequest("the command is broken off")
+
+    class Empty(Target):
+        async def left(self) -> dict[str, Any]:
+            return {}
+
+    monkeypatch.setattr(copy_database, "NOTE_S", 0)
+    monkeypatch.setattr(copy_database, "BATCH_RECORDS", 1)
+    target = Empty()
+    with pytest.raises(InvalidRequest):
+        await _followed(BrokenOff(parts=parts), target)
+    assert target.steps("note") == [f"note {token}" for token in noted]
 
 
 async def test_no_attempt_repeats_a_rename_or_what_came_before_the_rules() -> None:
