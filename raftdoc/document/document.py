@@ -44,6 +44,9 @@ _ID_TEXT_BYTES_MAX: Final = 16 * DOCUMENT_ID_BYTES_MAX
 """Of an object as JSON: a longer one has a key of more than DOCUMENT_ID_BYTES_MAX, which need not be made."""
 _NAME = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.-]{{0,{NAME_LENGTH_MAX - 1}}}")
 _ID_FIELD: Final = b'"_id":'
+_ID_HEAD: Final = b"{" + _ID_FIELD
+_TOKEN = re.compile(rb'"(?:[^"\\]|\\.)*"|[{},]')
+"""A string, or what begins or ends an object or a member."""
 _WHITE_SPACE: Final = b" \t\r\n"
 
 RESERVED: Final = "is reserved"
@@ -183,6 +186,17 @@ def with_id(normal: bytes, id: DocumentId) -> bytes:
     fields = orjson.loads(normal)
     fields.pop("_id", None)
     return encode_to_keep({"_id": id, **fields})
+
+
+def stored_id(normal: bytes | memoryview) -> bytes | None:
+    """Return the JSON of the `_id` that normal bytes begin with, without reading the rest; None: they have none."""
+    start, depth = len(_ID_HEAD), 0
+    if normal[:start] == _ID_HEAD:
+        for token in _TOKEN.finditer(normal, start):
+            if depth == 0 and token[0] in (b",", b"}"):
+                return bytes(normal[start : token.start()])
+            depth += (token[0] == b"{") - (token[0] == b"}")
+    return None
 
 
 def id_key(id: DocumentId) -> bytes:

@@ -9,7 +9,8 @@ A change is one record. It is written in the same batch as the change itself:
     CHANGE | position -> msgpack [operation, collection id, collection, id key, revision, log time, command,
                                   document or nil, and where old documents are kept: old document or nil]
 
-The command is its number in the entry; in a transaction over several groups [number, transaction].
+The command is its number in the entry; in a transaction over several groups [number, transaction]. A deletion has the
+JSON of its id in the place of the document, if the id is not text and old documents are not kept.
 
 A position is `log index << 20 | ordinal`. Ordinals count from 1, so `index << 20` is before all changes of an entry. A
 change gets its position when it becomes visible, but its revision when it was decided. They are not the same.
@@ -24,6 +25,7 @@ from typing import Any, Final, NamedTuple, Self
 import msgpack
 import orjson
 
+from raftdoc.document.document import stored_id
 from raftdoc.errors import Compacted, StateCorrupt
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.statemachine.change_log import ChangeLog
@@ -84,6 +86,8 @@ class Change(NamedTuple):
     """The number of documents that the same command changed, all visible at once. 1 for a single write."""
     over_groups: bytes = b""
     """The id of the transaction over several groups that it belongs to, if it does."""
+    id: bytes | None = None
+    """The JSON of the id as a deleted document had it, where neither `old` nor the key tells that."""
 
     @property
     def new_name(self) -> str:
@@ -118,6 +122,10 @@ class ChangeWriter:
     ) -> None:
         """Add a change. `old` is the stored value before it."""
         staged.spend(CHANGE)
+        if operation == DELETE and old is not None and not self._keeps_old:
+            # A key does not tell 1 from 1.0, nor how a date was written. Readers find their copy by the id's JSON.
+            id = stored_id(memoryview(old)[DOCUMENT_HEADER.size :])
+            document = None if id is None or id.startswith(b'"') else id
         fields: tuple[Any, ...] = (
             operation,
             collection.id,
@@ -247,10 +255,11 @@ def decode_change(position: int, value: bytes) -> tuple[Change, int]:
             id_key,
             revision,
             time_ms,
-            document,
+            None if operation == DELETE else document,
             old[0] if old else None,
             1,
             transaction,
+            document if operation == DELETE else None,
         )
     except (ValueError, TypeError, IndexError) as error:
         raise StateCorrupt(f"the change at position {position} cannot be read: {error}") from error

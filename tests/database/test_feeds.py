@@ -92,6 +92,25 @@ async def test_a_feed_goes_on_on_any_node() -> None:
             assert shown(await feed.next(node)) == [("insert", str(number))]
 
 
+async def test_a_deletion_is_told_with_the_id_as_the_document_had_it() -> None:
+    day = {"$date": "2020-01-01T00:00:00Z"}
+    ids: list[Any] = [day, 1.0, 2, "a,}", {"$numberDecimal": "8.00"}, {"day": day, 'a"},\\': [{}, 1.0]}, {}]
+    async with World(1) as world:
+        await with_shop(world)
+        feed, database = Feed(world), world.database("n1")
+        await feed.next("n1", 0)
+        for id in ids:
+            for rest in ({}, {"n": {}}):
+                body = orjson.dumps({"_id": id, **rest})
+                await database.put_document(
+                    world.request(), "shop", "orders", id, body, if_match=None, if_none_match=False
+                )
+                await database.delete_document(world.request(), "shop", "orders", id, if_match=None)
+            events = await feed.next("n1")
+            assert [event.id for event in events] == [orjson.dumps(id)] * 4
+            assert [event.document for event in events[1::2]] == [None, None]
+
+
 async def test_a_feed_does_not_begin_in_a_database_that_is_dropped_meanwhile() -> None:
     async with World(3) as world:
         await with_shop(world)
