@@ -23,6 +23,8 @@ class Run:
         self.recorder = Recorder()
         self.others: dict[str, list[Any]] = {}
         """What was told at the end to others than n1, by reader: answer by answer."""
+        self.part_of_stock = "0"
+        """The part that has this collection. The other is in part 0."""
         self.follow("r1", [])
         self.write("k1", "put", [["put", "orders", "a", "red"]], revision=1)
         self.write("k2", "transaction", [["put", "stock", "b", "blue"], ["delete", "orders", "a", None]])
@@ -46,7 +48,10 @@ class Run:
         value = {"name": name, "collection": None, "wanted": None, "has_documents": False}
         for events in stretches:
             invoked = self.recorder.invoke(0, 2, "follow", name, value)
-            self.recorder.complete(invoked, 0, "ok", {"events": events, "is_whole": True, "problem": None})
+            parts = [self.part_of_stock if event[1] == "stock" else "0" for event in events]
+            self.recorder.complete(
+                invoked, 0, "ok", {"events": events, "is_whole": True, "problem": None, "parts": parts}
+            )
 
     def faults(self) -> list[str]:
         self.follow("all-n1", self.changes)
@@ -145,3 +150,46 @@ def test_a_planted_fault_is_found(plant: Callable[[Run], None], words: str) -> N
     run = Run()
     plant(run)
     assert [fault for fault in run.faults() if words in fault] != []
+
+
+@pytest.mark.parametrize("has_parts", [False, True])
+@pytest.mark.parametrize(
+    "kept",
+    [
+        pytest.param([0, 1, 2, 3], id="all"),
+        pytest.param([1, 2], id="no message of an outbox"),
+        pytest.param([0, 1, 2], id="no deletion"),
+        pytest.param([0, 2, 3], id="only the last state"),
+        pytest.param([0, 2, 1, 3], id="another order"),
+    ],
+)
+def test_every_write_of_a_document_in_one_transaction_is_told(kept: list[int], has_parts: bool) -> None:
+    run = Run()
+    steps = [
+        ["put", "orders", "m", "red"],
+        ["put", "orders", "c", "blue"],
+        ["set", "orders", "c", "red"],
+        ["delete", "orders", "m", None],
+    ]
+    run.write("k4", "transaction", steps)
+    told: list[list[Any]] = [
+        ["insert", "orders", '"m"', 5, {"_id": "m", "by": "k4", "color": "red"}],
+        ["insert", "orders", '"c"', 6, {"_id": "c", "by": "k4", "color": "blue"}],
+        ["update", "orders", '"c"', 7, {"_id": "c", "by": "k4", "color": "red"}],
+        ["delete", "orders", '"m"', None, None],
+    ]
+    run.changes[4][3] = 9
+    run.changes[4:4] = [[*told[at], len(kept)] for at in kept]
+    run.documents["orders"].append(told[2][4])
+    if has_parts:
+        # k2 writes to both parts, and a part cannot say whose a deletion is.
+        run.part_of_stock = "1"
+        run.changes[1][5] = 1
+        run.changes[2] = ["replace", "orders", '"a"', 3, {"_id": "a", "by": "k2", "color": "red"}, 1]
+        next(one for one in run.recorder.events if one.id == "k2").value[1] = ["put", "orders", "a", "red"]
+        run.documents["orders"].append(run.changes[2][4])
+    faults = run.faults()
+    if kept == [0, 1, 2, 3]:
+        assert faults == []
+    else:
+        assert [fault for fault in faults if "k4 wrote" in fault or "orders/m was written, and never" in fault] != []

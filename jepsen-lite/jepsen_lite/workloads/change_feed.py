@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import count
+from itertools import cycle
+from random import Random
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
@@ -26,13 +27,12 @@ from jepsen_lite.workloads.workload import (
     NotSettled,
     command,
     count_parts,
+    ids_in_all_parts,
     insist,
     keyed,
     path_of,
     read_all,
 )
-from raftdoc.document import id_key
-from raftdoc.document.place import part_of, place_of
 from raftdoc.simulation.checkers.feeds import Reading, Told, check_feeds
 from raftdoc.simulation.checkers.verdict import Report, report
 from raftdoc.simulation.history import Operation
@@ -47,6 +47,8 @@ LEAVE_SHARE = 0.04
 """Share of readers who leave for good, so that others begin in the middle."""
 CUT_SHARE = 0.3
 LAST = "last"
+REWRITES = ("put", "put"), ("put", "set", "set"), ("put", "delete"), ("put", "delete", "put")
+"""What one transaction may do to one document. The first write makes sure that there is one."""
 
 
 class ChangeFeedWorkload:
@@ -127,7 +129,10 @@ class ChangeFeedWorkload:
             writes: list[Step] = [["put", *place, random.choice(COLORS)] for place in chosen]
             if random.random() < 0.5 and self._part_count == 1:
                 writes[-1] = ["delete", *chosen[-1], None]
-            await client.perform("transaction", None, writes, _transaction(writes, keyed(client)))
+            headers = keyed(client)
+            if random.random() < 0.5:
+                writes = _with_rewrites(random, writes, headers["Idempotency-Key"])
+            await client.perform("transaction", None, writes, _transaction(writes, headers))
             return
         (collection, id), color = random.choice(places), random.choice(COLORS)
         headers = keyed(client)
@@ -154,6 +159,14 @@ class ChangeFeedWorkload:
                 for collection, documents in evidence.final["documents"].items()
                 for one in documents
                 if (collection, f'"{one["_id"]}"') not in known
+            ]
+            # No part is asked for a document that none has told.
+            missing += [
+                f"{collection}/{id} was written, and never told: {one}"
+                for one in evidence.operations
+                if one.id and (one.type == "ok" or evidence.effects.get(one.id))
+                for collection, id in dict.fromkeys((step[1], step[2]) for step in one.value)
+                if (collection, f'"{id}"') not in known
             ]
             of_parts = [one for part in names for one in _check_part(evidence, told, parts, part)]
             return [report("changes", missing), *of_parts]
@@ -184,26 +197,35 @@ def _check_part(
     return [report("changes", illegal), check_feeds(changes, [_bounded(*one, spans) for one in own])]
 
 
+def _with_rewrites(random: Random, writes: Sequence[Step], key: str) -> list[Step]:
+    """Return a transaction that writes its first document several times, or a new one that it deletes again."""
+    (_, collection, id, _), *others = writes
+    # A write that changes nothing is not told.
+    colors = cycle(random.sample(COLORS, len(COLORS)))
+    if random.random() < 0.5:
+        first, *later = ([f, collection, id, next(colors)] for f in random.choice(REWRITES))
+        return [first, *others, *later]
+    message = collection, f"message-{key}"
+    return [["put", *message, next(colors)], *writes, ["delete", *message, None]]
+
+
 def _transaction(writes: Sequence[Step], headers: Mapping[str, str]) -> Request:
     by = headers["Idempotency-Key"]
     lines = []
     for f, collection, id, color in writes:
         document = {"by": by, "color": color}
-        line = (
-            {"delete": {"_id": id}} if f == "delete" else {"replace": {"_id": id, "document": document, "upsert": True}}
-        )
+        line = {
+            "put": {"replace": {"_id": id, "document": document, "upsert": True}},
+            "set": {"update": {"_id": id, "update": {"$set": document}}},
+            "delete": {"delete": {"_id": id}},
+        }[f]
         lines.append({"collection": collection, **line})
     return Request("POST", f"{DATABASE}/txn", {"writes": lines}, headers)
 
 
 def last_ids(color: str, part_count: int) -> list[str]:
     """Return ids for the last write: one in each part, as the changes of a part may come behind those of the others."""
-    found: dict[int, str] = {}
-    numbers = count()
-    while len(found) < part_count:
-        id = f"{LAST}-{color}-{next(numbers)}"
-        found.setdefault(part_of(place_of(id_key(id)), part_count), id)
-    return list(found.values())
+    return ids_in_all_parts(f"{LAST}-{color}", part_count)
 
 
 def _is_last(one: Told) -> bool:

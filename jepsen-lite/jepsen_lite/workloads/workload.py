@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from itertools import count
 from typing import Any, ClassVar, NamedTuple, Protocol
 from urllib.parse import quote
 
 from jepsen_lite.clients import Client
 from jepsen_lite.exchange import DATABASE, Answer, Request
+from raftdoc.document import id_key
+from raftdoc.document.place import part_of, place_of
 from raftdoc.simulation.checkers.verdict import Report
 from raftdoc.simulation.history import Event, Operation, RaftPosition
 
@@ -96,6 +99,16 @@ async def insist(client: Client, request: Request) -> Answer:
 async def count_parts(client: Client) -> int:
     """Return how many parts the tested database has."""
     return len((await insist(client, Request("GET", DATABASE))).body.get("parts", [None]))
+
+
+def ids_in_all_parts(prefix: str, part_count: int) -> list[str]:
+    """Return one id for each part of a database."""
+    found: dict[int, str] = {}
+    numbers = count()
+    while len(found) < part_count:
+        id = f"{prefix}-{next(numbers)}"
+        found.setdefault(part_of(place_of(id_key(id)), part_count), id)
+    return list(found.values())
 
 
 async def read_all(client: Client, collection: str, limit: int = 500) -> list[dict[str, Any]]:
