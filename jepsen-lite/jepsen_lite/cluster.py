@@ -201,6 +201,13 @@ class Cluster:
             return 0
         return sum(_is_socket(link) for link in place.iterdir())
 
+    def starved_s(self, node: str) -> float:
+        """Return how long the loop of a node has waited for a processor, or 0 if the system does not tell."""
+        try:
+            return int(Path(f"/proc/{self.pid(node)}/schedstat").read_text().split()[1]) / 1e9
+        except OSError:
+            return 0.0
+
     def running(self) -> list[str]:
         return [node for node in self.nodes if self.is_running(node)]
 

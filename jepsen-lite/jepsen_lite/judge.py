@@ -12,6 +12,7 @@ from jepsen_lite.cluster_checks import check_cluster
 from jepsen_lite.exchange import position_of
 from jepsen_lite.nemesis import TARGETS
 from jepsen_lite.options import Options, read_test
+from jepsen_lite.probes import WAIT_S_MAX, Wait
 from jepsen_lite.workloads.registry import WORKLOADS
 from jepsen_lite.workloads.workload import Evidence
 from raftdoc.limits import NS_PER_S
@@ -23,6 +24,7 @@ from raftdoc.simulation.history import NEMESIS, Event, RaftPosition, operations,
 
 REQUESTS = "requests.json"
 QUORUM = "quorum.json"
+WAITS = "waits.json"
 UPDATED = 200
 """The status of an update, even if it changed no document. A deletion has another status."""
 UNKNOWN_SHARE_MAX = 0.3
@@ -190,15 +192,17 @@ def _sanity(
 
 
 def _load(directory: Path, events: Sequence[Event], ok_min: Mapping[str, float]) -> Report:
-    """Return whether clients were active during the faults.
+    """Return whether clients were active during the faults, and every healthy node served.
 
-    They need half the rate of a whole run, because elections take time. If it was not recorded when there was a quorum,
-    there is assumed to be one all the time.
+    Clients need half the rate of a whole run, because elections take time. If it was not recorded when there was a
+    quorum, there is assumed to be one all the time.
     """
     told = [event for event in events if event.process != NEMESIS or event.f != TARGETS]
     noted = _read(directory, QUORUM) if (directory / QUORUM).exists() else [[0, events[-1].time]]
     rates = {f: count / 10 / 2 for f, count in ok_min.items()}
-    return check_load(told, rates=rates, quorum=[Span(*span) for span in noted])
+    checked = check_load(told, rates=rates, quorum=[Span(*span) for span in noted])
+    waits = [Wait(**one) for one in _read(directory, WAITS)] if (directory / WAITS).exists() else []
+    return report("load", [str(one) for one in waits if one.given_s > WAIT_S_MAX], list(checked.details))
 
 
 def _brief(events: Sequence[Event]) -> set[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, NamedTuple
 
@@ -14,6 +14,7 @@ from raftdoc.simulation.history import NEMESIS, Event, Recorder
 PERIOD_S = 30.0
 QUIET_SHARE = 0.25
 BACK_S_MAX = 15.0
+HOLD_S_MAX = 45.0
 POLL_S = 0.1
 TARGETS = "targets"
 """The operation of an event that describes the targets of the fault in its key."""
@@ -26,6 +27,8 @@ class Rhythm(NamedTuple):
     on_max: float
     off_min: float
     off_max: float
+    hold_max: float = 0.0
+    """How much longer a fault may stay on for a healthy node that does not serve."""
 
 
 def rhythm_of(seconds: float) -> Rhythm:
@@ -36,18 +39,31 @@ def rhythm_of(seconds: float) -> Rhythm:
     """
     if seconds < 15:
         return Rhythm(1.5, 2.5, 0.7, 1.2)
-    return Rhythm(4.0, 8.0, 1.5, 3.0)
+    return Rhythm(4.0, 8.0, 1.5, 3.0, HOLD_S_MAX)
 
 
 class Nemesis:
     """Starts and stops faults, and records the times."""
 
-    def __init__(self, world: World, recorder: Recorder, clock: Clock, random: Random) -> None:
+    def __init__(
+        self,
+        world: World,
+        recorder: Recorder,
+        clock: Clock,
+        random: Random,
+        is_waiting: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """`is_waiting` returns whether a healthy node has yet to serve."""
+        self._is_waiting = is_waiting
         self._world = world
         self._recorder = recorder
         self._clock = clock
         self._random = random
         self._running: dict[str, tuple[Fault, Event]] = {}
+
+    def active(self) -> dict[str, int]:
+        """Return the faults that are on, each with the index of the event of its start."""
+        return {name: event.index for name, (_, event) in self._running.items()}
 
     async def run(self, faults: Sequence[Fault], rhythm: Rhythm, *, has_packages: bool) -> None:
         """Start and stop faults until cancelled."""
@@ -57,6 +73,12 @@ class Nemesis:
         async with asyncio.TaskGroup() as group:
             for fault in faults:
                 group.create_task(self._beat(fault, rhythm))
+
+    async def hold(self, rhythm: Rhythm) -> None:
+        """Wait until every healthy node has served. Else the healing would hide that one never does by itself."""
+        end_s = self._clock.given_s() + rhythm.hold_max
+        while self._is_waiting() and self._clock.given_s() < end_s:
+            await self._clock.sleep(POLL_S)
 
     async def heal(self) -> None:
         """Stop every active fault, then remove every rule of the network.
@@ -79,6 +101,7 @@ class Nemesis:
                         group.create_task(self._beat(fault, rhythm))
                     group.create_task(asyncio.sleep(PERIOD_S))
             except TimeoutError:
+                await self.hold(rhythm)
                 await self.heal()
 
     async def _beat(self, fault: Fault, rhythm: Rhythm) -> None:
@@ -86,6 +109,7 @@ class Nemesis:
             await self._clock.sleep(self._random.uniform(rhythm.off_min, rhythm.off_max))
             await self._start(fault)
             await self._clock.sleep(self._random.uniform(rhythm.on_min, rhythm.on_max))
+            await self.hold(rhythm)
             await self._stop(fault)
             await self._until_back()
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from jepsen_lite.clock import Clock
 from jepsen_lite.cluster import Cluster
+from raftdoc.ids import CATALOG_GROUP
 
 INTERVAL_S = 0.4
 
@@ -17,6 +18,8 @@ class Observer:
     def __init__(self, cluster: Cluster, clock: Clock, database: str = "jepsen") -> None:
         self.leader: str | None = None
         self.changes: list[dict[str, Any]] = []
+        self.voters: dict[str, dict[int, list[str]]] = {}
+        """The voters of the catalog and of each group of the database, as each node last told them."""
         self._cluster = cluster
         self._clock = clock
         self._database = database
@@ -36,12 +39,23 @@ class Observer:
         view = None
         if self._cluster.is_running(node) and not self._cluster.nodes[node].is_paused:
             view = await self._cluster.view(node)
+        if view is not None:
+            self.voters[node] = _voters(view, self._database)
         role, term = _own(view, node, self._database)
         if role == "leader":
             self.leader = node
         if self._last.get(node) != (role, term):
             self._last[node] = role, term
             self.changes.append({"time": self._clock.now_ns(), "node": node, "role": role, "term": term})
+
+
+def _voters(view: dict[str, Any], database: str) -> dict[int, list[str]]:
+    """Return the voters of each group. A replica that has just been created knows none."""
+    return {
+        group["id"]: [one["node"] for one in group["replicas"] if one["role"] != "learner"]
+        for group in view["groups"]
+        if group["replicas"] and (group["id"] == CATALOG_GROUP or group["database"] == database)
+    }
 
 
 def _own(view: dict[str, Any] | None, node: str, database: str) -> tuple[str, int]:

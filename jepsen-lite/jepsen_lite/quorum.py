@@ -1,4 +1,4 @@
-"""Whether a majority could work together, according to the actions of the nemesis. No node is asked.
+"""Whether a majority could work together, according to the actions of the nemesis.
 
 With a majority, clients must get answers, except during elections. Otherwise their silence is not an error.
 """
@@ -6,12 +6,13 @@ With a majority, clients must get answers, except during elections. Otherwise th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 from jepsen_lite.clock import Clock
 from jepsen_lite.cluster import Cluster
 from jepsen_lite.links import Links
 from jepsen_lite.observer import Observer
+from raftdoc.ids import CATALOG_GROUP
 
 INTERVAL_S = 0.1
 STALL_NS = 500_000_000
@@ -29,6 +30,27 @@ def has_quorum(voters: Collection[str], is_up: Callable[[str], bool], hears: Cal
     )
 
 
+def side_of(node: str, up: Collection[str], hears: Callable[[str, str], bool]) -> frozenset[str]:
+    """Return the nodes that a node talks with, itself included, if each of them talks with exactly these. Else nothing.
+
+    Otherwise, as in a ring, a node may have a majority around it and still be cut off from a leader who stays.
+    """
+
+    def near(one: str) -> frozenset[str]:
+        return frozenset(other for other in up if one == other or (hears(one, other) and hears(other, one)))
+
+    side = near(node)
+    return side if node in up and all(near(other) == side for other in side) else frozenset()
+
+
+def has_all_groups(side: frozenset[str], voters: Mapping[int, Collection[str]], replica_count: int) -> bool:
+    """Return whether some nodes are a majority of each group. One that moves needs it of its old and its new voters."""
+    return all(
+        2 * len(set(nodes) - side) < (len(nodes) if group == CATALOG_GROUP else min(len(nodes), replica_count))
+        for group, nodes in voters.items()
+    )
+
+
 class QuorumWatch:
     """Looks at the harness's own knowledge of processes, links and disks."""
 
@@ -41,6 +63,17 @@ class QuorumWatch:
         self._clock = clock
         self._started_s: dict[str, float] = {}
         """The start time of each running node that has not answered since."""
+        self._pids: dict[str, int | None] = {}
+
+    def serving_side(self, node: str, replica_count: int) -> frozenset[str]:
+        """Return the nodes together with which a node has to serve the whole database. Nothing: it does not have to.
+
+        Only the nodes know where the replicas are. All of the side must agree that it has enough of them.
+        """
+        side = side_of(node, [one for one in self._cluster.founders if self._is_up(one)], self._links.passes)
+        told = self._observer.voters
+        is_enough = all(one in told and has_all_groups(side, told[one], replica_count) for one in side)
+        return side if is_enough else frozenset()
 
     async def run(self) -> None:
         """Watch until cancelled."""
@@ -59,7 +92,10 @@ class QuorumWatch:
     def _is_up(self, node: str) -> bool:
         """Return whether a node has to work: its start may take some time, but not forever."""
         cluster = self._cluster
-        if not cluster.is_running(node):
+        pid, before = cluster.pid(node), self._pids.get(node)
+        self._pids[node] = pid
+        # A node can be killed and started between two looks.
+        if pid is None or before not in (None, pid):
             self._started_s[node] = float("inf")
             return False
         if node in self._started_s:

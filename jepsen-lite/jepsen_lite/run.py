@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -14,7 +15,7 @@ from jepsen_lite.clients import Client, Shared, pace
 from jepsen_lite.clock import Clock
 from jepsen_lite.cluster import Cluster, NotReady
 from jepsen_lite.collect import converge, inspect, look_up
-from jepsen_lite.exchange import DATABASE, Request
+from jepsen_lite.exchange import DATABASE, Answer, Request, send
 from jepsen_lite.faults.disk_library import CannotBuild, Disk, build
 from jepsen_lite.faults.disks import POWER_DELAY_MS, PowerLoss
 from jepsen_lite.faults.fault import World
@@ -24,12 +25,14 @@ from jepsen_lite.logs import read_logs
 from jepsen_lite.nemesis import Nemesis, rhythm_of
 from jepsen_lite.observer import Observer
 from jepsen_lite.options import Options, write_test
+from jepsen_lite.probes import Prober, probes_of
 from jepsen_lite.quorum import QuorumWatch
 from jepsen_lite.workloads.registry import WORKLOADS
 from jepsen_lite.workloads.workload import NotSettled, Workload, insist
 from raftdoc.simulation.history import Recorder, write_history
 
 SETTINGS = {"log-segment-bytes": "1MiB", "disk-reserve-bytes": "8MiB", "drain-timeout-ms": "3s"}
+PROBE_TIMEOUT_S = 3.0
 
 
 async def run(options: Options, directory: Path) -> None:
@@ -67,6 +70,10 @@ class _Run:
         self._equip()
         self._observer = Observer(self._cluster, self._clock)
         self._quorum = QuorumWatch(self._cluster, self._links, self._observer, self._clock)
+        # The first release does not promise that every node serves.
+        self._probes = probes_of(options.parts) if options.nemesis and "upgrade" not in options.nemesis else []
+        side_of = partial(self._quorum.serving_side, replica_count=options.replicas)
+        self._prober = Prober(self._probes, self._probe, side_of, self._cluster.starved_s, self._clock)
         self._workloads: list[Workload] = [WORKLOADS[name]() for name in options.workloads]
         self._clients: list[Client] = []
         self._troubles: list[str] = []
@@ -112,6 +119,7 @@ class _Run:
             for task in watching:
                 task.cancel()
             await asyncio.wait(watching)
+            self._blame(watching)
             await self._end()
 
     async def _meet(self) -> None:
@@ -127,6 +135,12 @@ class _Run:
             raise NotSettled(f"no database: {answer}")
         for workload, (first, *_) in self._shares():
             await workload.prepare(first)
+        for probe in self._probes:
+            await insist(self._clients[0], probe)
+
+    async def _probe(self, request: Request, node: str) -> Answer:
+        """Send a request past the proxies of the clients."""
+        return await send(self._cluster.nodes[node].http_port, node, request, PROBE_TIMEOUT_S, self._shared.credentials)
 
     def _shares(self) -> Iterator[tuple[Workload, list[Client]]]:
         """Yield each workload with its clients."""
@@ -144,37 +158,40 @@ class _Run:
         names = [f"c{one.number}" for one in self._clients]
         cluster, random = self._cluster, Random(self._random.random())
         world = World(cluster, self._links, self._observer, random, names, cluster.disks, findings=self._findings)
-        nemesis = Nemesis(world, self._recorder, self._clock, Random(self._random.random()))
-        breaking = asyncio.create_task(
-            nemesis.run(self._faults, rhythm_of(self._options.seconds), has_packages=self._options.has_packages)
-        )
+        nemesis = Nemesis(world, self._recorder, self._clock, Random(self._random.random()), self._prober.is_waiting)
+        rhythm = rhythm_of(self._options.seconds)
+        breaking = asyncio.create_task(nemesis.run(self._faults, rhythm, has_packages=self._options.has_packages))
         stop = asyncio.Event()
         working = [
             asyncio.create_task(self._work(workload, client, stop))
             for workload, clients in self._shares()
             for client in clients
         ]
-        done = await self._until_over({breaking, *working})
+        probing = [asyncio.create_task(self._prober.run(node, nemesis.active)) for node in cluster.founders]
+        await self._until_over({breaking, *working, *probing})
         breaking.cancel()
         await asyncio.wait([breaking])
+        await nemesis.hold(rhythm)
+        for task in probing:
+            task.cancel()
+        await asyncio.wait(probing)
         await nemesis.heal()
         stop.set()
         await asyncio.wait(working)
-        self._blame(done | set(working), breaking)
+        self._blame({breaking, *working, *probing})
         await self._heal(world)
 
-    async def _until_over(self, tasks: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
+    async def _until_over(self, tasks: set[asyncio.Task[None]]) -> None:
         """Wait for the seconds of the run, or until a task ends. Time that the machine withheld is added."""
         end_s = self._clock.given_s() + self._options.seconds
         while (left_s := end_s - self._clock.given_s()) > 0:
             done, _ = await asyncio.wait(tasks, timeout=left_s, return_when="FIRST_EXCEPTION")
             if done:
-                return done
-        return set()
+                return
 
-    def _blame(self, done: set[asyncio.Task[None]], breaking: asyncio.Task[None]) -> None:
-        """Note an error of a client or of the nemesis: a run with a broken harness proves nothing."""
-        for task in done | {breaking}:
+    def _blame(self, tasks: Iterable[asyncio.Task[None]]) -> None:
+        """Note the errors of tasks that have ended: a run with a broken harness proves nothing."""
+        for task in tasks:
             if task.cancelled():
                 continue
             error = task.exception()
@@ -250,6 +267,7 @@ class _Run:
         write_history(self._directory / "history.jsonl", self._recorder.events)
         self._write("roles.json", self._observer.changes)
         self._write("quorum.json", self._quorum.spans)
+        self._write("waits.json", [wait._asdict() for wait in self._prober.waits])
         self._write("exchanges.json", self._shared.exchanges)
         self._write("run.json", self._found)
         (self._directory / "logs.json").write_text(json.dumps(logs) + "\n")

@@ -9,7 +9,8 @@ from typing import Any, cast
 
 from jepsen_lite.clock import Clock
 from jepsen_lite.faults.fault import Fault, World
-from jepsen_lite.nemesis import Nemesis, Rhythm
+from jepsen_lite.nemesis import Nemesis, Rhythm, rhythm_of
+from jepsen_lite.probes import WAIT_S_MAX
 
 from raftdoc.simulation.history import Recorder
 
@@ -77,3 +78,34 @@ async def test_the_next_fault_of_a_kind_begins_when_the_nodes_are_back() -> None
     running.cancel()
     await asyncio.wait([running])
     assert told[:8] == ["killed", "started", *["asked"] * 5, "killed"]
+
+
+async def test_a_fault_stays_on_until_every_healthy_node_has_served() -> None:
+    told: list[str] = []
+    is_over = asyncio.Event()
+
+    class Pause:
+        name = "pause"
+
+        async def start(self, _world: World) -> None:
+            told.append("paused")
+
+        async def stop(self, _world: World) -> None:
+            told.append("resumed")
+            is_over.set()
+
+    def is_waiting() -> bool:
+        told.append("asked")
+        return told.count("asked") < 2
+
+    cluster = SimpleNamespace(running=list)
+    world = cast("Any", SimpleNamespace(cluster=cluster, observer=None))
+    nemesis = Nemesis(world, Recorder(), Clock(), Random(1), is_waiting)
+    rhythm = rhythm_of(30)._replace(on_min=0, on_max=0, off_min=0.01, off_max=0.01)
+    running = asyncio.create_task(nemesis.run([cast("Fault", Pause())], rhythm, has_packages=False))
+    async with asyncio.timeout(60):
+        await is_over.wait()
+    running.cancel()
+    await asyncio.wait([running])
+    assert told[:4] == ["paused", "asked", "asked", "resumed"]
+    assert rhythm.hold_max > WAIT_S_MAX

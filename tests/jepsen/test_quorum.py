@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from jepsen_lite.quorum import has_quorum
+from jepsen_lite.quorum import has_all_groups, has_quorum, side_of
 
 RING = {frozenset(pair) for pair in ("ab", "bc", "cd", "de", "ea")}
 
@@ -25,3 +25,35 @@ RING = {frozenset(pair) for pair in ("ab", "bc", "cd", "de", "ea")}
 def test_one_node_has_to_talk_with_a_majority_both_ways(voters: str, down: str, cut: list[str], is_there: bool) -> None:
     found = has_quorum(voters, lambda node: node not in down, lambda source, target: source + target not in cut)
     assert found is is_there
+
+
+@pytest.mark.parametrize(
+    ("up", "cut", "side"),
+    [
+        ("abcd", [], "abcd"),
+        ("abc", [], "abc"),
+        ("bcd", [], ""),
+        ("abcd", ["da", "db", "dc"], "abc"),
+        ("abcd", ["ab", "ac", "ad"], "a"),
+        ("abcd", ["ad"], ""),
+        ("abcd", ["cd"], ""),
+    ],
+)
+def test_a_side_is_nodes_that_all_talk_with_each_other_and_with_no_other(up: str, cut: list[str], side: str) -> None:
+    assert side_of("a", list(up), lambda source, target: source + target not in cut) == set(side)
+
+
+@pytest.mark.parametrize(
+    ("side", "voters", "replica_count", "is_enough"),
+    [
+        ("abd", ["abcde", "abc", "bde"], 3, True),
+        ("abd", ["abcde", "abc", "cde"], 3, False),
+        ("ab", ["abcde", "abc"], 3, False),
+        ("abe", ["abcde", "abcd"], 3, False),
+        ("bcde", ["abcde", "abc"], 2, False),
+    ],
+)
+def test_a_side_needs_a_majority_of_every_group_also_of_one_that_moves(
+    side: str, voters: list[str], replica_count: int, is_enough: bool
+) -> None:
+    assert has_all_groups(frozenset(side), dict(enumerate(voters)), replica_count) is is_enough

@@ -1,0 +1,129 @@
+"""Every healthy node has to serve again while a fault stays on."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from jepsen_lite.clock import Clock
+from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.judge import WAITS, judge
+from jepsen_lite.probes import Prober, probes_of
+
+from raftdoc.simulation.checkers.verdict import Report, Verdict
+
+from .recorded import healthy, write_run
+
+PROBES = probes_of(4)
+END_S = 60
+
+
+class Over(Exception):
+    pass
+
+
+class Scene(Clock):
+    """A minute in the life of n4 while another node hangs. Time passes only when the prober sleeps."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.now_s = 0.0
+        self.fails: Callable[[Request], bool] = lambda _: True
+        self.side: Callable[[], str] = lambda: "n2 n3 n4"
+        self.faults: Callable[[], dict[str, int]] = lambda: {"pause": 7}
+        self.starved_share = 0.0
+        self.starved_node = ""
+        self.sent_count = 0
+        self.waited_until_s = 0.0
+        self.prober = Prober(PROBES, self.send, lambda _: frozenset(self.side().split()), self.waited_s, self)
+
+    def now_ns(self) -> int:
+        return int(self.now_s * 1e9)
+
+    def waited_s(self, node: str) -> float:
+        return 0.7 * self.now_s if node == self.starved_node else 0.0
+
+    async def sleep(self, seconds: float) -> None:
+        self.now_s += 1
+        self.starved_s += self.starved_share
+        if self.prober.is_waiting():
+            self.waited_until_s = self.now_s
+        if self.now_s > END_S:
+            raise Over
+
+    async def send(self, request: Request, node: str) -> Answer:
+        self.sent_count += 1
+        if self.fails(request):
+            return Answer(504, {}, None, "info", "deadline_exceeded", node)
+        return Answer(200, {}, None, "ok", None, node)
+
+    def load(self, directory: Path) -> Report:
+        with suppress(Over):
+            asyncio.run(self.prober.run("n4", self.faults))
+        write_run(directory, healthy())
+        (directory / WAITS).write_text(json.dumps([wait._asdict() for wait in self.prober.waits]))
+        return next(one for one in judge(directory).reports if one.checker == "load")
+
+
+@pytest.mark.parametrize("failing", [PROBES, PROBES[4:5], PROBES[7:]], ids=["all", "a write", "a read"])
+def test_a_healthy_node_that_does_not_serve_a_part_is_illegal(tmp_path: Path, failing: list[Request]) -> None:
+    scene = Scene()
+    scene.fails = failing.__contains__
+    report = scene.load(tmp_path)
+    assert report.verdict is Verdict.ILLEGAL
+    assert report.details == (
+        "n4 was healthy and had a quorum, but did not serve from 0.0 s to 21.0 s, during pause:"
+        f" {failing[0].method} {failing[0].path}: deadline_exceeded",
+    )
+    assert scene.waited_until_s == 22
+
+
+def test_a_node_that_serves_after_an_election_is_ok_and_left_alone(tmp_path: Path) -> None:
+    scene = Scene()
+    scene.fails = lambda _: scene.now_s < 10
+    assert scene.load(tmp_path).verdict is Verdict.OK
+    assert (scene.waited_until_s, scene.sent_count) == (10, 11 * len(PROBES))
+
+
+def test_a_node_that_has_served_is_probed_again_at_the_next_fault(tmp_path: Path) -> None:
+    scene = Scene()
+    scene.fails = lambda _: scene.now_s >= 10
+    scene.faults = lambda: {"pause": 7 if scene.now_s < 10 else 99}
+    assert scene.load(tmp_path).verdict is Verdict.ILLEGAL
+
+
+def starve(scene: Scene) -> None:
+    scene.starved_share = 0.7
+
+
+def starve_a_peer(scene: Scene) -> None:
+    scene.starved_node = "n2"
+
+
+def take_the_quorum(scene: Scene) -> None:
+    scene.side = lambda: "n2 n3 n4" if scene.now_s < 15 else ""
+
+
+def change_the_side(scene: Scene) -> None:
+    scene.side = lambda: "n2 n3 n4" if scene.now_s % 30 < 15 else "n1 n3 n4"
+
+
+def begin_other_faults(scene: Scene) -> None:
+    scene.faults = lambda: {"transfer": int(scene.now_s // 15)}
+
+
+def take_the_descriptors(scene: Scene) -> None:
+    scene.faults = lambda: {"pause": 7, "descriptors": 8}
+
+
+@pytest.mark.parametrize(
+    "excuse", [starve, starve_a_peer, take_the_quorum, change_the_side, begin_other_faults, take_the_descriptors]
+)
+def test_a_node_that_never_had_the_time_is_not_blamed(tmp_path: Path, excuse: Callable[[Scene], None]) -> None:
+    scene = Scene()
+    excuse(scene)
+    assert scene.load(tmp_path).verdict is Verdict.OK
