@@ -5,7 +5,6 @@ The answers to clients cannot show this: those of one node, or of one part, hide
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from operator import sub
 from typing import Final, NamedTuple
@@ -106,19 +105,20 @@ class Prober:
         """Probe until all has succeeded, the situation has changed, or the time is over. Note a wait."""
         clock = self._clock
         start_ns, starved_before = clock.now_ns(), self._starved(began.side)
-        left, wait = self._probes, None
+        left, wait = list(self._probes), None
         try:
-            while wait is None or wait.given_s <= WAIT_S_MAX:
-                answers = await asyncio.gather(*(self._send(request, node) for request in left))
-                failed = [pair for pair in zip(left, answers, strict=True) if pair[1].outcome != "ok"]
-                if not failed:
-                    return
-                left, stop_ns = [request for request, _ in failed], clock.now_ns()
+            while left and (wait is None or wait.given_s <= WAIT_S_MAX):
+                # One at a time: else the probes would outnumber the clients just when the cluster is in trouble.
+                answer = await self._send(left[0], node)
+                if answer.outcome == "ok":
+                    del left[0]
+                    continue
+                stop_ns = clock.now_ns()
                 # In this time the clock notices a stall, and the watch a process that has ended.
                 await clock.sleep(INTERVAL_S)
                 if situation() != began:
                     return
-                error = f"{left[0].method} {left[0].path}: {failed[0][1].error}"
+                error = f"{left[0].method} {left[0].path}: {answer.error}"
                 starved_s = max(map(sub, self._starved(began.side), starved_before))
                 wait = Wait(node, sorted(began.faults), start_ns, stop_ns, starved_s, error)
         finally:

@@ -86,7 +86,7 @@ def test_a_node_that_serves_after_an_election_is_ok_and_left_alone(tmp_path: Pat
     scene = Scene()
     scene.fails = lambda _: scene.now_s < 10
     assert scene.load(tmp_path).verdict is Verdict.OK
-    assert (scene.waited_until_s, scene.sent_count) == (10, 11 * len(PROBES))
+    assert (scene.waited_until_s, scene.sent_count) == (10, 10 + len(PROBES))
 
 
 def test_a_node_that_has_served_is_probed_again_at_the_next_fault(tmp_path: Path) -> None:
