@@ -295,9 +295,14 @@ class Cluster:
         # A paused process receives no signal except SIGKILL until it continues.
         process.send_signal(signal.SIGCONT)
         one.is_ending = True
-        await asyncio.to_thread(process.wait)
-        self.is_running(node)
-        one.is_ending = False
+        try:
+            await asyncio.to_thread(process.wait)
+        finally:
+            # If the fault is ended during a drain, `start` would take the node for running, and it would stay away.
+            process.kill()
+            process.wait()
+            self.is_running(node)
+            one.is_ending = False
 
 
 def _is_socket(link: Path) -> bool:

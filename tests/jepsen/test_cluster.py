@@ -1,0 +1,28 @@
+"""The life of the processes that the harness starts."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from pathlib import Path
+from random import Random
+
+from jepsen_lite.cluster import Cluster
+from jepsen_lite.links import Links
+
+
+async def test_a_node_has_ended_when_nobody_waits_for_its_drain_any_more(tmp_path: Path) -> None:
+    """The healing would not start it, because it still runs."""
+    cluster = Cluster(tmp_path, 1, Links(Random(0)), {})
+    command = ["sh", "-c", "trap '' TERM; echo; read line"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:  # noqa: ASYNC220
+        assert process.stdout is not None
+        assert await asyncio.to_thread(process.stdout.readline)
+        cluster.nodes["n1"].process = process
+        stopping = asyncio.create_task(cluster.stop("n1"))
+        await asyncio.sleep(0)
+        stopping.cancel()
+        await asyncio.wait([stopping])
+        assert cluster.running() == []
+    assert [one.is_ordered for one in cluster.exits] == [True]
+    assert not cluster.nodes["n1"].is_ending
