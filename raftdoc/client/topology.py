@@ -111,7 +111,7 @@ class Topology:
         """
         # Half of the time is left for another node, should this one hang.
         error = await self._inquire(node, max(0.001, (deadline_s - self._loop.time()) / 2))
-        if isinstance(error, Unreachable | InvalidUse) or (error is not None and error.status in ABOUT_THE_CALLER):
+        if isinstance(error, Unreachable | InvalidUse) or (error is not None and self._holds_for_all(error)):
             raise copy(error)
         if error is not None:
             detail = f"{node.url} does not say to which cluster it belongs: {error.detail}"
@@ -120,6 +120,13 @@ class Topology:
         self._raise_fault()
         if node.cluster_id != self.cluster_id:
             raise Unreachable(f"at {node.url} is a node of another cluster: {node.cluster_id}")
+
+    def _holds_for_all(self, error: RaftdocError) -> bool:
+        """Return whether the other nodes would refuse this caller too."""
+        if error.status == http.HTTPStatus.FORBIDDEN:
+            # Until a cluster has users, each node answers only its own machine. The first user is created there.
+            return not any(node.is_checked for node in self._nodes)
+        return error.status in ABOUT_THE_CALLER
 
     async def is_well(self, node: NodeState, database: str | None, timeout_s: float) -> bool:
         """Return whether a node says within this time that it can answer for a database."""

@@ -82,6 +82,21 @@ async def test_what_the_user_may_not_do_is_not_tried_again() -> None:
     assert len(server.received) == 1
 
 
+@pytest.mark.parametrize("given_count", [1, 2])
+async def test_a_cluster_without_users_is_used_through_the_node_of_this_machine(given_count: int) -> None:
+    here = ScriptedServer(echo)
+    there = ScriptedServer(echo, node="n2", refuse=lambda _: problem(403, "access_denied"))
+    async with running(here, there) as urls:
+        here.members = [{"id": "n1", "http": here.url}, {"id": "n2", "http": there.url}]
+        async with AsyncClient(urls[:given_count]) as client:
+            for _ in range(4):
+                await get(client)
+        async with AsyncClient([there.url]) as client:
+            with pytest.raises(errors.AccessDenied):
+                await get(client)
+    assert len(here.received) == 4
+
+
 def test_a_login_that_is_slowed_down_is_tried_again_when_the_node_says() -> None:
     class Slowing(Cluster):
         refusals = 1
