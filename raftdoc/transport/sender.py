@@ -16,6 +16,7 @@ from raftdoc.limits import PEER_QUEUE_RESERVE_FACTOR
 from raftdoc.pauses import doubled
 from raftdoc.telemetry.metrics import Counter
 from raftdoc.tls.failures import explain, is_plain
+from raftdoc.transport.addresses import Addresses
 from raftdoc.transport.encryption import PeerTls
 from raftdoc.transport.handshake import NONCE_BYTES, DiallerHandshake, Local
 from raftdoc.transport.links import OutboundLink
@@ -114,6 +115,8 @@ class Sender:
         self.tls_fault = ""
         """The reason why the last dial failed with TLS: the next one does without, unless TLS is required."""
         self.queue = FrameQueue(settings.queue_frames_max, settings.queue_bytes_max[lane])
+        self._host, self._port = parse_address(address)
+        self._addresses = Addresses(self._host)
         self._local = local
         self._tls = tls
         self._settings = settings
@@ -207,6 +210,7 @@ class Sender:
             self._link.close("this node closes the link")
         if self._replaced is not None:
             ending.append(self._replaced.lost)
+        self._addresses.close()
         self.queue.clear()
         self._is_down = True
         return ending
@@ -283,14 +287,17 @@ class Sender:
 
     async def _dial(self, link: OutboundLink) -> str | None:
         """Connect and shake hands. Return None, or the reason for the failure."""
-        host, port = parse_address(self.address)
+        timeout_ms = self._settings.handshake_timeout_ms
         try:
-            async with asyncio.timeout(self._settings.handshake_timeout_ms / 1000):
-                await self._connect(link, host, port)
+            async with asyncio.timeout(timeout_ms / 1000):
+                await self._connect(link, await self._addresses.find())
                 if await asyncio.shield(link.opened):
                     return None
         except TimeoutError:
-            link.abort(f"no handshake with {self.address} within {self._settings.handshake_timeout_ms} ms")
+            if self._addresses.is_awaited:
+                return f"the name {self._host} was not resolved within {timeout_ms} ms"
+            self._addresses.skip()
+            link.abort(f"no handshake with {self.address} within {timeout_ms} ms")
         except (OSError, UnicodeError) as error:
             return f"dialling {self.address}: {str(error) or type(error).__name__}"
         except asyncio.CancelledError:
@@ -298,17 +305,19 @@ class Sender:
             raise
         return link.reason
 
-    async def _connect(self, link: OutboundLink, host: str, port: int) -> None:
+    async def _connect(self, link: OutboundLink, addresses: list[str]) -> None:
         """Connect with TLS, or without where there is no way with it and it is not required.
 
         Raises:
             OSError: neither.
         """
-        loop, tls = asyncio.get_running_loop(), self._tls
+        tls = self._tls
         if tls.dialling is not None and (tls.is_required or not self.tls_fault):
             seconds = self._settings.silence_ms_max / 1000
             try:
-                await loop.create_connection(lambda: link, host, port, ssl=tls.dialling, ssl_shutdown_timeout=seconds)
+                await self._open(
+                    link, addresses, ssl=tls.dialling, server_hostname=self._host, ssl_shutdown_timeout=seconds
+                )
             except ssl.SSLError as error:
                 if not is_plain(error):
                     link.tls_fault = explain(error, trust="add it to peer_tls_ca")
@@ -317,7 +326,18 @@ class Sender:
                     raise ConnectionError("it does not speak TLS: set peer_tls to accept there") from None
             else:
                 return
-        await loop.create_connection(lambda: link, host, port)
+        await self._open(link, addresses)
+
+    async def _open(self, link: OutboundLink, addresses: list[str], **tls: Any) -> None:
+        """Connect to the first address that takes the connection."""
+        for address in addresses:
+            try:
+                await asyncio.get_running_loop().create_connection(lambda: link, address, self._port, **tls)
+            except OSError as error:
+                if isinstance(error, ssl.SSLError) or address == addresses[-1]:
+                    raise
+            else:
+                return
 
     def _come_up(self) -> None:
         self._take_version()
