@@ -349,6 +349,10 @@ HTTP_PATH_BYTES_MAX: Final = 8192
 HTTP_PIPELINE_MAX: Final = 32
 """Requests of one connection that wait; more are left in the socket."""
 HTTP_IDLE_S_MAX: Final = 75
+CLIENT_PROBE_IDLE_S: Final = 120
+"""After so long without a packet, the system asks the machine of a client whether the connection still exists."""
+CLIENT_PROBE_INTERVAL_S: Final = 20
+CLIENT_PROBES_MAX: Final = 9
 HTTP_TLS_HANDSHAKE_S_MAX: Final = 10
 HTTP_LINGER_S_MAX: Final = 2
 """How long a connection that was refused in mid-body is still read, so that the answer arrives."""

@@ -16,7 +16,7 @@ from errno import EMFILE
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftdoc.errors import OverBudget, RaftdocError
-from raftdoc.limits import HTTP_TLS_HANDSHAKE_S_MAX
+from raftdoc.limits import CLIENT_PROBE_IDLE_S, CLIENT_PROBE_INTERVAL_S, CLIENT_PROBES_MAX, HTTP_TLS_HANDSHAKE_S_MAX
 from raftdoc.telemetry.log import RepeatGate
 from raftdoc.telemetry.metrics import Counter
 from raftdoc.tls.failures import explain
@@ -98,6 +98,8 @@ class Entrance(Generic[G]):
             self._server = await loop.create_server(lambda: self._make(None), host, port, backlog=BACKLOG)
         else:
             await self._door.open(host, port, backlog=BACKLOG)
+        for listening in self.sockets:
+            _probe_clients(listening)
 
     async def close(self) -> None:
         """Accept no more connections. Those that are there go on."""
@@ -175,3 +177,15 @@ class Entrance(Generic[G]):
             self._failures.value += 1
             self.note(address, f"no TLS handshake: {explain(error, trust='add it to tls_client_ca')}")
             raise
+
+
+def _probe_clients(listening: socket.socket) -> None:
+    """Let the system end the connections of machines that have vanished. Each connection inherits these options.
+
+    Drivers of MongoDB keep idle connections for as long as they like, so nothing else would ever end them.
+    """
+    listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    if hasattr(socket, "TCP_KEEPIDLE"):
+        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, CLIENT_PROBE_IDLE_S)
+        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, CLIENT_PROBE_INTERVAL_S)
+        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, CLIENT_PROBES_MAX)
