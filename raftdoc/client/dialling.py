@@ -10,9 +10,13 @@ import asyncio
 import ssl
 from ipaddress import ip_address
 from socket import SOCK_STREAM
+from typing import Any, Final
 
 from raftdoc.client.connection import Connection
 from raftdoc.client.timeouts import timeout_at
+
+LATE_LOOKUP_S_MAX: Final = 30.0
+"""How long the result of a lookup is kept that no dial has waited for."""
 
 
 class Dialler:
@@ -22,6 +26,13 @@ class Dialler:
         self._port = port
         self._answered = ""
         """The address that has answered last: it is tried first."""
+        self._lookup: asyncio.Task[Any] | None = None
+        """It outlasts a dial that gives up, and serves the next one: a resolver may take longer than a dial."""
+        self._stale_at_s = float("inf")
+
+    def close(self) -> None:
+        if self._lookup is not None:
+            self._lookup.cancel()
 
     async def dial(self, timeout_s: float, tls: ssl.SSLContext | None) -> Connection:
         """Return a connection. Each address has an equal share of the time that is left.
@@ -59,7 +70,25 @@ class Dialler:
         try:
             ip_address(self._host)
         except ValueError:
-            found = await self._loop.getaddrinfo(self._host, self._port, type=SOCK_STREAM)
+            found = await self._look_up()
             addresses = dict.fromkeys([str(address[0]) for *_, address in found])
             return sorted(addresses, key=lambda address: address != self._answered)
         return [self._host]
+
+    async def _look_up(self) -> Any:
+        lookup = self._lookup
+        if lookup is None or (lookup.done() and self._loop.time() >= self._stale_at_s):
+            lookup = self._loop.create_task(self._loop.getaddrinfo(self._host, self._port, type=SOCK_STREAM))
+            lookup.add_done_callback(self._looked_up)
+            self._lookup = lookup
+        await asyncio.wait([lookup])
+        if self._lookup is lookup:
+            self._lookup = None
+        if lookup.cancelled():
+            raise ConnectionAbortedError("the client is closed")
+        return lookup.result()
+
+    def _looked_up(self, lookup: asyncio.Task[Any]) -> None:
+        """Let a later dial use the addresses, but not the failure."""
+        has_failed = lookup.cancelled() or lookup.exception() is not None
+        self._stale_at_s = self._loop.time() + (0 if has_failed else LATE_LOOKUP_S_MAX)

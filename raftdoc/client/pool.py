@@ -95,6 +95,7 @@ class Pool:
     def close(self) -> None:
         """End the connections at rest, and the others when they are given back."""
         self._is_closed = True
+        self._dialler.close()
         while self._resting:
             # Over TLS, to close one politely takes an answer of the node, and the loop may end before.
             end = self._discard if self._trust is None else self.drop

@@ -229,6 +229,22 @@ def test_a_stream_is_begun_elsewhere_too_and_what_comes_late_is_let_go() -> None
     assert cluster.run(use) == b'{"_id": "a"}'
 
 
+def test_a_name_is_reached_though_the_resolver_takes_longer_than_an_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(1)
+
+    async def find(host: str, port: int, **_: object) -> list[object]:
+        found: asyncio.Future[list[object]] = cluster.loop.create_future()
+        cluster.loop.call_later(3, found.set_result, [(AF_INET, SOCK_STREAM, 6, "", ("10.0.0.1", port))])
+        return await asyncio.shield(found)
+
+    async def use(client: AsyncClient) -> object:
+        return await client.database("d").collection("c").get("a")
+
+    monkeypatch.setattr(Node, "url", property(lambda node: f"http://db.test:{node.port}"))
+    monkeypatch.setattr(cluster.loop, "getaddrinfo", find)
+    assert cluster.run(use) == {"_id": "a"}
+
+
 def test_a_name_is_reached_though_the_machine_at_its_first_address_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, tried = Cluster(1), []
     connect = cluster.loop.create_connection
