@@ -369,6 +369,24 @@ async def test_a_plan_names_its_index(client: Any, orders: Any) -> None:
     assert number_of(refused) == 115
 
 
+async def test_explain_tells_of_the_whole_command_and_not_of_its_first_batch(client: Any, orders: Any) -> None:
+    await orders.insert_many([{"_id": number, "a": number % 3} for number in range(300)])
+
+    async def told(**command: Any) -> tuple[int, int]:
+        stats = (await client.shop.command("explain", command))["executionStats"]
+        return stats["nReturned"], stats["totalDocsExamined"]
+
+    # A full batch looks at one more document, to know whether it is the last.
+    assert await told(find="orders") == (300, 301)
+    assert await told(find="orders", limit=20_000, skip=50) == (250, 301)
+    assert await told(find="orders", limit=150) == (150, 152)
+    assert await told(find="orders", limit=5) == (5, 6)
+    assert await told(count="orders") == (300, 0)
+    assert await told(count="orders", query={"a": {"$gt": 0}}) == (200, 300)
+    assert await told(count="orders", skip=298, limit=5) == (2, 0)
+    assert await told(distinct="orders", key="a") == (3, 300)
+
+
 async def test_the_sizes_of_a_collection_can_have_a_scale(client: Any, orders: Any) -> None:
     await orders.insert_one({"text": "x" * 2500})
     stats = await client.shop.command("collStats", "orders", scale=1024)

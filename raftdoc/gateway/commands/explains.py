@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -12,15 +14,19 @@ from raftdoc.database.database import Database
 from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.command import Command, Row, shown_bson
+from raftdoc.gateway.cursors import BATCH_BYTES, FIRST_BATCH
 from raftdoc.gateway.failures import NOT_SUPPORTED, CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.hints import Hints
+from raftdoc.limits import LIST_LIMIT_MAX
 from raftdoc.query.reads import answers, requests
+from raftdoc.query.reads.answers import Answer, Stats, Work
 from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.requests import Query, ReadRequest
 
 STAGES: Final[Mapping[str, str]] = MappingProxyType({"scan": "COLLSCAN", "ids": "IDHACK", "index": "IXSCAN"})
 """By the `access` of a plan."""
-FIND_MEMBERS: Final = ("filter", "sort", "projection", "limit", "skip")
+FIND_MEMBERS: Final = ("filter", "sort", "projection", "skip")
 
 
 class Explains:
@@ -41,26 +47,54 @@ class Explains:
         collection = inner.collection()
         # The command names its collection further inside than others, whose rights are checked before.
         is_hidden = filter_of(command.request, Verb.READ, command.database, collection) is not None
-        request = requests.parse_explain({**_query(inner), **await self._hint(inner, collection)})
-        work = Asked.of(request, answers.explain_work)
+        body = {**_query(inner), **await self._hint(inner, collection)}
         try:
-            found = await self._database.run_query(
-                command.request, command.database, collection, work, max_time_ms=None
-            )
+            found = await self._run(inner, requests.parse_explain(body), answers.explain_work)
+            returned, costs = found.members["returned"], [found.stats]
+            if inner.name != "aggregate":
+                # That was only one page of documents.
+                returned, costs = await self._run_whole(inner, body)
         except NotFound:
             return _explained(inner.namespace(collection), {"stage": "EOF"}, [], 0, 0, 0)
         if is_hidden:
             # The plan and the costs would tell of documents that the caller must not see.
-            stats = {"executionSuccess": True, "nReturned": found.members["returned"]}
+            stats = {"executionSuccess": True, "nReturned": returned}
             planner = {"namespace": inner.namespace(collection), "winningPlan": {}, "rejectedPlans": []}
             return {"queryPlanner": planner, "executionStats": stats, "ok": 1.0}
         return _explained(
             inner.namespace(collection),
             _shown(found.members["plan"]),
             [*map(_shown, found.members["rejected"])],
-            found.members["returned"],
-            found.stats.keys_examined,
-            found.stats.documents_examined,
+            returned,
+            sum(cost.keys_examined for cost in costs),
+            sum(cost.documents_examined for cost in costs),
+        )
+
+    async def _run_whole(self, command: Command, body: Body) -> tuple[int, list[Stats]]:
+        """Run a find, a count or a distinct. Return the number of its results, and what each of its queries cost."""
+        if command.name == "distinct":
+            asked = requests.parse_distinct({**body, "field": command.json("key")})
+            different = await self._run(command, asked, answers.distinct_work)
+            return len(different.members["values"]), [different.stats]
+        limit = command.integer("limit", 0) or sys.maxsize
+        if command.name == "count":
+            counted = await self._run(command, requests.parse_count(body), answers.count_work)
+            return min(limit, max(0, counted.members["count"] - command.integer("skip", 0))), [counted.stats]
+        request = requests.parse_find(body)
+        query, returned, costs = requests.with_page_bytes(request.query, BATCH_BYTES), 0, []
+        while True:
+            page = await self._run(command, replace(request, query=query), answers.find_work)
+            returned += len(page.documents)
+            costs.append(page.stats)
+            if page.after is None or returned == limit:
+                return returned, costs
+            query = requests.go_on(query, page.after, limit=min(limit - returned, LIST_LIMIT_MAX))
+
+    async def _run(
+        self, command: Command, request: ReadRequest[Query], work: Callable[[Query], Work[Answer]]
+    ) -> Answer:
+        return await self._database.run_query(
+            command.request, command.database, command.collection(), Asked.of(request, work), max_time_ms=None
         )
 
     async def _hint(self, command: Command, collection: str) -> Body:
@@ -94,6 +128,8 @@ def _query(command: Command) -> Body:
     if command.name != "find":
         raise CommandRefused(f"{shown_bson(command.name)} cannot be explained", NOT_SUPPORTED)
     found = {name: command.json(name) for name in FIND_MEMBERS}
+    # The plan is chosen for the first batch.
+    found["limit"] = min(command.integer("limit", 0) or FIRST_BATCH, FIRST_BATCH)
     return {name: value for name, value in found.items() if value}
 
 
