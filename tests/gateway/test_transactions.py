@@ -481,6 +481,24 @@ async def test_collections_and_indexes_can_be_made_in_a_transaction(client: Any)
     assert await bills.count_documents({}) == await client.shop.notes.count_documents({}) == 1
 
 
+@pytest.mark.parametrize("has_failed", [False, True])
+async def test_a_transaction_does_not_take_another_or_a_failed_index_for_its_own(
+    world: World, client: Any, orders: Any, has_failed: bool
+) -> None:
+    await orders.insert_many([{"n": 1}, {"n": 1}])
+    database = world.database("n1")
+    await database.create_index(world.request(), "shop", "orders", {"fields": {"n": 1}, "unique": has_failed})
+    for _ in range(1000):
+        if (await database.get_index(world.request(), "shop", "orders", "n_1")).info.definition.state != "building":
+            break
+        await asyncio.sleep(0.01)
+    async with client.start_session() as session:
+        await session.start_transaction()
+        with pytest.raises(OperationFailure) as refused:
+            await orders.create_index("n", unique=True, session=session)
+    assert refused.value.code == (263 if has_failed else 85)
+
+
 async def test_a_transaction_that_ends_by_its_time_within_the_commit_is_not_told_as_done(
     client: Any, shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

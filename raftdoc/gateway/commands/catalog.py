@@ -44,7 +44,7 @@ from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of, json_of
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, parse_index_definition
 from raftdoc.query.rules.rules import REFUSE, WARN
 from raftdoc.statemachine.outcome import Outcome
 
@@ -333,8 +333,7 @@ class Catalog:
         except Conflict as error:
             if error.code != Conflict.code:
                 raise
-            detail = f"Index already exists with other options: {specification.get('name')}"
-            raise CommandRefused(detail, INDEX_OPTIONS_CONFLICT) from None
+            raise _other_options(specification.get("name")) from None
 
     async def _check_empty(self, command: Command, collection: str) -> None:
         """Refuse to index documents in a transaction, which has no time for that.
@@ -429,9 +428,21 @@ def _rules(command: Command) -> dict[str, object]:
 
 
 def _missing(specifications: Iterable[dict[str, Any] | None], found: Iterable[IndexStatus]) -> int:
-    """Return how many of the indexes are not there yet."""
-    names = {status.info.definition.name for status in found}
-    return sum([each is not None and each.get("name") not in names for each in specifications])
+    """Return how many of the indexes are not there yet. One that is not ready counts too: it refuses no duplicate.
+
+    Raises:
+        CommandRefused: another index has the name of one.
+    """
+    ready = {each.name: each for each in [status.info.definition for status in found] if each.state == "ready"}
+    wanted = [parse_index_definition(each) for each in specifications if each is not None]
+    for each in wanted:
+        if not each.is_same_index(ready.get(each.name, each)):
+            raise _other_options(each.name)
+    return sum([each.name not in ready for each in wanted])
+
+
+def _other_options(name: object) -> CommandRefused:
+    return CommandRefused(f"Index already exists with other options: {name}", INDEX_OPTIONS_CONFLICT)
 
 
 def _names(wanted: object, found: Sequence[IndexDefinition]) -> list[str]:
