@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from raftdoc.database.database import Database
+from raftdoc.database.indexes.indexes import IndexStatus
 from raftdoc.errors import NotFound
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.failures import NAMESPACE_NOT_FOUND, UNKNOWN_FIELD, CommandRefused
 from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.indexes.definition import IndexDefinition
+
+
+def listed(found: Iterable[IndexStatus]) -> list[IndexDefinition]:
+    """Return the indexes that clients are told of, besides that of the ids."""
+    # One that has failed stays if nobody waited for its build. A program would rely on it, as if it were unique.
+    return [status.info.definition for status in found if status.info.definition.state != "failed"]
 
 
 async def collection_stats(database: Database, command: Command, collection: str, asked: Any) -> dict[str, Any]:
@@ -37,7 +46,7 @@ async def collection_stats(database: Database, command: Command, collection: str
             "avgObjSize": size // count if count else 0,
             "storageSize": size,
             "totalSize": size,
-            "nindexes": len(indexes) + 1,
+            "nindexes": len(listed(indexes)) + 1,
             "capped": False,
         }
     return stats

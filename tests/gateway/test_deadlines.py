@@ -35,6 +35,10 @@ async def test_the_wait_for_an_index_ends_at_max_time_and_a_failed_one_is_not_li
             break
         await asyncio.sleep(0.01)
     assert [*await orders.index_information()] == ["_id_"]
+    assert (await orders.database.command("collStats", "orders"))["nindexes"] == 1
+    made = await orders.database.command("createIndexes", "orders", indexes=[{"key": {"m": 1}, "name": "m_1"}])
+    assert (made["numIndexesBefore"], made["numIndexesAfter"]) == (1, 2)
+    assert (await orders.database.command("dropIndexes", "orders", index="m_1"))["nIndexesWas"] == 2
     with pytest.raises(DuplicateKeyError):
         await orders.create_index("n", unique=True)
 

@@ -39,7 +39,7 @@ from raftdoc.gateway.failures import (
     CommandRefused,
 )
 from raftdoc.gateway.framing import Body
-from raftdoc.gateway.sizes import collection_stats
+from raftdoc.gateway.sizes import collection_stats, listed
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of, json_of
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
@@ -281,9 +281,7 @@ class Catalog:
             found = await self._indexes(command, collection)
         except NotFound:
             raise CommandRefused(f"ns does not exist: {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
-        # One that has failed stays if nobody waited for its build. A program would rely on it, as if it were unique.
-        definitions = [status.info.definition for status in found if status.info.definition.state != "failed"]
-        documents = [ID_INDEX, *map(_shown_index, definitions)]
+        documents = [ID_INDEX, *map(_shown_index, listed(found))]
         return _in_one_batch(documents, command.namespace(collection))
 
     async def create_indexes(self, command: Command) -> Body:
@@ -295,7 +293,7 @@ class Catalog:
             found, is_new = await self._indexes(command, collection), False
         except NotFound:
             found, is_new = [], True
-        before = len(found) + 1
+        before = len(listed(found)) + 1
         if (transaction := self._transactions.around(command)) is not None:
             missing = _missing(specifications, found)
             if missing and not is_new:
@@ -379,15 +377,16 @@ class Catalog:
     async def drop_indexes(self, command: Command) -> Body:
         collection = command.collection()
         try:
-            found = [status.info.definition for status in await self._indexes(command, collection)]
+            statuses = await self._indexes(command, collection)
         except NotFound:
             raise CommandRefused(f"ns not found {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
+        found = [status.info.definition for status in statuses]
         wanted = command.body.get("index")
         names = [each.name for each in found] if wanted == "*" else _names(wanted, found)
         for position, name in enumerate(names):
             with _one_of_several(has_changed=position > 0):
                 await self._database.drop_index(command.step(), command.database, collection, name)
-        return {"nIndexesWas": len(found) + 1, "ok": 1.0}
+        return {"nIndexesWas": len(listed(statuses)) + 1, "ok": 1.0}
 
 
 @contextmanager
