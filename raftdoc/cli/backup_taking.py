@@ -421,15 +421,15 @@ class Taking:
         options: dict[str, dict[str, Any]] = {
             each["name"]: each["options"] for each in answer.member("collections", list)
         }
-        last = (await self.positions_of(answer)).get(WHOLE)
+        positions = await self.positions_of(answer)
         # With parts nothing is renamed. All options but those that spread can be set later.
-        if last is None or not any(name in each for each in options.values() for name in SPREADING):
+        if HOME in positions or not any(name in each for each in options.values() for name in SPREADING):
             return {}
         ahead = Taking(self._client, self._database, token=self.token)
         # Not with `until`: the feed refuses that while it has documents to tell.
         async with aclosing(ahead.records(patience_s=PAUSE_S)) as records:
             async for record in records:
-                if record.position >= last:
+                if record.position >= positions[WHOLE]:
                     break
                 if record.collection == collection and record.operation == "drop":
                     return {}

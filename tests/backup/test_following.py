@@ -18,12 +18,13 @@ from raftdoc.backup.records import ORDINAL_MAX, Record, parse_record
 from raftdoc.backup.target import Folder
 from raftdoc.cli import copy_database, new_database
 from raftdoc.cli.backup_restoring import restore
+from raftdoc.cli.backup_taking import Taking
 from raftdoc.cli.main import main
 from raftdoc.cli.new_database import NewDatabase, Refused
 from raftdoc.cli.progress import Progress
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import InvalidRequest, LoginRequired, Unreachable
+from raftdoc.client.errors import InvalidRequest, LoginRequired, NotFound, Unreachable
 
 CHANGES = [parse_record(b'{"op":"delete","at":"0:%d","collection":"orders","_id":%d}' % (at, at)) for at in range(5)]
 DOCUMENTS = [change._replace(operation="insert", document=b'{"_id":%d}' % change.id) for change in CHANGES]
@@ -276,6 +277,22 @@ async def test_a_copy_notes_its_last_document_only_if_the_database_has_no_parts(
     with pytest.raises(InvalidRequest):
         await _followed(BrokenOff(parts=parts), target)
     assert target.steps("note") == [f"note {token}" for token in noted]
+
+
+async def test_a_copy_does_not_look_for_a_rename_in_a_database_with_parts() -> None:
+    """It may have read the drop already, and a quiet feed never comes to the position of the first part."""
+
+    class Dropped(Source):
+        async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+            if path.endswith("/collections/gone"):
+                raise NotFound("there is no collection gone", code="collection_not_found")
+            answer = await super().call(method, path)
+            return Answer(200, answer.fields, answer.body.replace(b'"options":{}', b'"options":{"whole":true}'))
+
+        def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+            raise AssertionError("the feed is read")
+
+    assert await Taking(cast("AsyncClient", Dropped(parts=2)), "shop").options_of("gone") == {}
 
 
 async def test_no_attempt_repeats_a_rename_or_what_came_before_the_rules() -> None:
