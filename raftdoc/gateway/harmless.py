@@ -44,7 +44,6 @@ HARMLESS: Final[Mapping[str, Harmless]] = MappingProxyType(
         "serializationContext": Harmless((), "it is for routers of MongoDB"),
         "showPrivileges": Harmless(("connectionStatus",), "rights are shown by `raftdoc user`"),
         "storageEngine": Harmless(("create",), "everything is stored in one way"),
-        "verbosity": Harmless(("explain",), "the answer always has the plan and what it cost"),
     }
 )
 

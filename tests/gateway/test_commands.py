@@ -24,6 +24,7 @@ from raftdoc.database.database import Database
 from raftdoc.database.requests import Request
 from raftdoc.errors import NoLeader
 from raftdoc.gateway.absent import ABSENT, Absent
+from raftdoc.gateway.commands.explains import Explains
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
 from raftdoc.gateway.harmless import HARMLESS
 
@@ -385,6 +386,15 @@ async def test_explain_tells_of_the_whole_command_and_not_of_its_first_batch(cli
     assert await told(count="orders", query={"a": {"$gt": 0}}) == (200, 300)
     assert await told(count="orders", skip=298, limit=5) == (2, 0)
     assert await told(distinct="orders", key="a") == (3, 300)
+
+
+async def test_explain_does_not_run_the_whole_command_only_to_tell_its_plan(
+    client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await orders.insert_one({})
+    monkeypatch.delattr(Explains, "_run_whole")
+    told = await client.shop.command("explain", {"find": "orders"}, verbosity="queryPlanner")
+    assert (told["queryPlanner"]["winningPlan"]["stage"], "executionStats" in told) == ("COLLSCAN", False)
 
 
 async def test_the_sizes_of_a_collection_can_have_a_scale(client: Any, orders: Any) -> None:

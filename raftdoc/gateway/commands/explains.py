@@ -35,9 +35,15 @@ class Explains:
         self._hints = Hints(database)
 
     def rows(self) -> Mapping[str, Row]:
-        return {"explain": Row(self.explain, does=(Verb.READ,))}
+        return {"explain": Row(self.explain, frozenset({"verbosity"}), does=(Verb.READ,))}
 
     async def explain(self, command: Command) -> Body:
+        # Who asks only for the plan does not expect that a long query runs to its end.
+        has_costs = command.body.get("verbosity") != "queryPlanner"
+        told = await self._explain(command, is_whole=has_costs)
+        return {name: value for name, value in told.items() if has_costs or name != "executionStats"}
+
+    async def _explain(self, command: Command, *, is_whole: bool) -> Body:
         asked = command.body[command.name]
         if not isinstance(asked, dict):
             raise CommandRefused(f"explain must have a command, not {shown_bson(asked)}", TYPE_MISMATCH)
@@ -51,7 +57,7 @@ class Explains:
         try:
             found = await self._run(inner, requests.parse_explain(body), answers.explain_work)
             returned, costs = found.members["returned"], [found.stats]
-            if inner.name != "aggregate":
+            if is_whole and inner.name != "aggregate":
                 # That was only one page of documents.
                 returned, costs = await self._run_whole(inner, body)
         except NotFound:
