@@ -51,6 +51,8 @@ class Health:
         """Whether the state takes no writes for want of space, however much the disk seems to have. A leader would take
         writes and never apply them."""
         self._next_disk_check_ns = 0
+        # Safety: a node that comes back gets all that it has missed before its first tick. That would use up the spare.
+        self._note_full()
 
     def check(self, now_ns: int, oldest_write_ns: int | None, wall_skew_ms: int) -> Verdict:
         """Return what has changed since the last tick. `oldest_write_ns`: when the oldest unfinished write began."""
@@ -67,6 +69,10 @@ class Health:
         if now_ns < self._next_disk_check_ns:
             return None
         self._next_disk_check_ns = now_ns + DISK_CHECK_INTERVAL_NS
+        return self._note_full()
+
+    def _note_full(self) -> bool | None:
+        """Look at the disk. Return whether it is full, or None if that is as before."""
         is_full = self._disk.is_disk_full() or self.is_state_full()
         if is_full == self.is_disk_full:
             return None

@@ -16,3 +16,10 @@ def test_a_disk_is_full_if_the_state_takes_no_writes_although_there_seems_to_be_
         health.is_state_full = lambda is_full=is_full: is_full
         found.append(health.check(number * DISK_CHECK_INTERVAL_NS, None, 0).full_changed)
     assert found == [None, True, None, False]
+
+
+def test_a_node_that_starts_with_a_full_disk_knows_it_before_its_first_tick() -> None:
+    files = MemoryFiles()
+    log = open_log(files, reserve_bytes=1)
+    files.capacity_bytes = 0
+    assert Health(SystemClock(), log, 1000).is_disk_full
