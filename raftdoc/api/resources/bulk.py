@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 import orjson
 
-from raftdoc.api.backend import DocumentBackend
+from raftdoc.api.backend import Backend
 from raftdoc.api.operations.operation import JSON as JSON_TYPE
 from raftdoc.api.operations.operation import NDJSON as NDJSON_TYPE
 from raftdoc.api.protocol.answers import replay_fields
@@ -32,9 +32,11 @@ from raftdoc.api.resources.generated_ids import IdSource, derived_id, derived_li
 from raftdoc.api.settings import HttpSettings
 from raftdoc.database.cancellation import Cancellation
 from raftdoc.database.outcomes import earlier_ms
+from raftdoc.database.requests import Request
 from raftdoc.document import DocumentId, parse_document, with_id
 from raftdoc.document.document import ParsedDocument, check_text_length, text_room
-from raftdoc.errors import CATALOGUE, InvalidLine, InvalidRequest, RaftdocError, TooLarge
+from raftdoc.errors import CATALOGUE, InvalidLine, InvalidRequest, KeyReused, NotFound, RaftdocError, TooLarge
+from raftdoc.levels import LEVEL_MAX
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome
 
 SLICE_NS: Final = 1_000_000
@@ -43,6 +45,7 @@ PIECE_BYTES: Final = 64 * 1024
 BLANK_LINES: Final = re.compile(rb"(?:[ \t\r]*+\n)++")
 
 T = TypeVar("T")
+Written = TypeVar("Written")
 Item: TypeAlias = tuple[DocumentId, bytes]
 Identifier: TypeAlias = Callable[[ParsedDocument, int], Item]
 LineReader: TypeAlias = Callable[[bytes, int], tuple[T, int]]
@@ -52,7 +55,7 @@ LineReader: TypeAlias = Callable[[bytes, int], tuple[T, int]]
 class Bulk:
     def __init__(
         self,
-        backend: DocumentBackend,
+        backend: Backend,
         settings: HttpSettings,
         now_ns: Callable[[], int],
         ids: IdSource,
@@ -113,12 +116,13 @@ class Bulk:
     async def _create_many(self, call: Call, *, is_atomic: bool) -> Reply:
         accepted_media(call.fields, (NDJSON_TYPE,))
         settings = self._settings
-        identify = line_identifier(call, self._ids, self._backend.level)
+        identify = LineIdentifier(call, self._ids, self._backend.level)
         lines = Lines(settings, self._reader(identify), self._parser, call.request.deadline_ns, is_atomic=is_atomic)
         items = await receive_lines(call, lines, identify, settings, self._now_ns)
         database, collection = map(checked_name, call.parameters)
         call.request.cancellation = None if is_atomic else Cancellation()
-        outcomes = await self._backend.create_documents(call.request, database, collection, items, atomic=is_atomic)
+        write = partial(self._backend.create_documents, call.request, database, collection, items, atomic=is_atomic)
+        outcomes = await write_lines(call, self._backend, identify, items, write, identify.at_other_level)
         assert len(outcomes) == len(items), (len(outcomes), len(items))
         whole = await _sum_up(outcomes)
         fields = replay_fields(call, whole, self._settings.idempotency_retention_ms)
@@ -145,28 +149,72 @@ def identifier_of(key: str | None, path: str, ids: IdSource) -> Identifier:
 class LineIdentifier:
     """Gives each line of a bulk its id, as `identifier` does; the created ids of one request increase in its order."""
 
-    __slots__ = ("_ids", "_key", "_path", "has_derived")
+    __slots__ = ("_ids", "_key", "_path", "derived", "is_ordered", "other_fingerprint")
 
-    def __init__(self, call: Call, ids: IdSource) -> None:
+    def __init__(self, call: Call, ids: IdSource, level: int = LEVEL_MAX) -> None:
         self._key = idempotency_key(call.fields)
         self._path = call.path
         self._ids = ids
-        self.has_derived = False
-        """Whether ids are derived from the idempotency key."""
+        self.is_ordered = level >= 2
+        """At level 1 the ids are those of older nodes, which may get the retry."""
+        self.derived: list[int] = []
+        """The positions of the lines whose ids are derived from the idempotency key."""
+        self.other_fingerprint = b""
+        """That of the same request at the other level."""
 
     def __call__(self, parsed: ParsedDocument, position: int) -> Item:
         normal, id_ = parsed
         if id_ is None and self._key is None:
             id_ = self._ids.next_id()
         elif id_ is None:
-            self.has_derived = True
-            id_ = derived_line_id(self._key or "", self._path, position, normal)
+            self.derived.append(position)
+            derive = derived_line_id if self.is_ordered else derived_id
+            id_ = derive(self._key or "", self._path, position, normal)
+        return id_, with_id(normal, id_)
+
+    def at_other_level(self, item: Item, position: int) -> Item:
+        """Return a document that got a derived id with the id that the other level gives it."""
+        id_, document = item
+        # Behind the id comes a comma, or the end.
+        normal = b"{" + document[len(with_id(b"{}", id_)) - 1 :].removeprefix(b",")
+        derive = derived_id if self.is_ordered else derived_line_id
+        id_ = derive(self._key or "", self._path, position, normal)
         return id_, with_id(normal, id_)
 
 
-def line_identifier(call: Call, ids: IdSource, level: int) -> Identifier:
-    """Return what gives the lines of a bulk their ids; at level 1 as older nodes do, who may get the retry."""
-    return LineIdentifier(call, ids) if level >= 2 else identifier(call, ids)
+async def write_lines(
+    call: Call,
+    backend: Backend,
+    identify: LineIdentifier,
+    items: list[T],
+    write: Callable[[], Awaitable[Written]],
+    at_other_level: Callable[[T, int], T],
+) -> Written:
+    """Return the result of `write`, which writes `items`.
+
+    If an attempt at the other level has the key, the items get the ids of that attempt, and this one continues it.
+    """
+    request = call.request
+    try:
+        return await write()
+    except KeyReused as reused:
+        key = request.idempotency
+        if key is None or not identify.derived:
+            raise
+        asked = Request(request.deadline_ns, caller=request.caller)
+        try:
+            fate = await backend.request_outcome(asked, call.parameters[0], key.key)
+        except NotFound:
+            raise reused from None
+        if fate.fingerprint != identify.other_fingerprint:
+            raise
+    request.idempotency = key._replace(fingerprint=identify.other_fingerprint)
+    slices = Slices()
+    for position in identify.derived:
+        items[position] = at_other_level(items[position], position)
+        if slices.is_over():
+            await slices.begin()
+    return await write()
 
 
 class Slices:
@@ -344,7 +392,7 @@ async def read_lines(
 
 
 async def receive_lines(
-    call: Call, lines: Lines[T], identify: Identifier, settings: HttpSettings, now_ns: Callable[[], int]
+    call: Call, lines: Lines[T], identify: LineIdentifier, settings: HttpSettings, now_ns: Callable[[], int]
 ) -> list[T]:
     """Return what every line of a body says, and note under which key; nothing is sent before all are known to be good.
 
@@ -352,12 +400,15 @@ async def receive_lines(
     """
     fingerprint = begin_fingerprint(call)
     items = await read_lines(call, lines, settings.bulk_bytes_max, now_ns, fingerprint.update)
-    if isinstance(identify, LineIdentifier) and identify.has_derived:
-        # A first attempt at level 1 gave other ids to the same lines: a retry that would name these is another request.
+    digest = fingerprint.digest()
+    if identify.derived:
+        # Safety: the levels give other ids to the same lines, so an attempt must not continue that of the other one.
         fingerprint.update(b"ids in the order of the lines")
+        ordered = fingerprint.digest()
+        digest, identify.other_fingerprint = (ordered, digest) if identify.is_ordered else (digest, ordered)
     key = idempotency_key(call.fields)
     if key is not None:
-        call.request.idempotency = Idempotency(key, fingerprint.digest(), settings.idempotency_retention_ms)
+        call.request.idempotency = Idempotency(key, digest, settings.idempotency_retention_ms)
         call.request.is_key_fresh = is_key_fresh(call.fields)
     return items
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import orjson
 
-from raftdoc.api.backend import DocumentBackend
+from raftdoc.api.backend import Backend
 from raftdoc.api.operations.operation import NDJSON as NDJSON_TYPE
 from raftdoc.api.protocol.answers import replay_fields
 from raftdoc.api.protocol.errors import describe
@@ -17,7 +17,7 @@ from raftdoc.api.protocol.parsing import Parser
 from raftdoc.api.protocol.preconditions import tag_of
 from raftdoc.api.protocol.request_fields import accepted_media, media_type
 from raftdoc.api.protocol.targets import read_flag
-from raftdoc.api.resources.bulk import PIECE_BYTES, Lines, Slices, line_identifier, receive_lines
+from raftdoc.api.resources.bulk import PIECE_BYTES, LineIdentifier, Lines, Slices, receive_lines, write_lines
 from raftdoc.api.resources.bulk_lines import parse_bulk_line
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource
@@ -27,6 +27,7 @@ from raftdoc.database.outcomes import error_of
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_text
 from raftdoc.errors import InvalidRequest
+from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import Flag, Mode, StepKind, StepResult
 
@@ -34,7 +35,7 @@ from raftdoc.statemachine.update_steps import Flag, Mode, StepKind, StepResult
 class BulkWrites:
     def __init__(
         self,
-        backend: DocumentBackend,
+        backend: Backend,
         settings: HttpSettings,
         now_ns: Callable[[], int],
         ids: IdSource,
@@ -50,21 +51,23 @@ class BulkWrites:
         mode = _mode(call)
         media_type(call.fields, (NDJSON_TYPE,))
         accepted_media(call.fields, (NDJSON_TYPE,))
-        items = await self._receive(call, mode)
+        identify = LineIdentifier(call, self._ids, self._backend.level)
+        items = await self._receive(call, mode, identify)
         database, collection = map(checked_name, call.parameters)
         call.request.cancellation = None if mode == Mode.ATOMIC else Cancellation()
-        bulk = await self._backend.write_bulk(
-            call.request, database, collection, items, mode=mode, bytes_max=self._settings.document_bytes_max
+        bytes_max = self._settings.document_bytes_max
+        write = partial(
+            self._backend.write_bulk, call.request, database, collection, items, mode=mode, bytes_max=bytes_max
         )
+        bulk = await write_lines(call, self._backend, identify, items, write, partial(_at_other_level, identify))
         whole = Outcome("ok", replayed=bulk.replayed, time_ms=bulk.time_ms)
         fields = replay_fields(call, whole, self._settings.idempotency_retention_ms)
         is_done = bulk.is_ok and len(bulk.results) == len(items)
         return Streamed(200 if is_done else 207, NDJSON + fields, _lines(collection, items, bulk.results))
 
-    async def _receive(self, call: Call, mode: Mode) -> Sequence[BulkItem]:
+    async def _receive(self, call: Call, mode: Mode, identify: LineIdentifier) -> list[BulkItem]:
         """Return all items; nothing is sent before the last line is known to be good."""
         settings = self._settings
-        identify = line_identifier(call, self._ids, self._backend.level)
         parse = partial(parse_bulk_line, identify=identify, bytes_max=settings.document_bytes_max)
 
         def read(line: bytes, position: int) -> tuple[BulkItem, int]:
@@ -73,6 +76,12 @@ class BulkWrites:
 
         lines = Lines(settings, read, self._parser, call.request.deadline_ns, is_atomic=mode == Mode.ATOMIC)
         return await receive_lines(call, lines, identify, settings, self._now_ns)
+
+
+def _at_other_level(identify: LineIdentifier, item: BulkItem, position: int) -> BulkItem:
+    """Return an insert with the id that the other level gives its document."""
+    id_, document = identify.at_other_level((item.id, item.step[2]), position)
+    return item._replace(id=id_, step=update_steps.insert(id_, document))
 
 
 def _mode(call: Call) -> Mode:
