@@ -13,10 +13,11 @@ import aiohttp
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
 from yarl import URL
 
-from raftdoc.api.protocol.bodies import read_pieces
+from raftdoc.api.protocol.bodies import parse_object, read_pieces
 from raftdoc.api.protocol.exchange import Call, Reply, Response, Streamed
-from raftdoc.errors import DeadlineExceeded, NoLeader, OutcomeKind, OutcomeUnknown
-from raftdoc.limits import BULK_BYTES_MAX, NS_PER_MS, NS_PER_S
+from raftdoc.errors import DeadlineExceeded, InvalidRequest, NoLeader, OutcomeKind, OutcomeUnknown
+from raftdoc.limits import BODY_DEPTH_MAX, BULK_BYTES_MAX, NS_PER_MS, NS_PER_S
+from raftdoc.query.aggregate import split_writing
 
 CONNECTIONS_MAX: Final = 256
 CHUNK_BYTES: Final = 64 * 1024
@@ -86,10 +87,10 @@ class HttpForwarding:
             except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
                 continue
             except TimeoutError:
-                outcome: OutcomeKind = "unknown" if call.route.is_write else "not_applied"
+                outcome: OutcomeKind = "unknown" if _is_write(call) else "not_applied"
                 raise DeadlineExceeded(f"{url} did not answer in time", outcome=outcome) from None
             except (aiohttp.ClientError, OSError) as error:
-                if call.route.is_write:
+                if _is_write(call):
                     raise OutcomeUnknown(f"the connection to {url} broke after the write was sent") from error
         raise NoLeader("none of the nodes that have this database can be reached", retry_after_ms=500)
 
@@ -146,6 +147,17 @@ class HttpForwarding:
                 middlewares=(_once,),
             )
         return self._session
+
+
+def _is_write(call: Call) -> bool:
+    """Return whether a request writes. Of a pipeline, only its body tells that."""
+    if call.route.id != "aggregate_documents":
+        return call.route.is_write
+    try:
+        pipeline = parse_object(call.body, depth_max=BODY_DEPTH_MAX).get("pipeline")
+    except InvalidRequest:
+        return False
+    return split_writing(pipeline)[1] is not None
 
 
 async def _pieces(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:

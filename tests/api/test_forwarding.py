@@ -203,3 +203,14 @@ async def test_an_older_node_gets_what_a_compressed_body_means_and_need_not_comp
     await (await connect()).call("PUT", f"{DOCS}/1", gzip.compress(b'{"n":1}'), **fields)
     assert dying.last_body == b'{"n":1}'
     assert b"-encoding:" not in dying.last_head.lower()
+
+
+@pytest.mark.parametrize(
+    ("stage", "code"),
+    [({"$merge": "sums"}, "outcome_unknown"), ({"$out": "sums"}, "outcome_unknown"), ({"$limit": 1}, None)],
+)
+async def test_a_pipeline_whose_answer_is_lost_goes_to_the_next_node_only_if_it_reads(
+    filled: Api, dying: Dying, stage: dict[str, object], code: str | None
+) -> None:
+    answer = await filled("POST", "/v1/dbs/shop/collections/orders/aggregate", {"pipeline": [stage]})
+    assert answer.code == (code or "collection_not_found")
