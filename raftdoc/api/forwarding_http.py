@@ -15,7 +15,7 @@ from yarl import URL
 
 from raftdoc.api.protocol.bodies import parse_object, read_pieces
 from raftdoc.api.protocol.exchange import Call, Reply, Response, Streamed
-from raftdoc.errors import DeadlineExceeded, InvalidRequest, NoLeader, OutcomeKind, OutcomeUnknown
+from raftdoc.errors import DeadlineExceeded, InvalidRequest, NoLeader, OutcomeKind, OutcomeUnknown, RaftdocError
 from raftdoc.limits import BODY_DEPTH_MAX, BULK_BYTES_MAX, NS_PER_MS, NS_PER_S
 from raftdoc.query.aggregate import split_writing
 
@@ -80,6 +80,7 @@ class HttpForwarding:
             NoLeader: none of them can be reached.
             OutcomeUnknown: a write was sent, and its answer did not come.
             DeadlineExceeded: not in time.
+            RaftdocError: as `read_pieces`.
         """
         for url in urls:
             try:
@@ -90,6 +91,9 @@ class HttpForwarding:
                 outcome: OutcomeKind = "unknown" if _is_write(call) else "not_applied"
                 raise DeadlineExceeded(f"{url} did not answer in time", outcome=outcome) from None
             except (aiohttp.ClientError, OSError) as error:
+                if isinstance(error.__cause__, RaftdocError):
+                    # The body broke off here. The other node has not got its end, and does nothing without that.
+                    raise error.__cause__ from None
                 if _is_write(call):
                     raise OutcomeUnknown(f"the connection to {url} broke after the write was sent") from error
         raise NoLeader("none of the nodes that have this database can be reached", retry_after_ms=500)

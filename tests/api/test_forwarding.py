@@ -214,3 +214,11 @@ async def test_a_pipeline_whose_answer_is_lost_goes_to_the_next_node_only_if_it_
 ) -> None:
     answer = await filled("POST", "/v1/dbs/shop/collections/orders/aggregate", {"pipeline": [stage]})
     assert answer.code == (code or "collection_not_found")
+
+
+async def test_a_fault_of_a_body_that_passes_through_is_told_as_it_is(filled: Api) -> None:
+    """A client would send it again and again if it were told that a connection broke."""
+    cut_short = gzip.compress(b'{"_id":"1"}\n')[:-6]
+    answer = await filled("POST", DOCS, cut_short, Content_Type=NDJSON, Content_Encoding="gzip")
+    assert (answer.status, answer.code, answer.json()["outcome"]) == (400, "invalid_request", "not_applied")
+    assert (await filled("GET", f"{DOCS}/1")).code == "collection_not_found"
