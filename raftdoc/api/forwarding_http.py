@@ -6,6 +6,7 @@ checked here is checked there once more; the deadline is what is left of the cal
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
@@ -21,6 +22,8 @@ from raftdoc.query.aggregate import split_writing
 
 CONNECTIONS_MAX: Final = 256
 CHUNK_BYTES: Final = 64 * 1024
+GRACE_S: Final = 1.0
+"""Time after the deadline in which the other node can tell what became of a request."""
 READING: Final = frozenset({"GET", "HEAD"})
 
 _OWN: Final = frozenset(
@@ -104,16 +107,19 @@ class HttpForwarding:
 
     async def _ask(self, call: Call, url: str) -> Reply:
         left_ns = max(NS_PER_MS, call.request.deadline_ns - self._now_ns())
-        response = await self._open().request(
-            # The body of a HEAD is left out at the end of the way.
-            call.route.method,
-            URL(url + call.message.target, encoded=True),
-            headers=self._headers(call, left_ns // NS_PER_MS),
-            data=self._body(call),
-            allow_redirects=False,
-            ssl=call.channel.nodes_tls or True,
-            timeout=aiohttp.ClientTimeout(total=None, sock_connect=1.0, sock_read=left_ns / NS_PER_S + 1.0),
-        )
+        wait_s = left_ns / NS_PER_S + GRACE_S
+        # `sock_read` counts only after the body is sent, and a node that hangs may never take all of it.
+        async with asyncio.timeout(wait_s):
+            response = await self._open().request(
+                # The body of a HEAD is left out at the end of the way.
+                call.route.method,
+                URL(url + call.message.target, encoded=True),
+                headers=self._headers(call, left_ns // NS_PER_MS),
+                data=self._body(call),
+                allow_redirects=False,
+                ssl=call.channel.nodes_tls or True,
+                timeout=aiohttp.ClientTimeout(total=None, sock_connect=1.0, sock_read=wait_s),
+            )
         fields = "".join(
             f"{name.decode('latin-1')}: {value.decode('latin-1')}\r\n"
             for name, value in response.raw_headers

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from raftdoc.api import forwarding_http
 from raftdoc.api.server import HttpServer
 from raftdoc.database.requests import DatabaseInfo
 from raftdoc.errors import NotHosted, OutcomeKind
@@ -23,7 +24,7 @@ from tests.certificates import Certificates
 from .conftest import SMALL, Api
 from .fake_backend import Database, FakeBackend
 from .requests import Connect
-from .wire import Wire
+from .wire import Wire, request_bytes
 
 DOCS = "/v1/dbs/shop/collections/orders/docs"
 NDJSON = "application/x-ndjson"
@@ -222,3 +223,16 @@ async def test_a_fault_of_a_body_that_passes_through_is_told_as_it_is(filled: Ap
     answer = await filled("POST", DOCS, cut_short, Content_Type=NDJSON, Content_Encoding="gzip")
     assert (answer.status, answer.code, answer.json()["outcome"]) == (400, "invalid_request", "not_applied")
     assert (await filled("GET", f"{DOCS}/1")).code == "collection_not_found"
+
+
+async def test_the_deadline_holds_while_a_node_that_hangs_takes_no_more_of_a_body(
+    backend: FakeBackend, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding_http, "GRACE_S", 0)
+    with socket.create_server(("127.0.0.1", 0)) as hanging:
+        backend.moved["shop"] = (f"http://127.0.0.1:{hanging.getsockname()[1]}",)
+        request = request_bytes("POST", DOCS, b"\n" * (16 << 20), Content_Type=NDJSON, Raftdoc_Timeout="100ms")
+        sending = asyncio.ensure_future(wire.send(request))
+        answer = await wire.answer()
+        await sending
+    assert (answer.status, answer.code) == (504, "deadline_exceeded")
