@@ -189,7 +189,8 @@ class Requests:
     def _is_left_over(self, record: RequestRecord, get: Callable[[bytes], bytes | None]) -> bool:
         """Return whether a record belongs to an earlier request than the one that now has the caller's key."""
         first = self._first(record, get)
-        if first is None:
+        # A UUIDv7 never has a second request.
+        if first is None or uuid7_time_ms(first.key) is not None:
             return False
         # At level 1, the commands of a bulk have no order.
         has_order = first.whole is not None or record.key.count(PART_MARK) > 1 or _is_chunk(first.outcome)

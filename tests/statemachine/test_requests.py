@@ -592,3 +592,17 @@ def test_no_key_is_done_twice_before_its_time(attempts: list[Attempt], level_1_c
         else:
             assert outcome.code == ("key_expired" if attempt.is_uuid else "keys_full")
     assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+
+
+def test_a_command_under_a_uuid7_is_remembered_even_if_it_came_before_the_first_of_its_bulk() -> None:
+    """Release 0.1.0 sends all commands of a bulk at once, so the first may be left to a retry after the upgrade."""
+    runner, key = _runner(requests_max=10), "00000000-03e8-7abc-8def-0123456789ab"
+
+    def send(idempotency: Idempotency, time_ms: int) -> Outcome:
+        items = [(f"{time_ms}", document(f"{time_ms}", 1))]
+        return runner.one(commands.create_many("c", items, atomic=False, idempotency=idempotency), time_ms=time_ms)
+
+    second = Idempotency(f"{key}\x1f1", b"f" * 16, HOUR_MS)
+    assert send(second, 1_000).is_ok
+    assert send(Idempotency(key, b"f" * 16, HOUR_MS, Whole(2, 2, False)), 2_000).is_ok
+    assert send(second, 3_000).replayed
