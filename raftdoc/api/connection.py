@@ -7,7 +7,6 @@ the dispatcher is called from `data_received`, so that a read under a lease is a
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import ssl
 from collections import deque
 from collections.abc import AsyncIterator
@@ -25,7 +24,7 @@ from raftdoc.limits import HTTP_PIPELINE_MAX, LOOP_BLOCK_MS_MAX, NS_PER_MS
 from raftdoc.tls.certificates import common_name
 from raftdoc.transport.descriptors import FEW_LEFT, takes_reserved
 from raftdoc.transport.door import TLS_HANDSHAKE
-from raftdoc.transport.entrance import ClientTls
+from raftdoc.transport.entrance import ClientTls, is_local
 from raftdoc.transport.links import end_with_reset
 from raftdoc.wire.http_answers import WITHOUT_BODY
 from raftdoc.wire.http_bodies import NO_BODY, Body
@@ -107,10 +106,8 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_local(self) -> bool:
-        """Whether the client is on this machine: it comes from a loopback address, or from the one that it came to."""
-        own = None if self._transport is None else self._transport.get_extra_info("sockname")
-        address = self.address.partition("%")[0]
-        return own is not None and (address == own[0] or ipaddress.ip_address(address).is_loopback)
+        """Whether the client is on this machine."""
+        return self._transport is not None and is_local(self._transport)
 
     @property
     def _owes_answers(self) -> bool:

@@ -71,6 +71,8 @@ class Session:
     address: str = ""
     server: str = ""
     """The address that the client came to."""
+    is_local: bool = False
+    """Whether the client is on this machine."""
     certificate: str = ""
     """The user whom the verified certificate of the connection names; empty without a certificate."""
     driver: str = ""

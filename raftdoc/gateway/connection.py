@@ -16,6 +16,7 @@ from raftdoc.limits import KIB
 from raftdoc.tls.certificates import common_name
 from raftdoc.transport.descriptors import FEW_LEFT, takes_reserved
 from raftdoc.transport.door import TLS_HANDSHAKE
+from raftdoc.transport.entrance import is_local
 
 AHEAD_BYTES_MAX: Final = 64 * KIB
 """What a client may send ahead while it is answered; more is left in the socket."""
@@ -75,6 +76,7 @@ class Connection(asyncio.Protocol):
         self.session.address = str(peer[0]) if peer else ""
         own = transport.get_extra_info("sockname")
         self.session.server = f"{own[0]}:{own[1]}" if own else ""
+        self.session.is_local = is_local(transport)
         if transport.get_extra_info("ssl_object") is not None:
             self.session.certificate = common_name(transport.get_extra_info("peercert"))
             # uvloop drops what it has not decrypted when the client closes. So it must not read ahead up to that end.

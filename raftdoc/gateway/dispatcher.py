@@ -13,7 +13,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.database.access.audit import Audit
 from raftdoc.database.cancellation import Cancellation
 from raftdoc.database.database import Database
-from raftdoc.errors import DeadlineExceeded, LoginRequired, RaftdocError
+from raftdoc.errors import AccessDenied, DeadlineExceeded, LoginRequired, RaftdocError
 from raftdoc.gateway.absent import INSTEAD
 from raftdoc.gateway.command import EVERYWHERE, Answer, Command, Row, Session, settled
 from raftdoc.gateway.commands.bulk_writes import BulkWrites, places_of
@@ -44,6 +44,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.parser import Parser
+from raftdoc.transport.entrance import NO_USERS_YET
 
 IN_TRANSACTIONS: Final = frozenset(
     {
@@ -82,6 +83,7 @@ class Dispatcher:
     ) -> None:
         self._database = database
         self._audit = audit
+        self._is_exposed = settings.is_exposed
         logins = Logins(database.access, audit)
         self.cursors = Cursors(database.now_ns, random)
         self.transactions = Transactions(database.now_ns)
@@ -260,13 +262,15 @@ class Dispatcher:
 
         Raises:
             LoginRequired: nobody has logged in, and the cluster has users.
-            AccessDenied: names the right that is missing.
+            AccessDenied: names the right that is missing; or there are no users, and the client is on another machine.
         """
         gate, caller = self._database.access, command.session.caller
         if caller is None:
-            if gate.is_open:
-                return
-            raise LoginRequired(f"Command {command.name} requires authentication")
+            if not gate.is_open:
+                raise LoginRequired(f"Command {command.name} requires authentication")
+            if self._is_exposed and not command.session.is_local:
+                raise AccessDenied(NO_USERS_YET)
+            return
         command.request.caller = caller = gate.still(caller)
         named = command.body[command.name]
         collection = named if isinstance(named, str) and not row.is_of_database else ""

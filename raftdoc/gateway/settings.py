@@ -23,3 +23,5 @@ class GatewaySettings:
     """On which clients reach the members of the set, if `addresses` has none of them."""
     addresses: Mapping[NodeId, str] = field(default_factory=dict)
     """Where clients reach the members of the set, as host:port."""
+    is_exposed: bool = False
+    """Others than this machine reach the port, and nothing but raftdoc itself keeps them out."""

@@ -297,6 +297,9 @@ class Runtime:
             replica_set=self._settings.mongo_replica_set,
             port=0 if self._settings.mongo is None else self._settings.mongo.port,
             addresses=self._settings.mongo_advertise,
+            is_exposed=not (
+                self._settings.mongo is None or self._settings.mongo.is_loopback or self._settings.insecure
+            ),
         )
         return GatewayServer(
             self._assembly.database,

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from errno import EMFILE
+from ipaddress import ip_address
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftdoc.errors import OverBudget, RaftdocError
@@ -25,6 +26,9 @@ from raftdoc.transport.door import Door, speaks_tls
 
 log = logging.getLogger("raftdoc.transport")
 
+NO_USERS_YET: Final = (
+    "this cluster has no users yet, so it only answers its own machines: run `raftdoc user add NAME --role root` there"
+)
 BACKLOG: Final = 1024
 
 
@@ -177,6 +181,15 @@ class Entrance(Generic[G]):
             self._failures.value += 1
             self.note(address, f"no TLS handshake: {explain(error, trust='add it to tls_client_ca')}")
             raise
+
+
+def is_local(transport: asyncio.BaseTransport) -> bool:
+    """Return whether a client is on this machine: it comes from a loopback address, or from the one that it came to."""
+    peer, own = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+    if not peer or not own:
+        return False
+    address = str(peer[0]).partition("%")[0]
+    return address == own[0] or ip_address(address).is_loopback
 
 
 def _probe_clients(listening: socket.socket) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -19,6 +20,7 @@ from world import World
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.database.access.audit import Audit
 from raftdoc.errors import LoginRequired, LoginSlowed
+from raftdoc.gateway.connection import Connection
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.telemetry.metrics import Registry
@@ -379,3 +381,46 @@ async def test_a_read_without_a_login_is_refused_if_the_cluster_was_locked_while
     monkeypatch.setattr(world.database("n1"), "run_query", after_the_lock)
     with pytest.raises(OperationFailure, match="was locked since"):
         await orders.find_one({"n": 1})
+
+
+@pytest.mark.parametrize(
+    ("address", "is_exposed", "is_answered"),
+    [("192.0.2.9", True, False), ("192.0.2.1", True, True), ("::1", True, True), ("192.0.2.9", False, True)],
+)
+async def test_until_there_is_a_user_an_exposed_port_answers_only_its_own_machine(
+    world: World, monkeypatch: pytest.MonkeyPatch, address: str, *, is_exposed: bool, is_answered: bool
+) -> None:
+    """The connection is on loopback, and only says that it came from `address` to 192.0.2.1."""
+    connection_made = Connection.connection_made
+
+    def from_elsewhere(connection: Connection, transport: asyncio.BaseTransport) -> None:
+        told = {"peername": (address, 50_000), "sockname": ("192.0.2.1", 27017)}
+        connection_made(connection, Disguised(transport, told))
+
+    monkeypatch.setattr(Connection, "connection_made", from_elsewhere)
+    settings = GatewaySettings(is_exposed=is_exposed)
+    server = GatewayServer(world.database("n1"), settings, Registry(), Random(1), world.members["n1"].fatal.append)
+    await server.start("127.0.0.1", 0)
+    wire = await Wire.open(server.port)
+    try:
+        assert (await wire.command("admin", hello=1))["ok"]
+        for answer in [await wire.command(insert="orders", documents=[{}]), await wire.command(find="orders")]:
+            assert answer["ok"] == is_answered
+            assert is_answered or (answer["code"], "raftdoc user add" in answer["errmsg"]) == (13, True)
+    finally:
+        await wire.close()
+        await server.close(drain_s=5)
+
+
+class Disguised:
+    """A transport that tells other addresses than it has."""
+
+    def __init__(self, transport: asyncio.BaseTransport, told: dict[str, Any]) -> None:
+        self._transport = transport
+        self._told = told
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._told.get(name) or self._transport.get_extra_info(name, default)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)

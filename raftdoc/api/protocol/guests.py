@@ -19,6 +19,7 @@ from typing import Final
 
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.errors import AccessDenied
+from raftdoc.transport.entrance import NO_USERS_YET
 
 log = logging.getLogger("raftdoc.api")
 
@@ -59,10 +60,7 @@ class Guests:
             AccessDenied: says what helps.
         """
         if self._is_exposed and not call.channel.is_local:
-            raise AccessDenied(
-                "this cluster has no users yet, so it only answers its own machines: run `raftdoc user add NAME --role "
-                "root` there"
-            )
+            raise AccessDenied(NO_USERS_YET)
         name = host_of(call.header(b"host"))
         if not name or name in self._names or is_address(name):
             return
