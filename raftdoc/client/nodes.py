@@ -35,7 +35,8 @@ class NodeState:
     is_checked: bool = False
     """Whether it has said so since it was last out of reach."""
     is_absent: bool = False
-    """Whether the cluster has told of it as not alive, and it has never answered. It may hang, so it is asked last."""
+    """Whether it has never answered, though it was asked, or the cluster has told of it as not alive. It may hang, or
+    be out of this client's reach, so it is asked last."""
     takes_packed: bool = True
     """Whether it takes compressed bodies; one of release 0.1.0 refuses them."""
     in_flight: int = 0
@@ -59,6 +60,10 @@ class NodeState:
     @property
     def url(self) -> str:
         return f"{'https' if self.is_tls else 'http'}://{self.authority}"
+
+    @property
+    def has_answered(self) -> bool:
+        return self.heard_s > float("-inf")
 
     @property
     def is_exposed(self) -> bool:
@@ -146,6 +151,9 @@ class Balancer:
         awake = [node for node in fresh if node.resting_until_s <= now_s and not node.is_absent]
         if not awake:
             return min(fresh, key=lambda node: node.resting_until_s)
+        if any(node.is_absent for node in tried):
+            # The others that never answered may be out of reach too, and together take all the time of the call.
+            awake = [node for node in awake if node.is_checked] or awake
         if len(awake) == 1:
             return awake[0]
         return self._pick(awake, leader)

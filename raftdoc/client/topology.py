@@ -175,6 +175,9 @@ class Topology:
         try:
             self._hear(node, await self._ask(node))
         except RaftdocError as error:
+            if node not in self._given and not node.has_answered:
+                # Behind a tunnel or a firewall it never will, and each rest would end with a call that waits for it.
+                node.is_absent = True
             return error
         finally:
             del self._questions[node]

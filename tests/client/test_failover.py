@@ -268,3 +268,25 @@ def test_a_name_is_reached_though_the_machine_at_its_first_address_is_gone(monke
     monkeypatch.setattr(cluster.loop, "create_connection", dial)
     cluster.run(use)
     assert tried == ["10.0.0.2", *["10.0.0.1"] * (len(tried) - 1)]
+
+
+def test_members_that_the_client_cannot_reach_cost_it_time_only_at_the_beginning() -> None:
+    """It comes through a tunnel to one node, and a firewall drops what it sends to the others."""
+    cluster = Cluster(7)
+    *others, tunnel = cluster.nodes
+    for node in others:
+        node.health = "hangs"
+
+    async def use(_: AsyncClient) -> list[float]:
+        took_s = []
+        async with AsyncClient([tunnel.url]) as client:
+            for _number in range(20):
+                started_s = cluster.loop.time()
+                await warm(client)
+                took_s.append(cluster.loop.time() - started_s)
+                await asyncio.sleep(5)
+        return took_s
+
+    took_s = cluster.run(use)
+    assert max(took_s) < 3
+    assert max(took_s[2:]) < 0.1
