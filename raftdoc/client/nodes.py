@@ -66,6 +66,11 @@ class NodeState:
         return self.heard_s > float("-inf")
 
     @property
+    def is_local(self) -> bool:
+        """Whether the address leads every caller to the caller's own machine."""
+        return _is_loopback(self.host) or self.host in ("0.0.0.0", "::")
+
+    @property
     def is_exposed(self) -> bool:
         """Whether others may read on the way what is sent there: it goes over a network, and without TLS."""
         return not self.is_tls and not _is_loopback(self.host)

@@ -208,7 +208,9 @@ class Topology:
         self.level = max(self.level, view.level)
         if self._options.discover:
             for member in view.members:
-                self._add_member(member)
+                # Safety: on this machine, that address may belong to another cluster with the same id.
+                if node.is_local or not member.is_local:
+                    self._add_member(member)
             named = {member.address for member in view.members}
             # A node that has moved, or was removed, may have left its address to others.
             self._nodes = [

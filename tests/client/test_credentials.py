@@ -135,6 +135,18 @@ def topology(urls: list[str], credentials: Credentials) -> Topology:
     return found
 
 
+@pytest.mark.parametrize("host", ["0.0.0.0", "[::]", "127.0.0.1", "localhost"])
+@pytest.mark.parametrize(("given", "is_taken"), [("db1.example", False), ("10.0.0.1", False), ("127.0.0.1", True)])
+async def test_only_a_node_on_this_machine_sends_the_client_to_this_machine(
+    given: str, host: str, *, is_taken: bool
+) -> None:
+    found = Topology(parse_nodes([f"http://{given}:8101"]), ClientOptions(), asyncio.get_running_loop())
+    (member,) = parse_nodes([f"http://{host}:8102"])
+    member.id = "n2"
+    found._hear(found.nodes()[0], ClusterView("c", [member], {}, frozenset()))
+    assert (member in found.nodes()) == is_taken
+
+
 async def test_credentials_that_were_given_for_https_go_to_no_node_without_it() -> None:
     token = credentials_of(token="rdt_x")
     assert [node.url for node in topology(["https://10.0.0.1:8101"], token).nodes()] == ["https://10.0.0.1:8101"]
