@@ -179,12 +179,20 @@ def _parse(given: Mapping[str, tuple[str, Any]], faults: list[str]) -> dict[str,
 def _derive(values: dict[str, Any], host: str) -> None:
     """Fill in the defaults that follow from other settings, where those are known."""
     values.setdefault("host", host)
-    if "http" in values:
-        scheme = "https" if values.get("tls_cert") else "http"
-        values.setdefault("http_advertise", f"{scheme}://{values['http']}")
     if {"node", "peer"} <= values.keys():
         values.setdefault("peers", {values["node"]: values.get("peer_advertise", str(values["peer"]))})
         values.setdefault("peer_advertise", values["peers"].get(values["node"], str(values["peer"])))
+    if "http" in values:
+        scheme = "https" if values.get("tls_cert") else "http"
+        values.setdefault("http_advertise", f"{scheme}://{_reachable(values['http'], values.get('peer_advertise'))}")
+
+
+def _reachable(http: Address, peer_advertise: str | None) -> Address:
+    """Return the address to advertise. 0.0.0.0 would lead every caller to the caller's own machine."""
+    if not http.is_wildcard or peer_advertise is None:
+        return http
+    peer = setting_values.address(peer_advertise)
+    return http if peer.is_loopback or peer.is_wildcard else Address(peer.host, http.port)
 
 
 def _contradictions(values: Mapping[str, Any]) -> list[str]:

@@ -199,7 +199,7 @@ SETTINGS: tuple[Setting, ...] = (
         DERIVED,
         "URL",
         "URL at which clients reach this node, if it differs from the address it listens on",
-        "http:// and the `http` setting; https:// with `tls_cert`",
+        "http:// and the `http` setting, with the host of `peer_advertise` for 0.0.0.0; https:// with `tls_cert`",
     ),
     Setting(
         "peer_advertise",

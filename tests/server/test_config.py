@@ -108,6 +108,21 @@ def test_clients_may_come_from_other_machines_over_tls() -> None:
     assert settings_of(http="10.0.0.1:8101", **TLS).http_advertise == "https://10.0.0.1:8101"
 
 
+@pytest.mark.parametrize(
+    ("http", "peer", "advertised"),
+    [
+        ("0.0.0.0:8101", "db1.example:7101", "http://db1.example:8101"),
+        ("[::]:8101", "[fd00::1]:7101", "http://[fd00::1]:8101"),
+        ("10.0.0.1:8101", "db1.example:7101", "http://10.0.0.1:8101"),
+        ("0.0.0.0:8101", "127.0.0.1:7101", "http://0.0.0.0:8101"),
+    ],
+)
+def test_a_node_that_listens_everywhere_advertises_the_host_that_its_peers_know(
+    http: str, peer: str, advertised: str
+) -> None:
+    assert settings_of(http=http, peers=f"n1={peer}", insecure=True).http_advertise == advertised
+
+
 def test_peers_may_be_on_other_machines_once_tls_is_required() -> None:
     files = {"peer_tls_cert": "/c", "peer_tls_key": "/k", "peer_tls_ca": "/ca", "secret": "correct horse"}
     beyond = {"peer": "10.0.0.1:7101", **files}
