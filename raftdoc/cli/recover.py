@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import argparse
 import os
+import socket
 from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_command, complain, table
-from raftdoc.errors import Fatal
+from raftdoc.errors import Fatal, InvalidSettings
 from raftdoc.ids import CATALOG_GROUP, NodeId
 
 if TYPE_CHECKING:
     from raftdoc.cli.quorum_recovery import Catalog, GroupPlan
     from raftdoc.cli.recovery_reports import Report
+    from raftdoc.statemachine.catalog_records import NodeRecord
 
 DESCRIPTION = """\
 THIS LOSES DATA. Use it only if groups have lost a majority of their nodes for good. As long as a lost
@@ -172,14 +174,14 @@ def _refusal_of_reports(own: Report, reports: dict[Path, Report | None], survivo
 
 def _refusal(catalog: Catalog, me: NodeId, survivors: tuple[NodeId, ...]) -> list[str]:
     """Return the reasons to refuse; none: the recovery may be done."""
-    known = {id_: record.http for id_, record in catalog.nodes.items() if record.state != "removed"}
+    known = {id_: record for id_, record in catalog.nodes.items() if record.state != "removed"}
     strangers = [survivor for survivor in survivors if survivor not in known]
     if strangers:
         return [
             f"the catalog does not have {', '.join(strangers)}; it has {', '.join(sorted(known)) or 'no nodes'}",
             "a node that was removed, or had not joined yet, is no survivor: leave it out",
         ]
-    living = [id_ for id_, url in sorted(known.items()) if id_ != me and _answers(url)]
+    living = [id_ for id_, record in sorted(known.items()) if id_ != me and _answers(record)]
     if living:
         return [
             f"node {', '.join(living)} answers: the cluster is not lost, or not stopped",
@@ -189,7 +191,25 @@ def _refusal(catalog: Catalog, me: NodeId, survivors: tuple[NodeId, ...]) -> lis
     return []
 
 
-def _answers(url: str) -> bool:
+def _answers(record: NodeRecord) -> bool:
+    # Nodes have to reach each other only at their peer addresses: the URL may be for clients elsewhere.
+    return _answers_peers(record.peer) or _answers_clients(record.http)
+
+
+def _answers_peers(address: str) -> bool:
+    """Return whether a node refuses a frame that is not valid. A proxy takes connections for a dead node too."""
+    from raftdoc.transport.transport import parse_address
+    from raftdoc.wire.frames import HEADER
+
+    try:
+        with socket.create_connection(parse_address(address), ASK_TIMEOUT_S) as connection:
+            connection.sendall(bytes(HEADER.size))
+            return bool(connection.recv(1))
+    except (OSError, UnicodeError, InvalidSettings):
+        return False
+
+
+def _answers_clients(url: str) -> bool:
     from raftdoc.client import control
 
     try:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from itertools import permutations
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -170,7 +173,7 @@ def entries_of(node: str) -> list[Entry]:
 @pytest.fixture
 def survivors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(recover, "_answers", lambda url: False)
+    monkeypatch.setattr(recover, "_answers", lambda record: False)
     make(tmp_path / "n1", 1)
     make(tmp_path / "n2", 3)
 
@@ -246,3 +249,21 @@ def test_reports_that_do_not_fit_are_refused(tmp_path: Path, capsys: pytest.Capt
     assert "--write-report" in capsys.readouterr().out
     assert accept("n1") == 1
     assert "n1 has changed since n1.report" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("answer", "is_refused"), [(b"refused", True), (b"", False)])
+async def test_a_node_that_answers_only_its_peers_is_not_lost(answer: bytes, *, is_refused: bool) -> None:
+    """Its URL may be of no use on this machine. A proxy in front of a dead node only ends the connection."""
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(100)
+        writer.write(answer)
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        n1, n2 = nodes("n1 n2")
+        peer = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        known = {id: NodeRecord(id, StoreId(id), "http://", peer, "") for id in (n1, n2)}
+        catalog: Any = SimpleNamespace(nodes=known)
+        reasons = await asyncio.to_thread(recover._refusal, catalog, n1, (n1,))
+    assert any("node n2 answers" in reason for reason in reasons) == is_refused
