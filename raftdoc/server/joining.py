@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Final, NamedTuple
+from urllib.parse import urlsplit
 
 from raftdoc.access.tokens import CLUSTER, Claims, sign
 from raftdoc.api.other_nodes import NodeAnswer, ask_node
@@ -16,6 +17,7 @@ from raftdoc.errors import ChangePending, JoinRefused, NodeTooOld, NodeUnreachab
 from raftdoc.ids import NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.limits import NS_PER_MS
+from raftdoc.server.setting_values import Address, address
 from raftdoc.server.settings import Settings
 
 log = logging.getLogger("raftdoc.server")
@@ -44,6 +46,7 @@ async def ask_to_join(settings: Settings, store_id: StoreId, tls: ssl.SSLContext
     Raises:
         JoinRefused: it never will.
     """
+    _check_reachable(settings)
     shown = ""
     while True:
         try:
@@ -59,6 +62,16 @@ async def ask_to_join(settings: Settings, store_id: StoreId, tls: ssl.SSLContext
             log.warning("the cluster does not accept this node yet url=%s reason=%s", settings.join, reason)
             shown = reason
         await asyncio.sleep(ASK_AGAIN_S)
+
+
+def _check_reachable(settings: Settings) -> None:
+    """Refuse an address by which a node on another machine reaches itself, and so takes this one for reachable."""
+    asked = Address(urlsplit(settings.join).hostname or "", 0)
+    if address(settings.peer_advertise).is_wildcard and not (asked.is_loopback or asked.is_wildcard):
+        raise JoinRefused(
+            f"other machines cannot reach this node at {settings.peer_advertise}: set peer_advertise to an address at "
+            "which they can"
+        )
 
 
 async def _ask(settings: Settings, store_id: StoreId, level: int, tls: ssl.SSLContext | None) -> NodeAnswer:

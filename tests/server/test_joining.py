@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from http import HTTPStatus
 from typing import Any
 
@@ -53,6 +54,15 @@ async def test_node_that_asks_while_the_upgrade_is_finished_is_let_in_at_the_new
 async def test_node_that_is_too_old_for_the_cluster_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(JoinRefused, match=f"the cluster is at level {LEVEL_MAX + 1}, but this release only knows"):
         await join(monkeypatch, Cluster(LEVEL_MIN, LEVEL_MAX + 1))
+
+
+async def test_node_that_would_send_other_machines_to_themselves_does_not_ask(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cluster would reach its own port there, and wait for the node for ever."""
+    monkeypatch.setattr(joining, "ask_node", Cluster(LEVEL_MAX).ask)
+    settings = replace(SETTINGS, peer_advertise="0.0.0.0:7101")
+    with pytest.raises(JoinRefused, match="set peer_advertise"):
+        await joining.ask_to_join(settings, StoreId("s"), None)
+    assert await joining.ask_to_join(replace(settings, join="http://127.0.0.1:8101"), StoreId("s"), None)
 
 
 async def test_node_without_the_secret_of_a_locked_cluster_is_told_what_it_needs(
