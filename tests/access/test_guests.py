@@ -10,6 +10,8 @@ from world import World
 
 from raftdoc.api.protocol.guests import host_of, is_address
 from raftdoc.api.server import HttpServer, HttpSettings
+from raftdoc.server.config import Layer, parse_settings
+from raftdoc.server.runtime import _http_settings
 from raftdoc.telemetry.metrics import Registry
 from tests.api.wire import Answer, Wire
 
@@ -52,6 +54,23 @@ async def ask(port: int, method: str, path: str, **headers: str) -> Answer:
 async def test_only_names_that_nobody_else_owns_are_taken(port: int, host: str, status: int) -> None:
     answer = await ask(port, "GET", "/v1/dbs", Host=host)
     assert answer.status == status, answer.body
+
+
+@pytest.mark.parametrize(
+    ("old", "told", "status"), [(["n1"], {}, 200), (["n1"], {"http_names": "db.example.com"}, 403), ([], {}, 403)]
+)
+async def test_a_cluster_of_the_first_release_takes_any_name_until_it_is_told_its_names(
+    old: list[str], told: dict[str, str], status: int
+) -> None:
+    """With the settings as a real node makes them: these always have the name that it advertises."""
+    values = {"node": "n1", "cluster_id": "c", "data": "n1", "http_advertise": "http://db1.example.com:8101", **told}
+    settings = _http_settings(parse_settings([Layer("the test", values)]))
+    async with World(1, old=old) as world:
+        server = HttpServer(world.database("n1"), settings, Registry(), world.members["n1"].fatal.append)
+        await server.start("127.0.0.1", 0)
+        answers = [await ask(server.port, "GET", "/v1/dbs", Host=f"{name}.example.com") for name in ("db1", "proxy")]
+        await server.close(drain_s=1)
+    assert [answer.status for answer in answers] == [200, status]
 
 
 async def test_a_page_of_another_site_writes_nothing(port: int) -> None:

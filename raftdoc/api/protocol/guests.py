@@ -24,6 +24,8 @@ from raftdoc.transport.entrance import NO_USERS_YET
 log = logging.getLogger("raftdoc.api")
 
 ANY_ORIGIN: Final = "*"
+UNTOLD: Final = "?"
+"""Among the names of a node: the operator has given none, so the node knows only the one that it advertises."""
 READING: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 ALLOWED_HEADERS: Final = (
     "Accept, Authorization, Content-Digest, Content-Encoding, Content-Type, Idempotency-Key, Idempotency-Scope, "
@@ -65,7 +67,7 @@ class Guests:
         if not name or name in self._names or is_address(name):
             return
         detail = f"this node is not called {name}: if it is, add the name to the setting http_names"
-        if self._names or self._is_strict():
+        if (self._names and UNTOLD not in self._names) or self._is_strict():
             raise AccessDenied(detail)
         if not self._has_warned:
             self._has_warned = True
