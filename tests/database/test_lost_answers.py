@@ -5,17 +5,22 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import orjson
 import pytest
 from world import World
 
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.database.access.accounts import UserChange
 from raftdoc.database.database import Database
+from raftdoc.database.outputs.asked import split_output
 from raftdoc.database.requests import Request
+from raftdoc.database.store import find
 from raftdoc.errors import NotFound, OutcomeUnknown
+from raftdoc.limits import MIB
 from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal, Waiter
 from raftdoc.node.replica import Replica
+from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.outcome import Outcome
 
 
@@ -47,12 +52,14 @@ async def end_schedule(database: Database, request: Request) -> None:
     await database.backups.drop(request, "shop")
 
 
-def lose_next_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def lose_next_answer(monkeypatch: pytest.MonkeyPatch, *, to: Op | None = None) -> None:
     propose = Node.propose
 
     def propose_deaf(node: Node, replica: Replica, proposal: Proposal, **options: Any) -> None:
-        monkeypatch.setattr(Node, "propose", propose)
-        node.propose(replica, proposal._replace(waiter=Deaf(proposal.waiter)), **options)
+        if to in (None, proposal.command[1]):
+            monkeypatch.setattr(Node, "propose", propose)
+            proposal = proposal._replace(waiter=Deaf(proposal.waiter))
+        propose(node, replica, proposal, **options)
 
     monkeypatch.setattr(Node, "propose", propose_deaf)
 
@@ -91,3 +98,20 @@ async def test_a_creation_whose_answer_is_lost_is_not_said_to_have_found_its_nam
         lose_next_answer(monkeypatch)
         with pytest.raises(OutcomeUnknown):
             await make(world.database("n1"), world.request())
+
+
+async def test_a_merge_over_parts_does_not_do_a_step_again_whose_decision_was_sent_twice(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    documents = [orjson.dumps({"_id": id, "n": 1}) for id in "abcdef"]
+    stage = {"$merge": {"into": "report", "whenMatched": [{"$set": {"n": {"$add": ["$n", "$$new.n"]}}}]}}
+    _, output = split_output([stage], "shop")
+    assert output is not None
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 2})
+        await database.outputs.write(world.request(), output, documents, new_id=str, bytes_max=MIB)
+        lose_next_answer(monkeypatch, to=Op.DECIDE)
+        await database.outputs.write(world.request(), output, documents, new_id=str, bytes_max=MIB)
+        merged, _ = await find(database, world.request(), "shop", "report", {})
+        assert [document["n"] for document in merged] == [2] * len(documents)

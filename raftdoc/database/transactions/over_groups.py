@@ -191,6 +191,9 @@ class GroupTransactions:
         own = parts.pop(home, Part())
         work = Work(home, own, parts, results, bytes_max, key or self._own_key(), ask, answer, undecided)
         decided = await self._coordinator.commit(work, request.deadline_ns)
+        if key is None:
+            # Safety: home may have got the decision twice. Callers would take a replay for the work of another request.
+            return decided._replace(outcome=decided.outcome._replace(replayed=False))
         if claiming is None or decided.outcome.code != KEPT:
             return decided
         group, outcome = next(iter(claiming.result().items()))
