@@ -20,6 +20,7 @@ from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId
 from raftdoc.errors import NotFound, RaftdocError
+from raftdoc.ids import GroupId
 from raftdoc.query.reads.answers import Work, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_find
@@ -127,6 +128,10 @@ class CatalogStore(Protocol):
         Raises:
             Unfinished: it is.
         """
+
+    def home_of(self, database: str, /) -> GroupId | None:
+        """Return the home group of a database, as this node knows it. A later database of this name has another one."""
+        ...
 
     def database_info(self, request: Request, name: str, /) -> Awaitable[DatabaseInfo]: ...
 

@@ -26,6 +26,7 @@ from raftdoc.errors import (
     DuplicateKey,
     InvalidQuery,
     KeyReused,
+    NotFound,
     OutcomeUnknown,
     RaftdocError,
     SchemaViolation,
@@ -222,6 +223,27 @@ async def test_a_step_that_its_own_node_sends_again_is_not_taken_for_that_of_ano
     texts = [orjson.dumps({"_id": id, "n": 1}) for id in "abc"]
     await Outputs(store).write(world.request(key="k"), output, texts, new_id=lambda _: "", bytes_max=MIB)
     assert [document["n"] for document in await report(world)] == [1] * 3
+
+
+@pytest.mark.parametrize("at", [1, 2])
+async def test_a_slow_out_does_not_end_in_another_database_than_it_began_in(
+    world: World, options: dict[str, object], monkeypatch: pytest.MonkeyPatch, at: int
+) -> None:
+    """It said that it was done, but its first documents had gone with the old database."""
+    for name in ("ATOMIC_STEPS_MAX", "MERGED_AT_ONCE"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 2)
+    database, made = world.database("n1"), [{"_id": id} for id in "wxyz"]
+
+    async def create_again() -> None:
+        await database.drop_database(world.request(), "shop")
+        await database.create_database(world.request(), "shop", options)
+        await put(world, {"_id": "a"})
+
+    with pytest.raises(NotFound) as gone:
+        await write(world, {"$out": "report"}, made, key="k", store=Shaky(database, at, create_again))
+    assert gone.value.outcome == "unknown"
+    await write(world, {"$out": "report"}, made, key="k")
+    assert (await find(database, world.request(), "shop", "report", {}))[0] == made
 
 
 async def test_two_attempts_at_the_same_time_merge_once_although_they_meet_other_documents(world: World) -> None:

@@ -181,8 +181,19 @@ class Outputs:
         bytes_max: int,
     ) -> None:
         """Write the new documents before the others are deleted. To do it again does no harm, except where the pipeline
-        reads them."""
+        reads them.
+
+        Raises:
+            NotFound: the database was deleted on the way, with what was written until then.
+        """
+        home = self._store.home_of(output.database)
+
+        def check_database() -> None:
+            if self._store.home_of(output.database) != home:
+                raise NotFound("database", output.database)
+
         taken = await self._steps(progress, output, put, DuplicateKey.code, bytes_max)
+        check_database()
         await self._steps(progress, output, gone, MISSING, bytes_max)
         # An old document had the same value under a unique index.
         taken = await self._steps(progress, output, taken, DuplicateKey.code, bytes_max)
@@ -193,6 +204,7 @@ class Outputs:
         if len(steps) > ATOMIC_STEPS_MAX or byte_count > ATOMIC_BATCH_BYTES_MAX:
             await self._steps(progress, output, taken, "", bytes_max)
             steps = []
+        check_database()
         await progress.end([TransactionWrite(output.collection, item) for item in steps])
 
     async def _steps(
