@@ -117,6 +117,7 @@ class Dispatcher:
         self._guests = Guests(
             settings.http_names,
             settings.cors_origins,
+            advertised_name=settings.advertised_name,
             is_exposed=settings.is_exposed,
             is_strict=lambda: gate.is_strict,
         )

@@ -23,7 +23,9 @@ class HttpSettings:
     linger_s_max: float = limits.HTTP_LINGER_S_MAX
     idempotency_retention_ms: int = limits.IDEMPOTENCY_RETENTION_MS
     http_names: frozenset[str] = frozenset()
-    """By which clients may call a node, beside its addresses."""
+    """By which clients may call a node, beside its addresses and `advertised_name`."""
+    advertised_name: str = ""
+    """The host of the URL that the node advertises."""
     cors_origins: frozenset[str] = frozenset()
     """Of the web pages that may use the node; `*`: of all."""
     audit_file: Path | None = None

@@ -17,7 +17,7 @@ from random import SystemRandom
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from raftdoc.api.protocol.guests import UNTOLD, host_of
+from raftdoc.api.protocol.guests import host_of
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.cluster.admission import Admission, Starts
@@ -464,7 +464,8 @@ def _http_settings(settings: Settings) -> HttpSettings:
         request_timeout_ms=settings.request_timeout_ms,
         connections_max=settings.http_connections_max,
         idempotency_retention_ms=settings.idempotency_retention_ms,
-        http_names=(settings.http_names or frozenset({UNTOLD})) | {host_of(urlsplit(settings.http_advertise).netloc)},
+        http_names=settings.http_names,
+        advertised_name=host_of(urlsplit(settings.http_advertise).netloc),
         cors_origins=settings.cors_origins,
         audit_file=settings.audit_file,
         audit=settings.audit,

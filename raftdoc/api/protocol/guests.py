@@ -24,8 +24,6 @@ from raftdoc.transport.entrance import NO_USERS_YET
 log = logging.getLogger("raftdoc.api")
 
 ANY_ORIGIN: Final = "*"
-UNTOLD: Final = "?"
-"""Among the names of a node: the operator has given none, so the node knows only the one that it advertises."""
 READING: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 ALLOWED_HEADERS: Final = (
     "Accept, Authorization, Content-Digest, Content-Encoding, Content-Type, Idempotency-Key, Idempotency-Scope, "
@@ -42,14 +40,21 @@ PREFLIGHT_S: Final = 600
 
 class Guests:
     def __init__(
-        self, names: frozenset[str], origins: frozenset[str], *, is_exposed: bool, is_strict: Callable[[], bool]
+        self,
+        names: frozenset[str],
+        origins: frozenset[str],
+        *,
+        advertised_name: str,
+        is_exposed: bool,
+        is_strict: Callable[[], bool],
     ) -> None:
-        """`names`, `origins` and `is_exposed` are as in `HttpSettings`.
+        """`names`, `origins`, `advertised_name` and `is_exposed` are as in `HttpSettings`.
 
         `is_strict`: whether an unknown Host is refused. Clusters of the first release may stand behind a proxy whose
         name nobody has told them: there it is only logged.
         """
         self._names = names
+        self._advertised_name = advertised_name
         self._origins = origins
         self._is_exposed = is_exposed
         self._is_strict = is_strict
@@ -64,10 +69,10 @@ class Guests:
         if self._is_exposed and not call.channel.is_local:
             raise AccessDenied(NO_USERS_YET)
         name = host_of(call.header(b"host"))
-        if not name or name in self._names or is_address(name):
+        if not name or name == self._advertised_name or name in self._names or is_address(name):
             return
         detail = f"this node is not called {name}: if it is, add the name to the setting http_names"
-        if (self._names and UNTOLD not in self._names) or self._is_strict():
+        if self._names or self._is_strict():
             raise AccessDenied(detail)
         if not self._has_warned:
             self._has_warned = True
