@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, cast
 
 from raftdoc import errors as protocol_errors
 from raftdoc.client.errors import InvalidAnswer, Lost, RaftdocError
+from raftdoc.client.nodes import stays_here
 from raftdoc.wire.http_answers import AnswerParser
 from raftdoc.wire.http_bodies import NO_BODY, Body
 from raftdoc.wire.http_fields import Fields
@@ -115,7 +116,7 @@ class Connection(asyncio.Protocol):
         # uvloop's transports are that, but no subclass of it.
         self._transport = cast("asyncio.Transport", transport)
         here, there = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
-        self.is_near = bool(here and there) and here[0] == there[0]
+        self.is_near = bool(here and there) and stays_here(here[0], there[0])
 
     def data_received(self, data: bytes) -> None:
         waiter = self._waiter

@@ -37,6 +37,8 @@ class NodeState:
     is_absent: bool = False
     """Whether it has never answered, though it was asked, or the cluster has told of it as not alive. It may hang, or
     be out of this client's reach, so it is asked last."""
+    is_near: bool = False
+    """Whether the last connection has stayed on this machine, whatever the name of the node is."""
     takes_packed: bool = True
     """Whether it takes compressed bodies; one of release 0.1.0 refuses them."""
     in_flight: int = 0
@@ -126,6 +128,14 @@ def _is_loopback(host: str) -> bool:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
+
+
+def stays_here(source: str, destination: str) -> bool:
+    """Return whether a connection between two IP addresses stays on this machine.
+
+    Debian gives the name of a machine the address 127.0.1.1, and connections to it come from 127.0.0.1.
+    """
+    return source == destination or _is_loopback(destination)
 
 
 def parse_nodes(urls: Sequence[str]) -> list[NodeState]:

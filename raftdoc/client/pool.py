@@ -118,6 +118,7 @@ class Pool:
         connection: Connection | None = None
         try:
             connection = await self._dialler.dial(timeout_s, tls)
+            node.is_near = connection.is_near
         except TimeoutError:
             raise Unreachable(f"{node.url} did not take a connection within {timeout_s:.1f} s") from None
         except ssl.SSLError as error:

@@ -209,7 +209,7 @@ class Topology:
         if self._options.discover:
             for member in view.members:
                 # Safety: on this machine, that address may belong to another cluster with the same id.
-                if node.is_local or not member.is_local:
+                if node.is_local or node.is_near or not member.is_local:
                     self._add_member(member)
             named = {member.address for member in view.members}
             # A node that has moved, or was removed, may have left its address to others.

@@ -15,7 +15,8 @@ from raftdoc.client.blocking import Client
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.cluster_view import ClusterView
 from raftdoc.client.credentials import Credentials, credentials_of
-from raftdoc.client.nodes import parse_nodes
+from raftdoc.client.dialling import Dialler
+from raftdoc.client.nodes import parse_nodes, stays_here
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.client.topology import Topology
 from tests.client.scripted import Received, ScriptedServer, answer, echo, problem, running
@@ -145,6 +146,24 @@ async def test_only_a_node_on_this_machine_sends_the_client_to_this_machine(
     member.id = "n2"
     found._hear(found.nodes()[0], ClusterView("c", [member], {}, frozenset()))
     assert (member in found.nodes()) == is_taken
+
+
+async def test_a_node_that_is_called_by_the_name_of_this_machine_tells_of_the_others_here(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def look_up(_: Dialler) -> list[str]:
+        return ["127.0.0.1"]
+
+    monkeypatch.setattr(Dialler, "_addresses", look_up)
+    loop = asyncio.get_running_loop()
+    async with await loop.create_server(asyncio.Protocol, "127.0.0.1", 0) as server:
+        found = Topology(parse_nodes([f"http://laptop:{server.sockets[0].getsockname()[1]}"]), ClientOptions(), loop)
+        (given,), (member,) = found.nodes(), parse_nodes(["http://127.0.0.1:8102"])
+        found.pool(given).drop(await found.pool(given).acquire(5))
+    member.id = "n2"
+    found._hear(given, ClusterView("c", [member], {}, frozenset()))
+    assert member in found.nodes()
+    assert stays_here("127.0.0.1", "127.0.1.1"), "the name of a machine on Debian"
 
 
 async def test_credentials_that_were_given_for_https_go_to_no_node_without_it() -> None:
