@@ -192,7 +192,9 @@ def _reachable(http: Address, peer_advertise: str | None) -> Address:
     if not http.is_wildcard or peer_advertise is None:
         return http
     peer = setting_values.address(peer_advertise)
-    return http if peer.is_loopback or peer.is_wildcard else Address(peer.host, http.port)
+    # A node on 0.0.0.0 does not listen for IPv6, nor one on [::] for IPv4.
+    is_other_family = ":" in peer.host if http.host == "0.0.0.0" else peer.host.replace(".", "").isdecimal()
+    return http if peer.is_loopback or peer.is_wildcard or is_other_family else Address(peer.host, http.port)
 
 
 def _contradictions(values: Mapping[str, Any]) -> list[str]:
