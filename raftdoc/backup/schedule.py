@@ -42,6 +42,10 @@ class Status(NamedTuple):
     """When a restore was tried last."""
     fault: str | None = None
     """Why something failed the last time."""
+    verified_name: str | None = None
+    """The last backup that was verified. A place without it has other files, which nobody has verified."""
+    is_encrypted: bool | None = None
+    """Whether a node with a key has had the schedule. From then on, no node writes its backups without one."""
 
 
 def check_place(place: str, folder: PurePath | None) -> None:

@@ -74,6 +74,7 @@ async def _keep(task: dict[str, Any], news: News) -> None:
     except (OSError, InvalidRequest) as error:
         _tell(status._replace(fault=str(error)))
         return
+    status = status._replace(is_encrypted=key_file is not None)
     options = ClientOptions(tls_ca=tls_ca, credentials=credentials_of(token=task["token"]))
     async with AsyncClient(task["urls"], options) as client:
         archive = Archive(place, task["database"])

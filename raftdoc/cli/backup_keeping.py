@@ -11,7 +11,7 @@ from typing import Any, Final
 from raftdoc.backup.access import store_access
 from raftdoc.backup.archive import Archive
 from raftdoc.backup.chains import Chain, newest
-from raftdoc.backup.manifest import ArchiveFault, Manifest, Unread
+from raftdoc.backup.manifest import MANIFEST, ArchiveFault, Manifest, Unread
 from raftdoc.backup.schedule import Schedule, Status
 from raftdoc.backup.tidying import merge, mergeable, prune
 from raftdoc.backup.verify import verify
@@ -111,6 +111,10 @@ class Keeping:
                 self._is_in_doubt = False
                 chain, listing = await asyncio.to_thread(self._archive.to_go_on)
                 self._is_overtaken = chain is not None and listing.lost_behind(chain) is not None
+                verified = self._status.verified_name
+                # The last writer may have had a folder of its own. Without a chain there is nothing to verify yet.
+                if chain and verified and f"{self._archive.database}/{verified}/{MANIFEST}" not in listing.files:
+                    self._note(verified_until_ms=None, verified_ms=None, verified_name=None)
             self._chain = await self._go_on(chain)
         except RaftdocError as error:
             if error.code not in NEW_BASE:
@@ -128,7 +132,7 @@ class Keeping:
         if chain is None:
             chain = Chain((await self._take_all(),))
             # What was verified before is gone.
-            self._note(until_ms=chain.until_ms, verified_until_ms=None, verified_ms=None)
+            self._note(until_ms=chain.until_ms, verified_until_ms=None, verified_ms=None, verified_name=None)
             return chain
         is_written = self._next is not None and self._next.done()
         if is_written and chain.backups[0].name == self._damaged:
@@ -224,7 +228,7 @@ class Keeping:
                 self._damaged = chain.backups[0].name
             raise
         self._damaged = None
-        self._note(verified_until_ms=chain.until_ms, verified_ms=started_ms)
+        self._note(verified_until_ms=chain.until_ms, verified_ms=started_ms, verified_name=chain.backups[-1].name)
         await asyncio.to_thread(prune, self._archive, listing, started_ms, self._schedule.keep_ms)
         if listing.faults:
             raise ArchiveFault(listing.faults[0])

@@ -130,6 +130,12 @@ class ScheduledBackups:
         settings = self._settings
         try:
             check_place(schedule.place, settings.backup_folder)
+            if settings.backup_key_file is None and self._known(schedule).is_encrypted:
+                # Safety: the files do not tell this to a node that has a folder of its own, or finds the place empty.
+                raise InvalidRequest(
+                    "the backups are encrypted, and this node has no key: set backup_key_file. For backups without "
+                    "encryption, schedule them to another place"
+                )
             environment = environment_for_backups(settings.backup_credentials, settings.data)
             code = await write_backups(self._task(schedule), environment, notes.take, self._news)
             log.warning("the process that writes backups has ended database=%s code=%s", schedule.database, code)

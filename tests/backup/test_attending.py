@@ -5,11 +5,14 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from raftdoc.backup.schedule import Status
+from raftdoc.backup.sealed import make_key
 from raftdoc.cli import backup_attending
+from raftdoc.cli.backup_keeping import Keeping
 from raftdoc.program import own_command
 
 
@@ -28,3 +31,20 @@ def test_a_status_that_no_node_reads_any_more_is_no_fault(monkeypatch: pytest.Mo
         monkeypatch.setattr(sys, "stdout", pipe)
         backup_attending._tell(Status())
         pipe.flush()
+
+
+async def test_the_cluster_learns_that_backups_are_encrypted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    told: list[Status] = []
+
+    async def run(keeping: Keeping) -> None:
+        keeping._note(until_ms=1)
+
+    monkeypatch.setattr(Keeping, "run", run)
+    monkeypatch.setattr(backup_attending, "_tell", told.append)
+    make_key(tmp_path / "key")
+    task = {"database": "shop", "place": str(tmp_path), "schedule": {}, "status": {}, "tls_ca": None, "token": "rdt_x"}
+    for key_file in (None, str(tmp_path / "key")):
+        await backup_attending._keep(
+            {**task, "urls": ["http://127.0.0.1:9"], "key_file": key_file}, backup_attending.News()
+        )
+    assert [status.is_encrypted for status in told] == [False, True]

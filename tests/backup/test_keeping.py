@@ -222,3 +222,19 @@ async def test_users_that_the_place_has_lost_are_written_again_after_a_verificat
     await keeping._verify()
     await keeping._store_access()
     assert access_at(archive.target, None)[0]["users"] == access["users"]
+
+
+@pytest.mark.parametrize(("next_folder", "verified_ms"), [("n1", REST + 1), ("n2", None)])
+async def test_what_was_verified_in_the_folder_of_another_node_does_not_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, next_folder: str, verified_ms: int | None
+) -> None:
+    archives = {}
+    for begun_ms, name in enumerate(("n1", "n2"), 1):
+        (tmp_path / name).mkdir()
+        archives[name] = SmallArchive(Folder(tmp_path / name))
+        archives[name].add(0, REST, begun_ms=begun_ms)
+    first = _keeping_at_rest(archives["n1"], monkeypatch)
+    await first._verify()
+    second = Keeping(cast(AsyncClient, None), archives[next_folder], Schedule(), first._status)
+    await second._write()
+    assert second._status.verified_ms == verified_ms

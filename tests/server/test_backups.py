@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from raftdoc.backup.schedule import Status
 from raftdoc.database.chores import Chores
 from raftdoc.server import backups
 from raftdoc.server.backups import ScheduledBackups
@@ -64,3 +65,38 @@ async def test_no_schedule_begins_before_the_catalog_is_current(monkeypatch: pyt
         assert begun == expected
     assert running.cancel()
     await asyncio.wait([running])
+
+
+async def _run_once(
+    monkeypatch: pytest.MonkeyPatch, status_json: bytes, **values: str
+) -> tuple[list[dict[str, Any]], list[Status]]:
+    """Return the tasks that a node gives to processes, and what it notes itself."""
+    schedule = BackupSchedule("shop", "s3://bucket/b", b"{}", 0, status_json)
+    node: Any = SimpleNamespace(
+        catalog=SimpleNamespace(backups={"shop": schedule}), nodes=dict, access=SimpleNamespace(prove=str)
+    )
+    tasks: list[dict[str, Any]] = []
+    noted: list[Status] = []
+
+    async def write(task: dict[str, Any], *_: object) -> int:
+        tasks.append(task)
+        return 0
+
+    async def take(status: Status) -> None:
+        noted.append(status)
+
+    monkeypatch.setattr(backups, "write_backups", write)
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d", **values})
+    scheduled = ScheduledBackups(settings, node, node, Registry(), Chores(lambda: 0, Registry(), pytest.fail))
+    notes: Any = SimpleNamespace(take=take)
+    await scheduled._run_process(schedule, notes)
+    return tasks, noted
+
+
+async def test_a_node_without_a_key_does_not_go_on_with_encrypted_backups(monkeypatch: pytest.MonkeyPatch) -> None:
+    tasks, (status,) = await _run_once(monkeypatch, b'{"is_encrypted": true}')
+    assert not tasks
+    assert "set backup_key_file" in (status.fault or "")
+    assert status.is_encrypted, "the next attempt is refused as well"
+    assert (await _run_once(monkeypatch, b'{"is_encrypted": true}', backup_key_file="key"))[0]
+    assert (await _run_once(monkeypatch, b"{}"))[0]
