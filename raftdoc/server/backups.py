@@ -152,7 +152,7 @@ class ScheduledBackups:
             "place": schedule.place,
             "schedule": orjson.loads(schedule.settings_json),
             "status": self._known(schedule)._asdict(),
-            "urls": [settings.http_advertise, *others],
+            "urls": [_own_url(settings), *others],
             "token": self._database.access.prove(PROOF_MS),
             "tls_ca": None if settings.tls_ca is None else str(settings.tls_ca),
             "key_file": None if settings.backup_key_file is None else str(settings.backup_key_file),
@@ -202,6 +202,14 @@ class _Notes:
         except (*NOT_NOW, NotFound) as error:
             # The next status says it as well.
             log.debug("a status of backups was not noted database=%s reason=%s", self._schedule.database, error)
+
+
+def _own_url(settings: Settings) -> str:
+    """Return where a process of this machine reaches the node. What it advertises may be a port outside a container."""
+    # With TLS, the name has to fit the certificate.
+    if settings.tls_cert is not None or not settings.http.is_wildcard:
+        return settings.http_advertise
+    return f"http://{'[::1]' if settings.http.host == '::' else '127.0.0.1'}:{settings.http.port}"
 
 
 def _status_of(schedule: BackupSchedule) -> Status:

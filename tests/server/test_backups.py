@@ -100,3 +100,8 @@ async def test_a_node_without_a_key_does_not_go_on_with_encrypted_backups(monkey
     assert status.is_encrypted, "the next attempt is refused as well"
     assert (await _run_once(monkeypatch, b'{"is_encrypted": true}', backup_key_file="key"))[0]
     assert (await _run_once(monkeypatch, b"{}"))[0]
+
+
+async def test_backups_reach_their_node_whatever_port_its_container_publishes(monkeypatch: pytest.MonkeyPatch) -> None:
+    (task,), _ = await _run_once(monkeypatch, b"{}", http="0.0.0.0:8101", http_advertise="http://h:9101", insecure="1")
+    assert task["urls"] == ["http://127.0.0.1:8101"]
