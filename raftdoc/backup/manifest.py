@@ -168,7 +168,7 @@ def parse_checked(name: str, data: bytes) -> dict[str, Any]:
         ArchiveFault: it is damaged or encrypted, or a later release has written it.
     """
     if data.startswith(SEALED):
-        raise Locked(f"{name} is encrypted: give its key with --key-file")
+        raise Locked(f"{name} is encrypted: give its key with --key-file, or to a node with backup_key_file")
     try:
         members: dict[str, Any] = orjson.loads(data)
         checksum, form = members.pop("checksum"), members["format"]
