@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import http.client
 import json
+import socket
 import ssl
 import urllib.error
 import urllib.request
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import IO, Any, NamedTuple
 
 from raftdoc.client.answers import ABOUT_THE_CALLER, PROBLEM_JSON
 from raftdoc.client.credentials import warn_of_listeners
-from raftdoc.client.errors import error_of_problem
-from raftdoc.client.nodes import parse_nodes
+from raftdoc.client.errors import InvalidUse, RaftdocError, error_of_problem
+from raftdoc.client.nodes import parse_node, parse_nodes, stays_here
 from raftdoc.client.options import ClientOptions
 from raftdoc.client.trust import Trust, untrusted
 
@@ -180,6 +182,17 @@ class Control:
         assert failure is not None, "parse_nodes takes no empty list"
         raise failure
 
+    def reaches(self, cluster: dict[str, Any], url: str) -> bool:
+        """Return whether an advertised URL leads to this cluster. Behind a tunnel, it leads nowhere, or to another."""
+        if url in self.urls:
+            return True
+        if url not in member_urls(cluster, self.urls):
+            return False
+        try:
+            return bool(self.call("GET", f"{url}/v1/cluster").json()["cluster_id"] == cluster["cluster_id"])
+        except (NodeUnreachable, RaftdocError, ValueError, KeyError, TypeError):
+            return False
+
     def first_answer(self, path: str) -> Answer:
         """Return the 200 answer of the first node that gives one to `GET path`.
 
@@ -199,6 +212,37 @@ class Control:
                 failure = NodeFailed(url + path, answer)
         assert failure is not None, "parse_nodes takes no empty list"
         raise failure
+
+
+def member_urls(cluster: dict[str, Any], asked: Sequence[str]) -> list[str]:
+    """Return the URLs of the nodes, from the body of `GET /v1/cluster` and the URLs at which it was asked for.
+
+    0.0.0.0 and loopback addresses are left out if the cluster is on another machine: here they belong to others.
+    """
+    urls = [str(member["http"]).rstrip("/") for member in cluster.get("members", [])]
+    far = [url for url in urls if not is_local(url)]
+    return urls if far == urls or any(map(_is_near, asked)) else far
+
+
+def is_local(url: str) -> bool:
+    """Return whether a URL leads every caller to the caller's own machine."""
+    try:
+        return parse_node(url).is_local
+    except InvalidUse:
+        return False
+
+
+def _is_near(url: str) -> bool:
+    """Return whether the host of a URL is this machine."""
+    try:
+        for family, kind, _, _, address in socket.getaddrinfo(*parse_node(url).address, type=socket.SOCK_DGRAM):
+            # This sends nothing: the system only chooses the way.
+            with suppress(OSError), socket.socket(family, kind) as way:
+                way.connect(address)
+                return stays_here(way.getsockname()[0], way.getpeername()[0])
+    except (OSError, UnicodeError):
+        pass
+    return False
 
 
 def leader_url(cluster: dict[str, Any], database: str) -> str | None:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 import uvloop
 
 from raftdoc.client import exposition
-from raftdoc.client.control import Answer, Control, NodeUnreachable, leader_urls
+from raftdoc.client.control import Answer, Control, NodeUnreachable, leader_urls, member_urls
 from raftdoc.client.errors import AccessDenied
 from raftdoc.client.exposition import Metrics
 from raftdoc.client.load_plan import LoadPlan, LoadReport, NodeReport, Progress, ScanReport
@@ -146,13 +146,16 @@ def _find_leaders(plan: LoadPlan, part_count: int, control: Control) -> tuple[li
     deadline = time.monotonic() + LEADER_TIMEOUT_S
     while True:
         cluster = control.first_answer("/v1/cluster").json()
-        nodes = [str(member["http"]).rstrip("/") for member in cluster.get("members", [])] or list(plan.urls)
+        nodes = member_urls(cluster, plan.urls) or list(plan.urls)
         leaders = leader_urls(cluster, plan.database)
-        if len(leaders) == part_count:
+        far = next((url for url in dict.fromkeys(leaders) if not control.reaches(cluster, url)), None)
+        if len(leaders) == part_count and far is None:
             return nodes, leaders
         if plan.any_node:
-            return nodes, [plan.urls[0]]
+            return nodes if far is None else list(plan.urls), [plan.urls[0]]
         if time.monotonic() > deadline:
+            if far is not None:
+                raise LoadFailed(f"this machine does not reach the leader at {far}: --any-node uses only --url")
             raise LoadFailed(f"database {plan.database!r} has had no leader for {LEADER_TIMEOUT_S:.0f} s")
         time.sleep(LEADER_POLL_S)
 

@@ -280,6 +280,8 @@ def _find_leader(control: Control, database: str) -> tuple[str, str]:
         url = leader_url(cluster, database)
         others = [name for name in _others(database) if url and leader_url(cluster, name) == url]
         if url and others:
+            if not control.reaches(cluster, url):
+                raise NeighboursFailed(f"this machine does not reach the leader at {url}")
             return url, others[0]
         time.sleep(READY_POLL_S)
     raise NeighboursFailed(f"no node leads {database!r} and one of {OTHERS_MAX} other databases")

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from contextlib import closing
+from dataclasses import replace
 
+import pytest
 import uvloop
 
 from raftdoc.cli.bench import part_of_key
-from raftdoc.client.control import Control
+from raftdoc.client import load
+from raftdoc.client.control import Answer, Control, NodeUnreachable
 from raftdoc.client.load import run_load
 from raftdoc.client.load_plan import LoadPlan, LoadReport, Progress
 from raftdoc.client.load_run import CANNOT_CONNECT, CONNECTION_LOST, LoadRun
@@ -147,3 +151,25 @@ def test_parts_are_loaded_at_their_leaders_and_watched(raftdoc_cluster: LocalClu
     assert {sample.node for sample in samples} == {"n1", "n2", "n3"}
     # Three parts, their home and the catalog, beside what other tests have left.
     assert min(sample.replicas for sample in samples if sample.second > 1) >= 4
+
+
+@pytest.mark.parametrize("there", [None, "another"])
+def test_a_load_through_a_tunnel_goes_to_no_address_that_its_cluster_does_not_have_here(
+    monkeypatch: pytest.MonkeyPatch, there: str | None
+) -> None:
+    tunnel, leader = "http://127.0.0.1:9", "http://127.0.0.1:8101"
+    view = {"members": [{"id": "n1", "http": leader}], "groups": [{"database": "bench", "leader": "n1"}]}
+
+    def call(_: Control, method: str, url: str, **more: object) -> Answer:
+        cluster_id = "far" if url.startswith(f"{tunnel}/") else there
+        if cluster_id is None:
+            raise NodeUnreachable(url, "refused")
+        return Answer(200, {}, json.dumps({**view, "cluster_id": cluster_id}).encode())
+
+    monkeypatch.setattr(Control, "call", call)
+    monkeypatch.setattr(load, "LEADER_TIMEOUT_S", -1)
+    plan = LoadPlan(urls=(tunnel,), workload="get", database="bench")
+    control = Control(plan.urls, plan.options)
+    assert load._find_leaders(replace(plan, any_node=True), 1, control) == ([tunnel], [tunnel])
+    with pytest.raises(load.LoadFailed, match="--any-node"):
+        load._find_leaders(plan, 1, control)
