@@ -76,9 +76,22 @@ async def _log_in(urls: tuple[str, ...], options: ClientOptions, name: str, pass
 
     async with AsyncClient(urls, options, user=name, password=password) as client:
         session = await _session(client)
-        members = (await client.cluster())["members"]
-    nodes = {str(member["http"]).rstrip("/") for member in members} | set(urls[1:])
+        cluster = await client.cluster()
+    nodes = {*_nodes_of(cluster, urls), *urls[1:]}
     return Login(urls[0], session["session"], name, tuple(sorted(nodes - {urls[0]}))), session["expires_ms"]
+
+
+def _nodes_of(cluster: dict[str, Any], urls: tuple[str, ...]) -> list[str]:
+    """Return the advertised URLs for which the login is meant. Those of this machine may belong to another cluster."""
+    from urllib.parse import urlsplit
+
+    from raftdoc.client.control import is_local, member_urls
+
+    nodes = member_urls(cluster, urls)
+    ports = {urlsplit(url).port for url in urls}
+    # A tunnel begins on this machine too, but at a port that no node has.
+    is_direct = any(urlsplit(url).port in ports for url in nodes if is_local(url))
+    return [url for url in nodes if is_direct or not is_local(url)]
 
 
 async def _session(client: AsyncClient) -> dict[str, Any]:

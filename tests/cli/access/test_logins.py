@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from raftdoc.cli.access.login import _nodes_of
 from raftdoc.cli.access.logins import Login, read_logins, write_logins
 from raftdoc.cli.commands import CannotRun
+from raftdoc.client import control
 
 SHOP = Login("http://127.0.0.1:8101", "rds_x", "ada", ("http://127.0.0.1:8102",))
 BANK = Login("https://bank:8101", "rdt_y")
@@ -44,3 +46,15 @@ def test_a_file_that_holds_no_logins_is_refused_with_its_name(tmp_path: Path, te
     file.write_text(text)
     with pytest.raises(CannotRun, match=str(file)):
         read_logins(file)
+
+
+@pytest.mark.parametrize(
+    ("url", "is_kept"), [("http://localhost:8101", True), ("http://localhost:9000", False), ("http://db1:8101", False)]
+)
+def test_a_login_to_another_machine_is_not_for_the_ports_of_this_one(
+    monkeypatch: pytest.MonkeyPatch, url: str, *, is_kept: bool
+) -> None:
+    monkeypatch.setattr(control, "_is_near", control.is_local)
+    local, far = ["http://127.0.0.1:8101", "http://0.0.0.0:8102"], ["http://db3:8101"]
+    cluster = {"members": [{"http": each} for each in local + far]}
+    assert _nodes_of(cluster, (url,)) == (local + far if is_kept else far)
