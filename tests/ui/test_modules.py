@@ -484,6 +484,23 @@ def test_a_new_token_is_shown_if_the_list_cannot_be_read(run: Any) -> None:
     assert act(run, "pages/operations/tokens.js", script, answers) == "rdt_1"
 
 
+def test_a_page_without_tls_says_how_to_copy_a_token(run: Any) -> None:
+    script = """const store = await import("/ui/core/store.js"), { me } = store.get();
+        store.set({me: {locked: true}});
+        await m.open(view, signal);
+        store.set({me});
+        press("Create a token");
+        find("input").value = "web";
+        await agree();
+        const copy = await until(() => find(".copied + .buttons button"));
+        Object.defineProperty(navigator, "clipboard", {value: undefined, configurable: true});
+        copy.click();
+        delete navigator.clipboard;
+        return await noted();"""
+    answers = {"GET /v1/tokens": {"tokens": []}, "PUT /v1/tokens/web": {"name": "web", "token": "rdt_1"}}
+    assert act(run, "pages/operations/tokens.js", script, answers) == "Press Ctrl+C to copy it."
+
+
 def test_the_deletion_of_a_token_names_the_nodes_that_do_not_know_it(run: Any) -> None:
     token = {"name": "web", "user": "ada", "roles": None, "expires_ms": None}
     answers = {"GET /v1/tokens": {"tokens": [token]}, "DELETE /v1/tokens/web": {"pending": ["n3"]}}

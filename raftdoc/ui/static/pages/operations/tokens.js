@@ -95,7 +95,13 @@ function showToken({ name, token }) {
   const text = h("input", { class: "copied", readonly: true, value: token, "aria-label": `The token ${name}` });
   const copy = async () => {
     text.select();
-    await navigator.clipboard.writeText(token).then(() => note("Copied."), () => note("Press Ctrl+C to copy it."));
+    try {
+      await navigator.clipboard.writeText(token);
+      note("Copied.");
+    } catch {
+      // Browsers give pages without TLS no clipboard.
+      note("Press Ctrl+C to copy it.");
+    }
   };
   openDialog(`The token ${name}`, h("div", { class: "prose" }, h("p", null, "This is the only time that it is shown. Programs send it as ", h("code", null, "Authorization: Bearer"), "."), text, h("div", { class: "buttons" }, h("button", { type: "button", class: "main", onclick: copy }, "Copy"))));
   text.select();
