@@ -229,6 +229,20 @@ def test_patterns_mean_what_they_mean_in_ecma_262(pattern: str, matching: list[s
     assert [text for text in matching + others if compiled.matches(text)] == matching
 
 
+@pytest.mark.parametrize("digit", ["\N{ARABIC-INDIC DIGIT THREE}", "\U00011f53"])
+def test_a_pattern_has_only_the_digits_of_ascii(digit: str) -> None:
+    """Each Python knows more digits, and every replica compiles the pattern: the second came with Python 3.12."""
+    with pytest.raises(RaftdocError, match="begins no repeat"):
+        compile_rule_pattern(f"a{{{digit}}}", "")
+    assert compile_rule_pattern(rf"^\0{digit}\t{digit}$", "").matches(f"\0{digit}\t{digit}")
+
+
+def test_a_digit_may_follow_every_control_character_but_the_null() -> None:
+    assert compile_rule_pattern(r"^\t1[\r\n0-9]$", "").matches("\t15")
+    with pytest.raises(RaftdocError, match="there is no"):
+        compile_rule_pattern(r"\01", "")
+
+
 @given(st.text(alphabet=r"ab(){}[]\^$.*+?|-,0129:=!<dwsbupx", max_size=12))
 def test_any_pattern_is_taken_or_refused(pattern: str) -> None:
     try:

@@ -50,7 +50,8 @@ _ANY: Final = r"[^\n\r\x{2028}\x{2029}]"
 _CONTROLS: Final = {"t": 0x09, "n": 0x0A, "v": 0x0B, "f": 0x0C, "r": 0x0D, "0": 0x00}
 _SYNTAX: Final = frozenset(r"^$\.*+?()[]{}|/-")
 _CODE: Final = re.compile(r"\\(?:x([0-9a-fA-F]{2})|u([0-9a-fA-F]{4})|u\{([0-9a-fA-F]{1,6})\})")
-_QUANTIFIER: Final = re.compile(r"(?:[*+?]|\{(\d{1,4})(,(\d{1,4})?)?\})\??")
+_QUANTIFIER: Final = re.compile(r"(?:[*+?]|\{(\d{1,4})(,(\d{1,4})?)?\})\??", re.ASCII)
+_OCTAL: Final = re.compile(r"\\0[0-9]")
 _GROUP: Final = re.compile(r"\((?:\?(?::|<[A-Za-z_]\w*>))?", re.ASCII)
 
 
@@ -159,7 +160,7 @@ class _Translation:
             if 0xD800 <= code <= 0xDFFF or code > _LAST:
                 raise self._fault(f"{coded[0]} is no character")
             return code, len(coded[0])
-        if char in _CONTROLS and not source[place + 2 : place + 3].isdigit():
+        if char in _CONTROLS and not _OCTAL.match(source, place):
             return _CONTROLS[char], 2
         if char in _SYNTAX and char:
             return ord(char), 2
