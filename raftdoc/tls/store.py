@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import stat
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -145,6 +147,11 @@ def _replace(file: Path, text: bytes, mode: int) -> None:
     new.unlink(missing_ok=True)
     descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with open(descriptor, "wb") as stream:
+        # Where nodes have a user of their own, root replaces their files, and that user has to read the new ones.
+        with suppress(OSError):
+            old = file.stat()
+            os.fchown(descriptor, old.st_uid, old.st_gid)
+            os.fchmod(descriptor, old.st_mode & (mode | stat.S_IRGRP))
         stream.write(text)
         stream.flush()
         os.fsync(descriptor)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import stat
 import time
 from collections.abc import Callable
@@ -60,6 +61,23 @@ def test_a_certificate_is_replaced_when_told_so_and_keeps_its_hosts(issued: Path
     assert (issued / "n1.crt").read_bytes() != old
     assert hosts(issued / "n1.crt") == ("n1", "db1.example.com", "localhost", "127.0.0.1", "::1")
     assert cert("show")[0] == 0
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can work on the files of another user")
+@pytest.mark.parametrize(("owner", "before", "after"), [(12345, 0o400, 0o400), (0, 0o640, 0o640), (0, 0o604, 0o600)])
+def test_the_user_of_a_node_can_read_a_key_that_root_has_replaced(
+    issued: Path, cert: Cert, owner: int, before: int, after: int
+) -> None:
+    os.chown(issued / "n1.key", owner, 12345)
+    (issued / "n1.key").chmod(before)
+    mask = os.umask(0o077)
+    try:
+        assert cert("issue", "--node", "n1", "--replace")[0] == 0
+    finally:
+        os.umask(mask)
+    key = (issued / "n1.key").stat()
+    assert (key.st_uid, key.st_gid, stat.S_IMODE(key.st_mode)) == (owner, 12345, after)
+    assert stat.S_IMODE((issued / "n1.crt").stat().st_mode) == 0o644
 
 
 def test_without_a_ca_there_is_a_way_to_one(cert: Cert, tmp_path: Path) -> None:
