@@ -83,8 +83,9 @@ class Folder:
     def _write(self, path: Path, name: str, data: bytes) -> None:
         for folder in (path.parent.parent, path.parent):
             # Never the target itself: a share that is not mounted must not become a folder of this machine.
-            if folder != self.path:
+            if folder != self.path and not folder.is_dir():
                 folder.mkdir(exist_ok=True)
+                _give_to_owner(folder)
         other = self._named_alike(name)
         if other is not None:
             raise FileExistsError(
@@ -93,6 +94,7 @@ class Folder:
         part = path.with_name(path.name + PART)
         try:
             with part.open("wb") as file:
+                _give_to_owner(part)
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())
@@ -128,6 +130,18 @@ class Folder:
         with suppress(OSError):
             # It is not empty, or somebody else has just deleted it.
             path.parent.rmdir()
+
+
+def _give_to_owner(path: Path) -> None:
+    """Give what root has made to the owner of its folder: a node could not go on with its backups there."""
+    if os.geteuid() != 0:
+        return
+    # Some shares change no owner.
+    with suppress(OSError):
+        owner = path.parent.stat()
+        if owner.st_uid != 0:
+            # Safety: that user may have put a link here to a file that is not his.
+            os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
 def _pass_over_missing(error: OSError) -> None:

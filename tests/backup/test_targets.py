@@ -48,6 +48,25 @@ class Place(Folder):
         super().write(name, data)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can work on the files of another user")
+def test_a_backup_by_root_belongs_to_the_owner_of_the_folder(tmp_path: Path) -> None:
+    """The schedule of a node has to read it, to write beside it, and to delete it."""
+    os.chown(tmp_path, 12345, 54321)
+    Folder(tmp_path).write("shop/first/000001.ndjson.zst", b"x")
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in tmp_path.rglob("*")} == {(12345, 54321)}
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+def test_root_writes_a_backup_to_a_share_that_changes_no_owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise PermissionError
+
+    os.chown(tmp_path, 12345, 54321)
+    monkeypatch.setattr(os, "chown", refuse)
+    Folder(tmp_path).write("shop/first/manifest.json", b"x")
+    assert Folder(tmp_path).read("shop/first/manifest.json") == b"x"
+
+
 def test_a_file_and_a_key_are_durable_with_the_names_of_all_new_folders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
