@@ -321,7 +321,7 @@ class DataDirectory:
         if os.geteuid() != 0:
             return
         owner = (self.path / "identity.json").stat()
-        for pattern in ("*.json", "log/*.log", "log/spare-*"):
+        for pattern in ("lock", "*.json", "log/*.log", "log/spare-*"):
             for file in self.path.glob(pattern):
                 # Safety: that user may have put a link here to a file that is not his.
                 os.chown(file, owner.st_uid, owner.st_gid, follow_symlinks=False)

@@ -145,8 +145,12 @@ def test_a_recovery_that_a_full_disk_stopped_is_done_when_it_is_run_again(
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can work on the files of another user")
-def test_a_recovery_by_root_leaves_every_file_to_the_user_of_the_node(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_lock", [True, False])
+def test_a_recovery_by_root_leaves_every_file_to_the_user_of_the_node(tmp_path: Path, has_lock: bool) -> None:
     make(tmp_path, NodeId("n1"), term=7, last=5)
+    if not has_lock:
+        # An operator takes it for a stale one, or leaves it out of a copy.
+        (tmp_path / "lock").unlink()
     for path in (tmp_path, *tmp_path.rglob("*")):
         os.chown(path, 12345, 12345)
     rewrite(tmp_path, [GroupPlan(CATALOG_GROUP, None, LOST.voters, tuple(SURVIVORS), True)])
