@@ -180,8 +180,9 @@ class DataDirectory:
 
         Raises:
             StateCorrupt: the record is damaged.
+            DiskFailed: it cannot be read.
         """
-        record = read_record(self.path / "known_stores.json")
+        record = _read_at_start(self.path / "known_stores.json")
         return {} if record is None else {NodeId(node): StoreId(store) for node, store in record.items()}
 
     def save_known_stores(self, stores: Mapping[NodeId, StoreId]) -> None:
@@ -199,10 +200,10 @@ class DataDirectory:
             WrongStore: the cluster has refused this directory as an old copy, or log/ is an old copy.
             LogCorrupt: the log lacks its newest segments, or all.
             StateCorrupt: the record is damaged.
-            DiskFailed: it cannot be written.
+            DiskFailed: it cannot be read or written.
         """
         path = self.path / "start.json"
-        record = read_record(path)
+        record = _read_at_start(path)
         if record is None:
             # Nodes of 0.1.0 did not note their log: what the engine has on disk came from one.
             record = {"start": 0, "log_segment": int(any(self.state_path.glob("*.sst")))}
@@ -302,8 +303,9 @@ class DataDirectory:
 
         Raises:
             StateCorrupt: the record is damaged.
+            DiskFailed: it cannot be read.
         """
-        record = read_record(self.path / "known_starts.json")
+        record = _read_at_start(self.path / "known_starts.json")
         return {} if record is None else {NodeId(node): BootId(start) for node, start in record.items()}
 
     def save_known_starts(self, starts: Mapping[NodeId, BootId]) -> None:
@@ -376,6 +378,13 @@ def read_record(path: Path) -> dict[str, Any] | None:
     if not isinstance(record, dict):
         raise StateCorrupt(f"{path} is damaged: it holds no JSON object; replace this node")
     return record
+
+
+def _read_at_start(path: Path) -> dict[str, Any] | None:
+    try:
+        return read_record(path)
+    except OSError as error:
+        raise DiskFailed(f"the data directory {path.parent} cannot be used: {error}") from error
 
 
 def write_record(path: Path, record: Mapping[str, Any]) -> None:

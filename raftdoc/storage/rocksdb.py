@@ -112,7 +112,7 @@ class _Translated:
             return EngineBusy(text)
         if "No space left" in text:
             return DiskFull(f"the state in {self._directory} cannot be written: {text}")
-        is_of_disk = text.startswith("IO error") or OS_ERROR.search(text)
+        is_of_disk = "IO error" in text or OS_ERROR.search(text)
         if is_of_disk and "No such file" not in text:
             return DiskFailed(f"the state in {self._directory}: {text}")
         return StateCorrupt(

@@ -408,3 +408,19 @@ def test_directory_that_cannot_be_used_is_named_with_the_reason(tmp_path: Path) 
         open_directory(tmp_path / "file" / "n1")
     with pytest.raises(DiskFailed, match="must be UTF-8"):
         open_directory(Path(os.fsdecode(os.fsencode(tmp_path) + b"/\xff")))
+
+
+@pytest.mark.parametrize("name", ["start.json", "known_stores.json", "known_starts.json"])
+def test_a_record_that_cannot_be_read_is_a_fault_of_the_disk(tmp_path: Path, name: str) -> None:
+    """Such as one that root has written. But root reads every file, so here it is a directory."""
+
+    def start() -> None:
+        directory.known_stores()
+        directory.known_starts()
+        directory.begin_start(0)
+
+    directory = open_directory(tmp_path)
+    (tmp_path / name).mkdir()
+    with pytest.raises(DiskFailed, match=name):
+        start()
+    directory.close()

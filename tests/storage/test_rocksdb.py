@@ -18,7 +18,7 @@ import pytest
 from raftdoc.errors import DiskFailed, DiskFull, StateCorrupt
 from raftdoc.limits import KIB, MIB
 from raftdoc.storage.engine import EngineBusy
-from raftdoc.storage.rocksdb import BLOCK_BYTES, RocksEngine
+from raftdoc.storage.rocksdb import BLOCK_BYTES, RocksEngine, _Translated
 
 from .engines import small_rocks
 
@@ -231,6 +231,15 @@ def test_a_file_that_the_binding_cannot_open_is_a_failure_of_the_disk(tmp_path: 
     (tmp_path / "rocksdict-config.json").mkdir()
     with pytest.raises(DiskFailed, match=f"the state in {tmp_path}"):
         small_rocks(tmp_path)
+
+
+def test_a_state_whose_current_file_cannot_be_opened_is_not_called_damaged(tmp_path: Path) -> None:
+    # RocksDB says this about a file of another user. Root could open that.
+    text = (
+        "Invalid argument: Found options incompatible with filesystem: IO error: While open a file for random read: "
+        "state/CURRENT: Permission denied"
+    )
+    assert isinstance(_Translated(tmp_path).translate(text), DiskFailed)
 
 
 def test_a_stalled_engine_refuses_at_once_and_nothing_is_written(tmp_path: Path) -> None:
