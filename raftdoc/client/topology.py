@@ -123,8 +123,8 @@ class Topology:
 
     def _holds_for_all(self, error: RaftdocError) -> bool:
         """Return whether the other nodes would refuse this caller too."""
-        if error.status == http.HTTPStatus.FORBIDDEN:
-            # Until a cluster has users, each node answers only its own machine. The first user is created there.
+        if error.status in (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN):
+            # One node may have another secret. And until a cluster has users, each node answers only its own machine.
             return not any(node.is_checked for node in self._nodes)
         return error.status in ABOUT_THE_CALLER
 

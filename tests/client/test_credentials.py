@@ -98,6 +98,16 @@ async def test_a_cluster_without_users_is_used_through_the_node_of_this_machine(
     assert len(here.received) == 4
 
 
+async def test_a_node_with_another_secret_keeps_nobody_from_the_others() -> None:
+    """The process that writes backups proves itself with the secret of the cluster."""
+    here = ScriptedServer(echo)
+    there = ScriptedServer(echo, node="n2", refuse=lambda _: problem(401, "login_required"))
+    async with running(here, there) as urls, AsyncClient(urls) as client:
+        for _ in range(4):
+            await get(client)
+    assert len(here.received) == 4
+
+
 def test_a_login_that_is_slowed_down_is_tried_again_when_the_node_says() -> None:
     class Slowing(Cluster):
         refusals = 1
