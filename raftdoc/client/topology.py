@@ -14,7 +14,7 @@ from raftdoc.client.cluster_view import ClusterView, view_of
 from raftdoc.client.connection import Head
 from raftdoc.client.credentials import warn_of_listeners
 from raftdoc.client.errors import InvalidUse, LoginRequired, Lost, RaftdocError, TimedOut, Unreachable, WrongCluster
-from raftdoc.client.nodes import NodeState
+from raftdoc.client.nodes import BREAK_AFTER, NodeState
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.client.pool import Pool
 from raftdoc.client.pulse import Pulse, probe
@@ -125,7 +125,8 @@ class Topology:
         """Return whether the other nodes would refuse this caller too."""
         if error.status in (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN):
             # One node may have another secret. And until a cluster has users, each node answers only its own machine.
-            return not any(node.is_checked for node in self._nodes)
+            # A node that has fallen silent proves nothing: the credentials may have ended since it took them.
+            return not any(node.is_checked and node.failures < BREAK_AFTER for node in self._nodes)
         return error.status in ABOUT_THE_CALLER
 
     async def is_well(self, node: NodeState, database: str | None, timeout_s: float) -> bool:

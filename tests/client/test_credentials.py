@@ -20,7 +20,7 @@ from raftdoc.client.nodes import parse_nodes, stays_here
 from raftdoc.client.options import CallOptions, ClientOptions
 from raftdoc.client.topology import Topology
 from tests.client.scripted import Received, ScriptedServer, answer, echo, problem, running
-from tests.client.virtual import Cluster
+from tests.client.virtual import Cluster, Node
 
 SECRET = "correct hörse"
 BASIC = "Basic " + b64encode(f"ada:{SECRET}".encode()).decode()
@@ -106,6 +106,28 @@ async def test_a_node_with_another_secret_keeps_nobody_from_the_others() -> None
         for _ in range(4):
             await get(client)
     assert len(here.received) == 4
+
+
+def test_a_revoked_token_is_told_although_the_last_node_that_took_it_hangs() -> None:
+    class Revoking(Cluster):
+        is_revoked = False
+
+        def description(self, node: Node) -> bytes:
+            return problem(401, "login_required") if self.is_revoked else super().description(node)
+
+    async def use(client: AsyncClient) -> None:
+        await get(client)
+        cluster.is_revoked, cluster.nodes[2].health = True, "hangs"
+        for node in cluster.nodes[:2]:
+            node.die()
+            node.health = "well"
+        for _ in range(3):
+            await asyncio.sleep(1)
+            with pytest.raises(errors.LoginRequired):
+                await get(client)
+
+    cluster = Revoking()
+    cluster.run(use)
 
 
 def test_a_login_that_is_slowed_down_is_tried_again_when_the_node_says() -> None:
