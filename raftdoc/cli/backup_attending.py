@@ -69,12 +69,16 @@ async def until(end: Awaitable[object], work: Coroutine[Any, Any, None]) -> NoRe
 
 async def _keep(task: dict[str, Any], news: News) -> None:
     key_file, tls_ca, status = task["key_file"], task["tls_ca"], Status(**task["status"])
+    is_key_new = key_file is not None and not status.is_encrypted
+    status = status._replace(is_encrypted=key_file is not None)
+    if is_key_new:
+        # Safety: the first backup may take hours, or fail, and a node without a key may become the leader meanwhile.
+        _tell(status)
     try:
         place = open_place(task["place"], None if key_file is None else Path(key_file))
     except (OSError, InvalidRequest) as error:
         _tell(status._replace(fault=str(error)))
         return
-    status = status._replace(is_encrypted=key_file is not None)
     options = ClientOptions(tls_ca=tls_ca, credentials=credentials_of(token=task["token"]))
     async with AsyncClient(task["urls"], options) as client:
         archive = Archive(place, task["database"])

@@ -47,4 +47,24 @@ async def test_the_cluster_learns_that_backups_are_encrypted(tmp_path: Path, mon
         await backup_attending._keep(
             {**task, "urls": ["http://127.0.0.1:9"], "key_file": key_file}, backup_attending.News()
         )
-    assert [status.is_encrypted for status in told] == [False, True]
+    assert [status.is_encrypted for status in told] == [False, True, True]
+
+
+@pytest.mark.parametrize("has_key_file", [True, False])
+async def test_the_cluster_learns_of_the_key_before_the_first_backup_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, has_key_file: bool
+) -> None:
+    """That may take hours, or never happen. A node without a key can become the leader meanwhile."""
+    told: list[Status] = []
+
+    async def run(_: Keeping) -> None:
+        pass
+
+    monkeypatch.setattr(Keeping, "run", run)
+    monkeypatch.setattr(backup_attending, "_tell", told.append)
+    if has_key_file:
+        make_key(tmp_path / "key")
+    task = {"database": "shop", "place": str(tmp_path), "schedule": {}, "status": {}, "tls_ca": None, "token": "rdt_x"}
+    task |= {"urls": ["http://127.0.0.1:9"], "key_file": str(tmp_path / "key")}
+    await backup_attending._keep(task, backup_attending.News())
+    assert {status.is_encrypted for status in told} == {True}
