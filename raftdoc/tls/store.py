@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -18,6 +19,8 @@ LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 NEW_CA: Final = "Replace the CA: `raftdoc cert init --dir DIR` makes a new one"
 PRIVATE: Final = 0o600
 PUBLIC: Final = 0o644
+ACCESS_LIST: Final = "system.posix_acl_access"
+"""The attribute of a file in which Linux keeps what `setfacl` has allowed."""
 
 
 class Refused(ValueError):
@@ -151,6 +154,10 @@ def _replace(file: Path, text: bytes, mode: int) -> None:
         with suppress(OSError):
             old = file.stat()
             os.fchown(descriptor, old.st_uid, old.st_gid)
+            if sys.platform == "linux":
+                # With such a list, the mode shows the rights of the users in it as those of the group.
+                with suppress(OSError):
+                    os.setxattr(descriptor, ACCESS_LIST, os.getxattr(file, ACCESS_LIST))
             os.fchmod(descriptor, old.st_mode & (mode | stat.S_IRGRP))
         stream.write(text)
         stream.flush()

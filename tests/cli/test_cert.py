@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import stat
+import struct
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -78,6 +80,22 @@ def test_the_user_of_a_node_can_read_a_key_that_root_has_replaced(
     key = (issued / "n1.key").stat()
     assert (key.st_uid, key.st_gid, stat.S_IMODE(key.st_mode)) == (owner, 12345, after)
     assert stat.S_IMODE((issued / "n1.crt").stat().st_mode) == 0o644
+
+
+def test_a_key_that_only_one_more_user_could_read_is_not_opened_to_its_group(issued: Path, cert: Cert) -> None:
+    """After `setfacl -m u:12345:r`, the mode of a file shows a right to read that its group does not have."""
+    if sys.platform != "linux":
+        pytest.skip("only Linux shows an access control list in the mode")
+    key, name, nobody = issued / "n1.key", "system.posix_acl_access", 0xFFFFFFFF
+    # The owner, that user, the group, the mask, and all others.
+    entries = [(1, 6, nobody), (2, 4, 12345), (4, 0, nobody), (16, 4, nobody), (32, 0, nobody)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    try:
+        os.setxattr(key, name, acl)
+    except OSError:
+        pytest.skip("this file system has no access control lists")
+    assert cert("issue", "--node", "n1", "--replace")[0] == 0
+    assert os.getxattr(key, name) == acl
 
 
 def test_without_a_ca_there_is_a_way_to_one(cert: Cert, tmp_path: Path) -> None:
