@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_command, complain, table
 from raftdoc.errors import Fatal, InvalidSettings
-from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, NodeId, StoreId
 
 if TYPE_CHECKING:
     from raftdoc.cli.quorum_recovery import Catalog, GroupPlan
@@ -109,7 +109,7 @@ def _recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is
             agreement = agree([report for report in reports.values() if report] or [own])
             todo, catalog, corrected = agreement
             changed = list(share_of(node, own, agreement))
-    if reasons := _refusal(catalog, me, survivors):
+    if reasons := _refusal(own.cluster, catalog, me, survivors):
         complain(*reasons)
         return EXIT_BAD_NEWS
     lost, damaged = recovery.lost_databases(catalog, survivors), recovery.damaged_databases(catalog, survivors)
@@ -172,7 +172,7 @@ def _refusal_of_reports(own: Report, reports: dict[Path, Report | None], survivo
     return None
 
 
-def _refusal(catalog: Catalog, me: NodeId, survivors: tuple[NodeId, ...]) -> list[str]:
+def _refusal(cluster: ClusterId, catalog: Catalog, me: NodeId, survivors: tuple[NodeId, ...]) -> list[str]:
     """Return the reasons to refuse; none: the recovery may be done."""
     known = {id_: record for id_, record in catalog.nodes.items() if record.state != "removed"}
     strangers = [survivor for survivor in survivors if survivor not in known]
@@ -181,7 +181,7 @@ def _refusal(catalog: Catalog, me: NodeId, survivors: tuple[NodeId, ...]) -> lis
             f"the catalog does not have {', '.join(strangers)}; it has {', '.join(sorted(known)) or 'no nodes'}",
             "a node that was removed, or had not joined yet, is no survivor: leave it out",
         ]
-    living = [id_ for id_, record in sorted(known.items()) if id_ != me and _answers(record)]
+    living = [id_ for id_, record in sorted(known.items()) if id_ != me and _answers(cluster, record)]
     if living:
         return [
             f"node {', '.join(living)} answers: the cluster is not lost, or not stopped",
@@ -191,19 +191,23 @@ def _refusal(catalog: Catalog, me: NodeId, survivors: tuple[NodeId, ...]) -> lis
     return []
 
 
-def _answers(record: NodeRecord) -> bool:
+def _answers(cluster: ClusterId, record: NodeRecord) -> bool:
     # Nodes have to reach each other only at their peer addresses: the URL may be for clients elsewhere.
-    return _answers_peers(record.peer) or _answers_clients(record.http)
+    return _answers_peers(cluster, record) or _answers_clients(record.http)
 
 
-def _answers_peers(address: str) -> bool:
-    """Return whether a node refuses a frame that is not valid. A proxy takes connections for a dead node too."""
-    from raftdoc.transport.transport import parse_address
-    from raftdoc.wire.frames import HEADER
+def _answers_peers(cluster: ClusterId, record: NodeRecord) -> bool:
+    """Return whether a node answers or refuses a greeting. A proxy takes connections for a dead node too."""
+    from raftdoc.transport.handshake import NONCE_BYTES, DiallerHandshake, Local
+    from raftdoc.transport.transport import Lane, parse_address
+    from raftdoc.wire.frames import FrameKind, encode_frame
 
+    # No proof follows, so the node notes nothing. If it needs TLS, its log shows this name.
+    caller = Local(cluster, NodeId("raftdoc-cluster-recover"), StoreId(""), BootId(0), secret=b"")
+    hello = DiallerHandshake(caller, record.id, Lane.HEARTBEAT, bytes(NONCE_BYTES)).hello()
     try:
-        with socket.create_connection(parse_address(address), ASK_TIMEOUT_S) as connection:
-            connection.sendall(bytes(HEADER.size))
+        with socket.create_connection(parse_address(record.peer), ASK_TIMEOUT_S) as connection:
+            connection.sendall(encode_frame(FrameKind.HANDSHAKE, hello))
             return bool(connection.recv(1))
     except (OSError, UnicodeError, InvalidSettings):
         return False

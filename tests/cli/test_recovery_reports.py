@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from contextlib import closing
 from itertools import permutations
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,7 +19,7 @@ from raftdoc.cli.recovery_agreement import agree
 from raftdoc.cli.recovery_reports import FENCE, TERM_BLOCK, CatalogReport, LogReport, Report, read_report, write_report
 from raftdoc.cli.stopped_node import open_stopped
 from raftdoc.errors import HistoryDiffers
-from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, StoreId, Term
+from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, Index, NodeId, StoreId, Term
 from raftdoc.raft import Configuration
 from raftdoc.raft.membership import decode_configuration
 from raftdoc.raft.messages import Entry, EntryKind, HardState
@@ -27,6 +28,8 @@ from raftdoc.statemachine.catalog_records import DatabaseRecord, GroupRecord, No
 from raftdoc.storage.data_directory import DataDirectory
 from raftdoc.storage.log.log import SharedLog, log_record
 from raftdoc.storage.rocksdb import RocksEngine
+from raftdoc.transport.handshake import NONCE_BYTES, DialledHandshake, Local
+from raftdoc.wire.frames import FrameDecoder
 
 ALL = "n1 n2 n3 n4 n5"
 SHOP, PART = GroupId(1), GroupId(2)
@@ -173,7 +176,7 @@ def entries_of(node: str) -> list[Entry]:
 @pytest.fixture
 def survivors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(recover, "_answers", lambda record: False)
+    monkeypatch.setattr(recover, "_answers", lambda cluster, record: False)
     make(tmp_path / "n1", 1)
     make(tmp_path / "n2", 3)
 
@@ -265,5 +268,20 @@ async def test_a_node_that_answers_only_its_peers_is_not_lost(answer: bytes, *, 
         peer = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         known = {id: NodeRecord(id, StoreId(id), "http://", peer, "") for id in (n1, n2)}
         catalog: Any = SimpleNamespace(nodes=known)
-        reasons = await asyncio.to_thread(recover._refusal, catalog, n1, (n1,))
+        reasons = await asyncio.to_thread(recover._refusal, ClusterId("c"), catalog, n1, (n1,))
     assert any("node n2 answers" in reason for reason in reasons) == is_refused
+
+
+async def test_a_node_that_is_asked_whether_it_runs_refuses_nothing() -> None:
+    """Its log would tell of a damaged frame, and the operator would suspect the network."""
+    cluster, (n2,) = ClusterId("c"), nodes("n2")
+    handshake = DialledHandshake(Local(cluster, n2, StoreId("s"), BootId(1), b"secret"), bytes(NONCE_BYTES))
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            (frame,) = FrameDecoder().feed(await reader.read(1000))
+            writer.write(handshake.receive(frame.body) or b"")
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        record = NodeRecord(n2, StoreId("s"), "http://", f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "")
+        assert await asyncio.to_thread(recover._answers, cluster, record)
