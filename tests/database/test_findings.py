@@ -176,13 +176,29 @@ def test_each_fault_is_told_once(cluster: Cluster, severity: str, code: str, tex
 
 
 def test_a_group_without_a_majority_is_the_first_thing_that_is_told() -> None:
-    cluster = without(N1, N2)
-    cluster = replace(cluster, reports={N3: Report(leaderless=(CATALOG_GROUP, SHOP))})
+    n4 = NodeId("n4")
+    reports = {N3: Report(leaderless=(CATALOG_GROUP, SHOP)), n4: Report()}
+    cluster = replace(WELL, members=(*WELL.members, Member(n4, "member")), reports=reports)
     found = findings(cluster)
     assert [finding.code for finding in found] == ["group_without_leader"] * 2 + ["node_gone"] * 2
     assert found[1].text == "shop has no leader: it takes no reads and no writes."
     assert found[1].help.startswith("2 of n1, n2 and n3 must answer, and n1 and n2 do not. Start those")
+    assert found[1].help.endswith("raftdoc cluster recover --help")
     assert worst(found) == "critical"
+
+
+def test_a_node_that_reaches_no_other_says_first_that_the_others_may_be_well() -> None:
+    """An operator who recovers this node makes a second cluster."""
+    first, *others = findings(replace(WELL, reports={N3: Report(leaderless=(CATALOG_GROUP, SHOP))}))
+    assert (first.severity, first.code, first.node) == ("critical", "node_alone", N3)
+    assert first.help.startswith("Ask n1 or n2")
+    assert not [found.help for found in others if "recover" in found.help]
+
+
+def test_a_node_is_not_called_alone_where_the_others_can_do_nothing_without_it() -> None:
+    joining = Member(N2, "joining"), Member(N3, "joining")
+    for members in (WELL.members[:1], WELL.members[:2], (WELL.members[0], *joining)):
+        assert "node_alone" not in [found.code for found in findings(replace(without(N2, N3), members=members))]
 
 
 def test_a_node_is_to_be_replaced_only_where_the_others_can_do_that() -> None:

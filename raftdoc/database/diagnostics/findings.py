@@ -112,6 +112,7 @@ def worst(found: Iterable[Finding]) -> Literal["critical", "warning", "ok"]:
 
 def _group_without_leader(cluster: Cluster) -> Iterator[Finding]:
     led = {group for report in cluster.reports.values() for group in report.leads}
+    is_alone = bool(_out_of_reach(cluster))
     for group in cluster.groups:
         if group.id in led or not group.replicas:
             continue
@@ -129,8 +130,8 @@ def _group_without_leader(cluster: Cluster) -> Iterator[Finding]:
             f"{group.name} has no leader: it takes no reads and no writes.",
             f"{needed} of {_names(group.replicas)} must answer, and {_names(missing)} "
             f"{'do' if missing[1:] else 'does'} not. "
-            "Start those that do not run; if they do, look at their processors and their network. If too many are lost "
-            "for good: raftdoc cluster recover --help"
+            "Start those that do not run; if they do, look at their processors and their network."
+            + ("" if is_alone else " If too many are lost for good: raftdoc cluster recover --help")
             if missing
             else "An election takes a second. If this stays, look at the network between the nodes.",
             group=group.id,
@@ -175,6 +176,26 @@ def _replica_lags(cluster: Cluster) -> Iterator[Finding]:
 
 
 # Nodes --------------------------------------------------------------------------------------------
+
+
+def _out_of_reach(cluster: Cluster) -> list[NodeId]:
+    """Return all other nodes, if only the one that is asked has answered, and they can be a majority without it."""
+    others = [member.id for member in cluster.members if member.id not in cluster.reports and member.state != "joining"]
+    return others if len(cluster.reports) == 1 and len(others) > 1 else []
+
+
+def _node_alone(cluster: Cluster) -> Iterator[Finding]:
+    """From here, a node that is cut off looks like the last one. To recover it would make a second cluster."""
+    if others := _out_of_reach(cluster):
+        (node,) = cluster.reports
+        yield Finding(
+            "critical",
+            "node_alone",
+            f"This node, {node}, reaches no other. They may work without it: what follows is only what {node} sees.",
+            f"Ask {others[0]} or {others[1]} first, from another machine. If the others work, look at the network of "
+            f"{node}, and recover nothing. Only if they are lost for good: raftdoc cluster recover --help",
+            node,
+        )
 
 
 def _node_gone(cluster: Cluster) -> Iterator[Finding]:
@@ -417,6 +438,7 @@ def _few_replicas(cluster: Cluster) -> Iterator[Finding]:
 
 
 RULES: Final[tuple[Rule, ...]] = (
+    _node_alone,
     _group_without_leader,
     _group_lost,
     _open_to_all,
