@@ -44,8 +44,8 @@ class BackupSchedules:
         self, request: Request, database: str, place: str, settings: dict[str, Any]
     ) -> tuple[bool, BackupSchedule]:
         """Have a database backed up; return whether it had no schedule before, and the schedule."""
-        # The command says what is to be there afterwards. If its outcome is unknown, it is simply sent again.
-        command = commands.set_backup(database, place, settings)
+        # If its outcome is unknown, the command is sent again. Without the key, it would undo a change in between.
+        command = commands.set_backup(database, place, settings, idempotency=self._router.catalog_key())
         created = await self._write(request, database, command, is_repeatable=True)
         with applied():
             return created, await self.get(request, database)

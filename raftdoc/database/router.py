@@ -30,13 +30,13 @@ from raftdoc.errors import (
     OutcomeUnknown,
     RaftdocError,
 )
-from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
+from raftdoc.ids import CATALOG_GROUP, UUID_REST_BITS, GroupId, Index, NodeId, timed_uuid
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal, Waiter
 from raftdoc.node.replica import Replica
 from raftdoc.pauses import doubled
-from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 BACKOFF_S_MIN = 0.01
 BACKOFF_S_MAX = 0.2
@@ -245,6 +245,12 @@ class Router:
                         ) from error
                     raise
                 last, is_unknown = error, is_unknown or isinstance(error, OutcomeUnknown)
+
+    def catalog_key(self) -> Idempotency:
+        """Return a key for a command to the catalog whose request has none, so that `write` can send it again."""
+        # The horizon is in the future if the clocks once were. The caller could not do without the key then.
+        time_ms = max(self._node.time_ms(), self._directory.catalog.request_horizon_ms + 1)
+        return Idempotency(timed_uuid(time_ms, self._random.getrandbits(UUID_REST_BITS)), bytes(16))
 
     async def read_barrier(self, group: GroupId, deadline_ns: int) -> Replica:
         """Return this node's replica once its state may answer a linearizable read that arrived before the call."""

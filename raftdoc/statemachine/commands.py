@@ -783,6 +783,7 @@ def set_user(
     grants: bytes | None,
     must_exist: bool,
     must_be_new: bool = False,
+    idempotency: Idempotency | None = None,
 ) -> bytes:
     """Create or change a user. None leaves a part unchanged.
 
@@ -792,25 +793,33 @@ def set_user(
     precondition_failed; last_administrator; limit_reached.
     """
     roles = None if roles is None else tuple(roles)
-    return _encode(Op.SET_USER, None, name, keys, roles, grants, must_exist, must_be_new, needs=2)
+    return _encode(Op.SET_USER, idempotency, name, keys, roles, grants, must_exist, must_be_new, needs=2)
 
 
-def set_role(name: str, grants: bytes, *, must_be_new: bool = False) -> bytes:
+def set_role(name: str, grants: bytes, *, must_be_new: bool = False, idempotency: Idempotency | None = None) -> bytes:
     """Create or change a role. With `must_be_new`, none is changed.
 
     Outcome: ok with created, data = number of the change; precondition_failed; last_administrator; limit_reached.
     """
-    return _encode(Op.SET_ROLE, None, name, grants, must_be_new, needs=2)
+    return _encode(Op.SET_ROLE, idempotency, name, grants, must_be_new, needs=2)
 
 
-def add_token(name: str, user: str, hash: bytes, *, roles: Sequence[str] | None, expires_ms: int | None) -> bytes:
+def add_token(
+    name: str,
+    user: str,
+    hash: bytes,
+    *,
+    roles: Sequence[str] | None,
+    expires_ms: int | None,
+    idempotency: Idempotency | None = None,
+) -> bytes:
     """Create a token of a user.
 
     Outcome: ok with created, data = number of the change; conflict (another token has this name); user_not_found;
     role_not_found with data = the role; limit_reached.
     """
     roles = None if roles is None else tuple(roles)
-    return _encode(Op.ADD_TOKEN, None, name, user, hash, roles, expires_ms, needs=2)
+    return _encode(Op.ADD_TOKEN, idempotency, name, user, hash, roles, expires_ms, needs=2)
 
 
 def drop_access(kind: AccessKind, name: str) -> bytes:
@@ -859,13 +868,15 @@ def rename_database(name: str, to: str, *, idempotency: Idempotency | None = Non
     return _encode(Op.RENAME_DATABASE, idempotency, name, to, needs=2)
 
 
-def set_backup(database: str, place: str | None, settings: dict[str, Any] | None = None) -> bytes:
+def set_backup(
+    database: str, place: str | None, settings: dict[str, Any] | None = None, *, idempotency: Idempotency | None = None
+) -> bytes:
     """Have a database backed up to a place by schedule; None: no more. What has come of it stays known while the place
     is the same.
 
     Outcome: ok, created or not; database_not_found; backup_not_found: there was no schedule to delete.
     """
-    return _encode(Op.SET_BACKUP, None, database, place, encode_options(settings), needs=2)
+    return _encode(Op.SET_BACKUP, idempotency, database, place, encode_options(settings), needs=2)
 
 
 def note_backup(database: str, since_ms: int, status: dict[str, Any]) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import orjson
@@ -14,6 +15,7 @@ from raftdoc.database.access.accounts import UserChange
 from raftdoc.database.database import Database
 from raftdoc.database.outputs.asked import split_output
 from raftdoc.database.requests import Request
+from raftdoc.database.router import Router
 from raftdoc.database.store import find
 from raftdoc.errors import NotFound, OutcomeUnknown
 from raftdoc.limits import MIB
@@ -36,16 +38,16 @@ class Deaf:
         self._waiter.set_exception(OutcomeUnknown("the link broke after the write was sent"))
 
 
-async def make_role(database: Database, request: Request) -> None:
-    await database.accounts.set_role(request, "clerk", ())
+async def make_role(database: Database, request: Request) -> bool:
+    return (await database.accounts.set_role(request, "clerk", ())).created
 
 
 async def drop_role(database: Database, request: Request) -> None:
     await database.accounts.drop_role(request, "clerk")
 
 
-async def schedule(database: Database, request: Request) -> None:
-    await database.backups.set(request, "shop", "s3://a", {})
+async def schedule(database: Database, request: Request) -> bool:
+    return (await database.backups.set(request, "shop", "s3://a", {}))[0]
 
 
 async def end_schedule(database: Database, request: Request) -> None:
@@ -66,7 +68,7 @@ def lose_next_answer(monkeypatch: pytest.MonkeyPatch, *, to: Op | None = None) -
 
 @pytest.mark.parametrize(("make", "drop"), [(make_role, drop_role), (schedule, end_schedule)])
 async def test_a_deletion_whose_answer_is_lost_is_not_said_to_have_found_nothing(
-    make: Callable[..., Awaitable[None]], drop: Callable[..., Awaitable[None]], monkeypatch: pytest.MonkeyPatch
+    make: Callable[..., Awaitable[bool]], drop: Callable[..., Awaitable[None]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with World(1) as world:
         await world.create("shop")
@@ -115,3 +117,55 @@ async def test_a_merge_over_parts_does_not_do_a_step_again_whose_decision_was_se
         await database.outputs.write(world.request(), output, documents, new_id=str, bytes_max=MIB)
         merged, _ = await find(database, world.request(), "shop", "report", {})
         assert [document["n"] for document in merged] == [2] * len(documents)
+
+
+async def make_user(database: Database, request: Request) -> bool:
+    return (await database.accounts.set_user(request, "bob", UserChange(roles=("root",)), must_exist=False)).created
+
+
+async def drop_user(database: Database, request: Request) -> None:
+    await database.accounts.drop_user(request, "bob")
+
+
+async def make_token(database: Database, request: Request) -> bool:
+    return (await database.accounts.add_token(request, "web", "ada", roles=None, expires_ms=None))[1].created
+
+
+async def drop_token(database: Database, request: Request) -> None:
+    await database.accounts.drop_token(request, "web")
+
+
+async def test_what_is_deleted_before_its_creation_is_sent_again_stays_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    back_off = Router.back_off
+    drops = [drop_user, drop_token, drop_role, end_schedule]
+
+    async def drop_first(router: Router, *arguments: Any, **options: Any) -> None:
+        monkeypatch.setattr(Router, "back_off", back_off)
+        await drops[0](database, database.own_request(world.request().deadline_ns))
+
+    async with World(1) as world:
+        await world.create("shop")
+        database = world.database("n1")
+        await make_new_user(database, world.request())
+        request = partial(database.own_request, world.request().deadline_ns)
+        for make in (make_user, make_token, make_role, schedule):
+            lose_next_answer(monkeypatch)
+            monkeypatch.setattr(Router, "back_off", drop_first)
+            try:
+                is_created = await make(database, request())
+            except NotFound as error:
+                # A schedule is answered as it is now.
+                is_created = error.outcome == "applied"
+            assert is_created
+            with pytest.raises(NotFound):
+                await drops.pop(0)(database, request())
+
+
+@pytest.mark.parametrize("make", [make_role, schedule])
+async def test_a_creation_that_is_sent_again_is_told_as_a_creation(
+    make: Callable[..., Awaitable[bool]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with World(1) as world:
+        await world.create("shop")
+        lose_next_answer(monkeypatch)
+        assert await make(world.database("n1"), world.request())

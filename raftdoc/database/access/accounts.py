@@ -99,6 +99,7 @@ class Accounts:
             grants=_encoded(change.grants),
             must_exist=must_exist,
             must_be_new=must_be_new,
+            idempotency=None if must_be_new else self._router.catalog_key(),
         )
         return await self._set(request, command, "user", name, must_be_new=must_be_new)
 
@@ -124,7 +125,8 @@ class Accounts:
             PreconditionFailed: the role exists, and has to be new.
         """
         self._check_level()
-        command = commands.set_role(name, _encoded(grants) or b"[]", must_be_new=must_be_new)
+        key = None if must_be_new else self._router.catalog_key()
+        command = commands.set_role(name, _encoded(grants) or b"[]", must_be_new=must_be_new, idempotency=key)
         return await self._set(request, command, "role", name, must_be_new=must_be_new)
 
     async def drop_role(self, request: Request, name: str) -> AccessChange:
@@ -156,7 +158,8 @@ class Accounts:
         token = None if hash is not None else token_text(self._random.randbytes(SECRET_BYTES))
         hash = token_hash(token) if token is not None else hash
         assert hash is not None
-        command = commands.add_token(name, user, hash, roles=roles, expires_ms=expires_ms)
+        key = self._router.catalog_key()
+        command = commands.add_token(name, user, hash, roles=roles, expires_ms=expires_ms, idempotency=key)
         try:
             return token, await self._change(request, command, {"user": user, "token": name})
         except Conflict as error:
@@ -197,8 +200,8 @@ class Accounts:
     ) -> AccessChange:
         """Commit a change of access, and wait until the nodes know it.
 
-        `is_repeatable`: the command says what is to be there afterwards. If its outcome is unknown, it is simply sent
-        again.
+        `is_repeatable`: the command has a key, and is sent again if its outcome is unknown. Without the key, the second
+        copy would bring back what somebody has revoked in between.
         """
         outcome = await self._router.write(
             CATALOG_GROUP, command, request.deadline_ns, has_key=is_repeatable, request=request
