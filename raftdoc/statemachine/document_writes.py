@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from raftdoc.errors import Locked
 from raftdoc.limits import ENTRY_WORK_BYTES_MAX
 from raftdoc.statemachine.changes import DELETE, INSERT, REPLACE
 from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, Collection
@@ -13,7 +12,7 @@ from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.effort import DOCUMENT
 from raftdoc.statemachine.index_maintenance import maintain
 from raftdoc.statemachine.outcome import OK, Outcome
-from raftdoc.statemachine.refusal import Refused, Undecided
+from raftdoc.statemachine.refusal import LOCKED, Refused, Undecided
 from raftdoc.statemachine.results import ItemResult
 from raftdoc.statemachine.staging import digest_of
 from raftdoc.statemachine.validation import check_document
@@ -31,7 +30,7 @@ def check_room(target: DatabaseSlice) -> None:
     """
     staged = target.staged
     if staged.entry_work_bytes >= ENTRY_WORK_BYTES_MAX:
-        raise Undecided(Outcome(Locked.code, time_ms=staged.time_ms))
+        raise Undecided(Outcome(LOCKED, time_ms=staged.time_ms))
 
 
 def write_document(

@@ -37,7 +37,7 @@ from raftdoc.statemachine.database_slice import ABOUT_ONE_DOCUMENT, DatabaseSlic
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.effort import BYTES_PER_US
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.refusal import Refused, Undecided
+from raftdoc.statemachine.refusal import LOCKED, Refused, Undecided
 from raftdoc.statemachine.service import EVERYTHING
 from raftdoc.statemachine.staging import Locked, Staged
 from raftdoc.statemachine.transaction_commands import Transaction
@@ -46,8 +46,6 @@ from raftdoc.statemachine.validation import check_document
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys, KeyKind
 
-LOCKED: Final = "locked"
-"""The code for a command that met a lock."""
 BUSY: Final = "busy"
 """The code for a PREPARE that was not tried, because a cut keeps all writes out of the group for a moment, or because a
 collection is closed. Its sender must give up the locks that it has elsewhere: both wait for them."""

@@ -17,9 +17,9 @@ from raftdoc.statemachine.commands import Described, Op
 from raftdoc.statemachine.database_slice import DatabaseSlice, documents_name
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.index_commands import add_index, create_index, remove_index
-from raftdoc.statemachine.locks import BUSY, LOCKED
+from raftdoc.statemachine.locks import BUSY
 from raftdoc.statemachine.outcome import OK, Outcome
-from raftdoc.statemachine.refusal import Undecided
+from raftdoc.statemachine.refusal import LOCKED, Undecided
 from raftdoc.statemachine.service import (
     CLAIMED,
     COLLECTIONS_LOST_MAX,

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from raftdoc.statemachine.outcome import Outcome
+
+LOCKED: Final = "locked"
+"""The code for a command that met a lock, or a full entry. The router sends it again."""
 
 
 class Undecided(Exception):

@@ -12,8 +12,8 @@ from raftdoc.limits import KIB
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.statemachine import checks, commands, update_steps
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.locks import LOCKED
 from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.refusal import LOCKED
 from raftdoc.statemachine.service import ALIGNED_MAX, MOVED, PLAIN, Spread
 from raftdoc.statemachine.update_steps import Mode
 

@@ -21,9 +21,10 @@ from raftdoc.limits import NS_PER_MS, NS_PER_S, TRANSACTION_MS
 from raftdoc.pauses import doubled
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Part
-from raftdoc.statemachine.locks import BUSY, LOCKED
+from raftdoc.statemachine.locks import BUSY
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.prepare_commands import ABORTED, first_refusal
+from raftdoc.statemachine.refusal import LOCKED
 from raftdoc.statemachine.service import MOVED
 from raftdoc.statemachine.transaction_commands import CONFLICT
 

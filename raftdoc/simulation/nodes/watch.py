@@ -16,9 +16,9 @@ from raftdoc.simulation.nodes.ledger import GROUP
 from raftdoc.simulation.nodes.process import Process
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import differing, recompute_digest
-from raftdoc.statemachine.locks import LOCKED
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.prepare_commands import ABORTED
+from raftdoc.statemachine.refusal import LOCKED
 from raftdoc.statemachine.service import MOVED, is_claim
 from raftdoc.storage.keyspace import GroupKeys
 
