@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 BACKUP_PREFIX: Final = "backup/"
 NOTHING_YET: Final = b"{}"
+ONLY_ENCRYPTED: Final = b'{"is_encrypted":true}'
+"""The status before the first backup, if no node may write one without a key."""
 
 
 class BackupSchedule(NamedTuple):

@@ -12,7 +12,7 @@ import orjson
 from raftdoc.ids import NodeId
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.limits import DATABASES_MAX, GROUPS_MAX, REPLICAS
-from raftdoc.statemachine.backup_schedules import NOTHING_YET
+from raftdoc.statemachine.backup_schedules import NOTHING_YET, ONLY_ENCRYPTED
 from raftdoc.statemachine.catalog_membership import (
     add_node,
     is_removed,
@@ -139,8 +139,9 @@ def rename_database(target: CatalogSlice, command: Command) -> Outcome:
     options = {option: value for option, value in known.options.items() if option != RESTORING}
     target.set_database(known._replace(name=new_name, options_json=encode_options(options)))
     if backup is not None:
-        # What was backed up lies under the earlier name.
-        target.set_backup(backup._replace(database=new_name, since_ms=time_ms, status_json=NOTHING_YET))
+        # What was backed up lies under the earlier name. The place is the same, so it still needs the key.
+        status = ONLY_ENCRYPTED if orjson.loads(backup.status_json).get("is_encrypted") else NOTHING_YET
+        target.set_backup(backup._replace(database=new_name, since_ms=time_ms, status_json=status))
     return Outcome(OK, data=known.group, time_ms=time_ms)
 
 
