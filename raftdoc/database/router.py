@@ -248,8 +248,8 @@ class Router:
 
     def catalog_key(self) -> Idempotency:
         """Return a key for a command to the catalog whose request has none, so that `write` can send it again."""
-        # The horizon is in the future if the clocks once were. The caller could not do without the key then.
-        time_ms = max(self._node.time_ms(), self._directory.catalog.request_horizon_ms + 1)
+        # A wrong clock must not have the key refused: it is not ahead of the leader, and later than all forgotten ones.
+        time_ms = max(self._node.passed_time_ms(), self._directory.catalog.log_time_ms + 1)
         return Idempotency(timed_uuid(time_ms, self._random.getrandbits(UUID_REST_BITS)), bytes(16))
 
     async def read_barrier(self, group: GroupId, deadline_ns: int) -> Replica:

@@ -8,7 +8,7 @@ from typing import Any
 
 import orjson
 import pytest
-from world import World
+from world import LateClock, World
 
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.database.access.accounts import UserChange
@@ -18,6 +18,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.database.store import find
 from raftdoc.errors import NotFound, OutcomeUnknown
+from raftdoc.ids import CATALOG_GROUP
 from raftdoc.limits import MIB
 from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal, Waiter
@@ -169,3 +170,14 @@ async def test_a_creation_that_is_sent_again_is_told_as_a_creation(
         await world.create("shop")
         lose_next_answer(monkeypatch)
         assert await make(world.database("n1"), world.request())
+
+
+async def test_a_fast_clock_keeps_no_node_from_changing_a_role() -> None:
+    """Of two clocks, nobody knows which one is wrong. The key that the node makes must not be ahead of the log."""
+    async with World(2, clock=LateClock()) as world:
+        name = next(id for id in world.ids if not world.node(id).replicas[CATALOG_GROUP].is_leader)
+        node = world.node(name)
+        node.clock = clock = LateClock()
+        clock.days = 1
+        await world.until("it knows the other clock", lambda: clock.wall_ms() - node.passed_time_ms() > 3_600_000)
+        assert await make_role(world.database(name), world.request())
