@@ -62,8 +62,9 @@ OVER_PARTS: Final = (
     ("index-scan", "moves,term"),
     ("bank", "moves,transfer"),
     ("change-feed", "moves,kill"),
+    ("availability", "pause"),
 )
-"""The same in a database with parts, while its groups move."""
+"""The same in a database with parts. Mostly its groups move. Where they stay, some node lacks a replica of each."""
 PARTS: Final = 4
 REPLICAS: Final = 3
 """Of such a database. With fewer replicas than nodes, a group can move."""
@@ -81,7 +82,7 @@ class Cell(NamedTuple):
 
     @property
     def node_count(self) -> int:
-        return max([NODES, *(WIDE.get(name, NODES) for name in self.nemesis)])
+        return max([NODES if self.parts == 1 else REPLICAS + 1, *(WIDE.get(name, NODES) for name in self.nemesis)])
 
 
 def cells() -> list[Cell]:
