@@ -18,7 +18,7 @@ from raftdoc.api.protocol.bodies import parse_object, read_pieces
 from raftdoc.api.protocol.exchange import Call, Reply, Response, Streamed
 from raftdoc.errors import DeadlineExceeded, InvalidRequest, NoLeader, OutcomeKind, OutcomeUnknown, RaftdocError
 from raftdoc.limits import BODY_DEPTH_MAX, BULK_BYTES_MAX, NS_PER_MS, NS_PER_S
-from raftdoc.query.aggregate import split_writing
+from raftdoc.query.aggregate import is_writing
 
 CONNECTIONS_MAX: Final = 256
 CHUNK_BYTES: Final = 64 * 1024
@@ -167,7 +167,7 @@ def _is_write(call: Call) -> bool:
         pipeline = parse_object(call.body, depth_max=BODY_DEPTH_MAX).get("pipeline")
     except InvalidRequest:
         return False
-    return split_writing(pipeline)[1] is not None
+    return is_writing(pipeline)
 
 
 async def _pieces(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:

@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from random import Random
 from typing import Final
 
 import xxhash
 
 from raftdoc.access.caller import Caller
+from raftdoc.ids import UUID_REST_BITS, timed_uuid
+from raftdoc.statemachine.outcome import Idempotency
 
 OWNER_AT: Final = 8
 """In a locked cluster, this is where the user stands in a fingerprint. In an open one, all of it is of the content."""
+NO_FINGERPRINT: Final = bytes(16)
+"""Of a key that only the node knows which has made it."""
+
+
+def node_key(time_ms: int, random: Random) -> Idempotency:
+    """Return a key for a request without one, so that its command can be sent twice."""
+    # It is kept as long as others: when a key is forgotten, all unknown ones of its time are refused.
+    return Idempotency(timed_uuid(time_ms, random.getrandbits(UUID_REST_BITS)), NO_FINGERPRINT)
 
 
 class Fingerprint:

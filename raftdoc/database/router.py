@@ -16,6 +16,7 @@ from typing import TypeAlias
 from raftdoc.cluster.directory import Directory
 from raftdoc.cluster.leaders import Leaders
 from raftdoc.database.callers import Callers
+from raftdoc.database.fingerprints import node_key
 from raftdoc.database.outcomes import DETAILS
 from raftdoc.database.requests import Request
 from raftdoc.errors import (
@@ -30,7 +31,7 @@ from raftdoc.errors import (
     OutcomeUnknown,
     RaftdocError,
 )
-from raftdoc.ids import CATALOG_GROUP, UUID_REST_BITS, GroupId, Index, NodeId, timed_uuid
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal, Waiter
@@ -250,7 +251,7 @@ class Router:
         """Return a key for a command to the catalog whose request has none, so that `write` can send it again."""
         # A wrong clock must not have the key refused: it is not ahead of the leader, and later than all forgotten ones.
         time_ms = max(self._node.passed_time_ms(), self._directory.catalog.log_time_ms + 1)
-        return Idempotency(timed_uuid(time_ms, self._random.getrandbits(UUID_REST_BITS)), bytes(16))
+        return node_key(time_ms, self._random)
 
     async def read_barrier(self, group: GroupId, deadline_ns: int) -> Replica:
         """Return this node's replica once its state may answer a linearizable read that arrived before the call."""

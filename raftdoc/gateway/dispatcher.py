@@ -38,12 +38,12 @@ from raftdoc.gateway.failures import (
 )
 from raftdoc.gateway.framing import Body, Message
 from raftdoc.gateway.harmless import harmless_for
-from raftdoc.gateway.outputs import is_writing
 from raftdoc.gateway.retries import check_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.parser import Parser
+from raftdoc.query.aggregate import is_writing
 from raftdoc.transport.entrance import NO_USERS_YET
 
 IN_TRANSACTIONS: Final = frozenset(

@@ -14,12 +14,6 @@ from raftdoc.gateway.databases import in_database
 from raftdoc.gateway.failures import CommandRefused
 from raftdoc.gateway.retries import object_id
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.query.aggregate import split_writing
-
-
-def is_writing(pipeline: Any) -> bool:
-    """Return whether the last stage of a pipeline writes."""
-    return split_writing(pipeline)[1] is not None
 
 
 class Outputs:

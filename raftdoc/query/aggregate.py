@@ -159,6 +159,11 @@ def split_writing(spec: Value) -> tuple[Value, dict[str, Value] | None]:
     return spec, None
 
 
+def is_writing(spec: Value) -> bool:
+    """Return whether the last stage of a pipeline writes."""
+    return split_writing(spec)[1] is not None
+
+
 def parse_pipeline(spec: Value, pointer: str, *, variables: frozenset[str] = frozenset()) -> Pipeline:
     """Return the pipeline of the specification at pointer in the request.
 

@@ -297,9 +297,7 @@ class Runtime:
             replica_set=self._settings.mongo_replica_set,
             port=0 if self._settings.mongo is None else self._settings.mongo.port,
             addresses=self._settings.mongo_advertise,
-            is_exposed=not (
-                self._settings.mongo is None or self._settings.mongo.is_loopback or self._settings.insecure
-            ),
+            is_exposed=self._settings.mongo is not None and _is_exposed(self._settings.mongo, self._settings),
         )
         return GatewayServer(
             self._assembly.database,
@@ -458,6 +456,11 @@ def _limits(settings: Settings) -> dict[str, int]:
     }
 
 
+def _is_exposed(address: Address, settings: Settings) -> bool:
+    """Return whether other machines reach a port for clients, and nothing but raftdoc itself keeps them out."""
+    return not (address.is_loopback or settings.insecure)
+
+
 def _http_settings(settings: Settings) -> HttpSettings:
     return HttpSettings(
         document_bytes_max=settings.document_bytes_max,
@@ -470,5 +473,5 @@ def _http_settings(settings: Settings) -> HttpSettings:
         audit_file=settings.audit_file,
         audit=settings.audit,
         backup_folder=settings.backup_folder,
-        is_exposed=not (settings.http.is_loopback or settings.insecure),
+        is_exposed=_is_exposed(settings.http, settings),
     )

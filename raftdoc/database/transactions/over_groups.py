@@ -24,6 +24,7 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.database.access.permits import as_told, guarded
+from raftdoc.database.fingerprints import node_key
 from raftdoc.database.outcomes import CLAIMED_EARLIER, error_of, refuse_claim
 from raftdoc.database.parts.home import Home
 from raftdoc.database.parts.queries import numbered
@@ -36,20 +37,18 @@ from raftdoc.database.transactions.keeper import TransactionKeeper
 from raftdoc.database.writes.bulk_writes import encode_items
 from raftdoc.document import DocumentId
 from raftdoc.errors import KeyExpired, Moved, PreconditionFailed, RaftdocError
-from raftdoc.ids import REVISION_ORDINAL_BITS, UUID_REST_BITS, GroupId, Index, timed_uuid
+from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spread.targets import parts_for
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.checks import CheckKind, placed
 from raftdoc.statemachine.commands import Part
-from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.service import is_claim
 from raftdoc.statemachine.update_steps import StepResult, creates_document, encode_results, reason_of
 
 NONE: Final[Mapping[int, StepResult]] = MappingProxyType({})
-NO_FINGERPRINT: Final = bytes(16)
-"""Of a key that only this module knows."""
 KEPT: Final = "kept"
 """The code for a transaction that was not tried, because a part may have done it under the same key."""
 
@@ -189,7 +188,8 @@ class GroupTransactions:
             claiming = asyncio.ensure_future(self._home.claim_in(told, request, database))
             ask, undecided = partial(_ask_beside, claiming, home, ask), (KEPT,)
         own = parts.pop(home, Part())
-        work = Work(home, own, parts, results, bytes_max, key or self._own_key(), ask, answer, undecided)
+        decisive = key or node_key(self._time_ms(), self._random)
+        work = Work(home, own, parts, results, bytes_max, decisive, ask, answer, undecided)
         decided = await self._coordinator.commit(work, request.deadline_ns)
         if key is None:
             # Safety: home may have got the decision twice. Callers would take a replay for the work of another request.
@@ -269,12 +269,6 @@ class GroupTransactions:
         for collection in collections:
             ids = [write.item.id for write in writes if write.collection == collection]
             await self._home.learn(request, database, collection, creates=collection in created, ids=ids)
-
-    def _own_key(self) -> Idempotency:
-        """Return a key for a request without one, so that its decision can be asked for twice."""
-        key = timed_uuid(self._time_ms(), self._random.getrandbits(UUID_REST_BITS))
-        # It is kept as long as others: when a key is forgotten, all unknown ones of its time are refused.
-        return Idempotency(key, NO_FINGERPRINT)
 
 
 def _could_decide(parts: Mapping[GroupId, Part], home: GroupId) -> list[GroupId]:

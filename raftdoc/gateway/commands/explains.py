@@ -38,7 +38,7 @@ class Explains:
         return {"explain": Row(self.explain, frozenset({"verbosity"}), does=(Verb.READ,))}
 
     async def explain(self, command: Command) -> Body:
-        # Who asks only for the plan does not expect that a long query runs to its end.
+        # A long query must not run to its end if the client asks only for the plan.
         has_costs = command.body.get("verbosity") != "queryPlanner"
         told = await self._explain(command, is_whole=has_costs)
         return {name: value for name, value in told.items() if has_costs or name != "executionStats"}
