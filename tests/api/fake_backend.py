@@ -434,6 +434,10 @@ class FakeBackend:
     ) -> None:
         self.unfinished[database] = note, above
 
+    def home_of(self, database: str) -> GroupId | None:
+        found = self.written.get(database)
+        return None if found is None else found.info.group
+
     def refuse_unfinished(self, database: str) -> None:
         if database in self.unfinished:
             raise Unfinished(database)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from raftdoc.access.passwords import PasswordKeys
 from raftdoc.document import JsonValue, check_id, encode_json, id_key
 from raftdoc.ids import Index
 from raftdoc.levels import LEVEL_MAX
@@ -32,6 +34,7 @@ from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
 
 from .histories import KEYS, MANY, Runner, contents, document, entry, uuid7
+from .test_catalog_machine import Catalog, _database
 
 HOUR_MS = 3600 * 1000
 NOW_MS = 1_700_000_000_000
@@ -82,10 +85,22 @@ KEYED = {
 }
 """Every command of a database that takes a key, with arguments that it can be done with."""
 MORE = {commands.create_many: {"atomic": False}, commands.write_many: {"mode": update_steps.Mode.ORDERED}}
+USER = {"keys": PasswordKeys(b"s" * 16, 4096, b"k" * 32, b"v" * 32), "grants": None, "must_exist": False}
+KEYED_BY_A_NODE = [
+    (partial(commands.set_user, "bob", roles=["root"], **USER), "ok"),
+    (partial(commands.set_user, "bob", roles=["none"], **USER), "role_not_found"),
+    (partial(commands.set_role, "clerk", b"[]"), "ok"),
+    (partial(commands.add_token, "web", "ada", b"h" * 32, roles=None, expires_ms=None), "ok"),
+    (partial(commands.add_token, "web", "none", b"h" * 32, roles=None, expires_ms=None), "user_not_found"),
+    (partial(commands.set_backup, "shop", "s3://a"), "ok"),
+    (partial(commands.set_backup, "none", "s3://a"), "database_not_found"),
+]
+"""Commands of the catalog to which a node gives a key, with the code of their answer."""
 
 
 def test_every_command_that_takes_a_key_is_in_the_table() -> None:
     of_the_catalog = {commands.create_database, commands.rename_database, commands.drop_database}
+    of_the_catalog |= {encode.func for encode, _ in KEYED_BY_A_NODE}
     of_home = {commands.claim, commands.decide}
     takes_key = {
         function
@@ -102,6 +117,17 @@ def test_what_a_command_answers_can_be_remembered(encode: Callable[..., bytes]) 
     command = encode(*KEYED[encode], **MORE.get(encode, {}), idempotency=Idempotency("k", b"f" * 16, HOUR_MS))
     first = runner.one(command)
     assert runner.one(command) == first._replace(replayed=True)
+
+
+@pytest.mark.parametrize(("encode", "code"), KEYED_BY_A_NODE)
+def test_what_a_change_of_access_or_of_a_schedule_answers_can_be_remembered(
+    encode: Callable[..., bytes], code: str
+) -> None:
+    catalog = Catalog()
+    catalog.run(_database("shop"), commands.set_user("ada", roles=["root"], **USER))
+    command = encode(idempotency=Idempotency("k", b"f" * 16, HOUR_MS))
+    first = catalog.one(command)
+    assert (first.code, catalog.one(command)) == (code, first._replace(replayed=True))
 
 
 def test_same_key_gives_the_same_answer_and_does_nothing() -> None:
