@@ -177,6 +177,7 @@ class Election:
         if (
             state.role is Role.FOLLOWER
             and self._may_stand()
+            and state.gave_way_at != state.commit_index
             and not state.is_up_to_date(request.last_index, request.last_term)
         ):
             state.election_deadline_ns = min(state.election_deadline_ns, now_ns)

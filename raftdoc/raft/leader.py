@@ -21,6 +21,9 @@ from raftdoc.raft.settings import Configuration
 from raftdoc.raft.state import State
 from raftdoc.raft.transfer import Transfer
 
+STALLED_CHECKS_MAX = 8
+"""For how many checks of the quorum, two in an election timeout, entries may wait behind links that broke."""
+
 
 class Leader:
     """Made when an election is won, dropped when the node steps down."""
@@ -33,6 +36,8 @@ class Leader:
         "_quorum_deadline_ns",
         "_reconfiguration",
         "_replication",
+        "_stalled_at",
+        "_stalled_checks",
         "_state",
         "_uncommitted",
         "_uncommitted_bytes",
@@ -62,6 +67,9 @@ class Leader:
         self._last_time_ms = log.last_time_ms()
         self._next_heartbeat_ns = now_ns + settings.heartbeat_interval_ns
         self._quorum_deadline_ns = now_ns + settings.election_timeout_ns
+        self._stalled_at = state.commit_index
+        self._stalled_checks = 0
+        """So many checks of the quorum in a row have found entries that wait behind the commit index `_stalled_at`."""
         self._append(EntryKind.NOOP, b"", self._last_time_ms, now_ns)
 
     # What the host asks ---------------------------------------------------------------------------
@@ -319,9 +327,28 @@ class Leader:
         self._quorum_deadline_ns = now_ns + timeout_ns // 2
         heard = [peer for peer, progress in self._progress.items() if now_ns - progress.heard_ns < timeout_ns]
         if has_quorum(state.configuration, [*heard, state.settings.node]):
-            return True
+            if not self._is_cut_off(heard):
+                return True
+            state.gave_way_at = state.commit_index
         state.become_follower(state.term, None)
         return False
+
+    def _is_cut_off(self, heard: list[NodeId]) -> bool:
+        """Count a check; return whether heartbeats have long reached a quorum, and entries have not.
+
+        Links that drop only large packets do that. Time alone would not tell them from a slow link, a long snapshot or
+        the full disks of followers, where another leader could do no better. But their connections break.
+        """
+        state = self._state
+        commit_index = state.commit_index
+        if commit_index != self._stalled_at or commit_index == state.log.last_index:
+            self._stalled_at, self._stalled_checks = commit_index, 0
+            return False
+        self._stalled_checks += 1
+        if self._stalled_checks <= STALLED_CHECKS_MAX:
+            return False
+        reached = [peer for peer in heard if not self._progress[peer].is_cut_off(commit_index)]
+        return not has_quorum(state.configuration, [*reached, state.settings.node])
 
     def _advance_commit(self, now_ns: int) -> None:
         """Commit what a quorum holds durably, if its last entry is of this term (dissertation 3.6.2)."""

@@ -29,6 +29,7 @@ class Progress:
         "acked_round",
         "awaits_until_ns",
         "born_ns",
+        "broke_at",
         "commit_index",
         "heard_ns",
         "inflight",
@@ -78,6 +79,8 @@ class Progress:
         """When this term's leader made it a member: what answers an earlier message may be of a replica that left."""
         self.since_ns = 0
         """REPLICATE: when this stream of appends began; answers to an earlier one say nothing of it."""
+        self.broke_at: Index | None = None
+        """The match index when a link last broke. None: none has since the last stream of the state began."""
 
     def is_answer(self, sent_ns: int) -> bool:
         """Return whether what answers a message sent then speaks of this very peer. 0: it says no time."""
@@ -138,6 +141,7 @@ class Progress:
         """Send nothing but heartbeats until the host says how the stream ended, or the peer that it caught up."""
         self.probe(self.next_index)
         self.state = ProgressState.SNAPSHOT
+        self.broke_at = None
 
     def after_snapshot(self, next_index: Index, now_ns: int) -> None:
         """Probe from next_index on, but only after another heartbeat: the peer's own word may be on its way."""
@@ -151,9 +155,12 @@ class Progress:
         Of a stream of the state only the host knows whether it is lost.
         """
         self.commit_index = Index(0)
+        if self.state is ProgressState.SNAPSHOT:
+            return
+        self.broke_at = self.match_index
         if self.state is ProgressState.PROBE:
             self.is_paused = False
-        elif self.state is ProgressState.REPLICATE:
+        else:
             self.probe(Index(self.match_index + 1))
 
     def free_probe(self, heartbeat_sent_ns: int, patience_ns: int) -> None:
@@ -176,6 +183,10 @@ class Progress:
     def is_stuck(self, now_ns: int, patience_ns: int) -> bool:
         """Return whether appends are out and none was acknowledged for long: they are taken for lost."""
         return bool(self.inflight) and now_ns - self.moved_ns >= patience_ns
+
+    def is_cut_off(self, commit_index: Index) -> bool:
+        """Return whether the peer lacks what is to be committed next, and has taken no entry since a link broke."""
+        return self.broke_at == self.match_index <= commit_index
 
     def is_full(self, messages_max: int, bytes_max: int) -> bool:
         """Return whether another append has to wait."""

@@ -18,6 +18,8 @@ from raftdoc.raft.snapshots import LogReset, SnapshotMeta
 
 APPLY_BYTES_MAX = 1 << 20
 """Of payload, that one Ready hands out to be applied; two such hand-outs wait at most."""
+GIVING_WAY_TIMEOUTS = 3
+"""For how many more election timeouts a leader that gave way waits. The others need two, and one for a split vote."""
 NEVER_NS = -(1 << 62)
 NO_CONFIGURATION = 1 << 62
 CONFIGURATION = int(EntryKind.CONFIGURATION)
@@ -67,6 +69,7 @@ class State:
         "election_deadline_ns",
         "emitted_index",
         "floor",
+        "gave_way_at",
         "has_failed",
         "has_handed_over",
         "heard_ns",
@@ -165,6 +168,9 @@ class State:
         base_ns = self.settings.election_timeout_ns
         spread_ns = int(self.random.random() * base_ns) // (1 + self.settings.priority)
         self.election_deadline_ns = now_ns + base_ns + spread_ns
+        if self.gave_way_at == self.commit_index:
+            # It has the longest log, and would win again. It still stands in the end: it may be the only one that can.
+            self.election_deadline_ns += GIVING_WAY_TIMEOUTS * base_ns
 
     def hears_leader(self, now_ns: int) -> bool:
         """Return whether a promise to a living leader, or to one of an earlier life, forbids a vote now."""
@@ -199,6 +205,8 @@ class State:
         """Set the first deadlines of this life."""
         # W of each peer that has a shorter one: it refuses votes for that long after it has heard a leader.
         self.shorter_promises_ns: dict[NodeId, int] = {}
+        # The commit index at which this node stopped leading because its entries reached no quorum.
+        self.gave_way_at: Index | None = None
         self.reset_election_deadline(now_ns)
         if self._was_alone():
             self.election_deadline_ns = now_ns

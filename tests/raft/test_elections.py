@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from raftdoc.ids import BootId, Index, Term
+from raftdoc.ids import BootId, Index, NodeId, Term
 from raftdoc.raft import Raft, Role
 from raftdoc.raft.messages import (
     AppendEntries,
@@ -403,6 +403,100 @@ def test_6_2_answers_of_an_older_term_do_not_count() -> None:
         node.tick(HEARTBEAT_MS)
         node.beat_of(N2, term=3)
     assert node.role is Role.FOLLOWER
+
+
+def hear_heartbeats(node: Lone, ms: int) -> None:
+    """Let all peers answer heartbeats and nothing else, for so long or until the node leads no more."""
+    for _ in range(ms // HEARTBEAT_MS):
+        node.tick(HEARTBEAT_MS)
+        if not node.is_leader:
+            return
+        for peer in node.configuration.voters[1:]:
+            node.beat_of(peer, sent_ns=node.now_ns)
+
+
+def with_an_entry_behind_broken_links(*broken: NodeId, voters: tuple[NodeId, ...] = (N1, N2, N3)) -> Lone:
+    node = Lone(voters=voters).elect()
+    node.propose()
+    node.persist()
+    for peer in broken:
+        node.core.on_unreachable(peer, node.now_ns)
+    return node
+
+
+def test_leader_whose_heartbeats_pass_and_whose_entries_do_not_steps_down() -> None:
+    node = with_an_entry_behind_broken_links(N2, N3)
+    hear_heartbeats(node, 4 * W_MS)
+    assert node.is_leader
+    hear_heartbeats(node, 2 * W_MS)
+    assert (node.role, node.core.leader, node.core.term) == (Role.FOLLOWER, None, 1)
+
+
+@pytest.mark.parametrize("broken", [(), (N2,)])
+def test_leader_waits_for_a_slow_quorum_whose_links_hold(broken: tuple[NodeId, ...]) -> None:
+    node = with_an_entry_behind_broken_links(*broken)
+    hear_heartbeats(node, 20 * W_MS)
+    assert node.is_leader
+
+
+def test_leader_waits_for_a_peer_that_has_taken_entries_since_its_link_broke() -> None:
+    node = with_an_entry_behind_broken_links(N2, N3)
+    node.ack_of(N2, node.core.last_index)
+    node.propose()
+    hear_heartbeats(node, 20 * W_MS)
+    assert node.is_leader
+
+
+def test_peer_that_has_the_entry_counts_although_its_link_broke() -> None:
+    node = with_an_entry_behind_broken_links(voters=(N1, N2, N3, N4, N5))
+    node.ack_of(N2, node.core.last_index)
+    for peer in (N2, N3, N4):
+        node.core.on_unreachable(peer, node.now_ns)
+    hear_heartbeats(node, 20 * W_MS)
+    assert node.is_leader
+
+
+def test_links_that_broke_while_nothing_waited_cost_no_leadership() -> None:
+    node = Lone().elect()
+    for peer in (N2, N3):
+        node.core.on_unreachable(peer, node.now_ns)
+    hear_heartbeats(node, 20 * W_MS)
+    node.propose()
+    hear_heartbeats(node, 3 * W_MS)
+    assert node.is_leader
+
+
+def test_leader_waits_for_a_snapshot_that_its_quorum_needs() -> None:
+    node = Lone(log=entries(1, 1, 1))
+    node.compact_all()
+    node.elect(with_own=False).persist()
+    for peer in (N2, N3):
+        node.core.on_unreachable(peer, node.now_ns)
+    node.refusal_of(N2, 2, (0, 0))
+    assert node.snapshots == [N2]
+    node.core.on_unreachable(N2, node.now_ns)
+    hear_heartbeats(node, 20 * W_MS)
+    assert node.is_leader
+
+
+def test_leader_that_gave_way_lets_the_others_stand_first_although_its_log_is_longer() -> None:
+    node = with_an_entry_behind_broken_links(N2, N3)
+    hear_heartbeats(node, 6 * W_MS)
+    node.tick(W_MS)
+    node.ask_vote(N2, 2, last=(1, 1), pre=True)
+    node.tick(2 * W_MS)
+    assert node.role is Role.FOLLOWER
+    node.tick(2 * W_MS)
+    assert node.role is Role.PRE_CANDIDATE
+
+
+def test_leader_that_gave_way_stands_like_any_other_once_more_is_committed() -> None:
+    node = with_an_entry_behind_broken_links(N2, N3)
+    hear_heartbeats(node, 6 * W_MS)
+    node.append_from(N2, 2, entries(2, 2), prev=(1, 1), commit=2)
+    node.append_from(N2, 2, prev=(2, 2), commit=2)
+    node.time_out()
+    assert node.role is Role.PRE_CANDIDATE
 
 
 def test_acknowledgement_of_an_older_term_commits_nothing() -> None:
