@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import Any, NamedTuple
 
 from raftdoc.client.errors import InvalidUse
@@ -22,6 +22,15 @@ class ClusterView(NamedTuple):
     """Of the cluster, which says what its nodes know; 0: the node does not say."""
     is_catalog_leaderless: bool = False
     """Whether this node knows no leader of the catalog."""
+    stores: frozenset[str] = frozenset()
+    """The random ids of the members' data directories. Empty: the node does not say."""
+
+    def is_apart_from(self, stores: Set[str]) -> bool:
+        """Return whether this is another cluster than the one with these data directories, whatever its id.
+
+        People choose that id, and start the same configuration on a server and on their own machine.
+        """
+        return bool(self.stores and stores) and self.stores.isdisjoint(stores)
 
     def can_answer(self, database: str | None) -> bool:
         """Return whether the node knows the leader that a call needs. None: the call is about the cluster itself."""
@@ -45,8 +54,9 @@ def view_of(body: Mapping[str, Any]) -> ClusterView | None:
     is_catalog_leaderless = any(
         group.get("id") == CATALOG_GROUP and group.get("leader", "") is None for group in _dicts(body, "groups")
     )
+    stores = frozenset(id for member in _dicts(body, "members") if isinstance(id := member.get("store_id"), str))
     return ClusterView(
-        cluster_id, members, leaders, leaderless, level if type(level) is int else 0, is_catalog_leaderless
+        cluster_id, members, leaders, leaderless, level if type(level) is int else 0, is_catalog_leaderless, stores
     )
 
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import IO, Any, NamedTuple
 
 from raftdoc.client.answers import ABOUT_THE_CALLER, PROBLEM_JSON
+from raftdoc.client.cluster_view import view_of
 from raftdoc.client.credentials import warn_of_listeners
 from raftdoc.client.errors import InvalidUse, RaftdocError, error_of_problem
 from raftdoc.client.nodes import parse_node, parse_nodes, stays_here
@@ -189,9 +190,13 @@ class Control:
         if url not in member_urls(cluster, self.urls):
             return False
         try:
-            return bool(self.call("GET", f"{url}/v1/cluster").json()["cluster_id"] == cluster["cluster_id"])
-        except (NodeUnreachable, RaftdocError, ValueError, KeyError, TypeError):
+            body = self.call("GET", f"{url}/v1/cluster").json()
+        except (NodeUnreachable, RaftdocError, ValueError):
             return False
+        here, there = view_of(cluster), view_of(body) if isinstance(body, dict) else None
+        if here is None or there is None:
+            return False
+        return there.cluster_id == here.cluster_id and not there.is_apart_from(here.stores)
 
     def first_answer(self, path: str) -> Answer:
         """Return the 200 answer of the first node that gives one to `GET path`.

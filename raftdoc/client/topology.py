@@ -46,6 +46,8 @@ class Topology:
             self._add(node)
         self._leaders: dict[str, str] = {}
         self.cluster_id: str | None = None
+        self._stores: set[str] = set()
+        """Of all members that the cluster has named."""
         self.level = 0
         """Of the cluster; see `ClusterView`."""
         self._learned_s = float("-inf")
@@ -200,11 +202,15 @@ class Topology:
             # It may have been upgraded while it was away.
             node.takes_packed = True
         node.cluster_id, node.is_absent = view.cluster_id, False
+        # At an address that the caller has named, the cluster may have been set up anew.
+        if node not in self._given and view.is_apart_from(self._stores):
+            node.cluster_id += " (with other nodes)"
         self._compare()
         # Calls that are under way must not go to one of another cluster.
         node.is_checked = self._fault is None if self.cluster_id is None else node.cluster_id == self.cluster_id
         if self._fault is not None or not node.is_checked:
             return
+        self._stores |= view.stores
         self._leaders.update(view.leaders)
         self.level = max(self.level, view.level)
         if self._options.discover:

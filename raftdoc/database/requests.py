@@ -222,6 +222,7 @@ class MemberStatus(NamedTuple):
     state: NodeState
     version: str | None
     """The release of the node; None if this node does not know it."""
+    store_id: StoreId
 
 
 class MembershipInfo(NamedTuple):

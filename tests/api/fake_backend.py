@@ -48,7 +48,7 @@ from raftdoc.errors import (
     Unfinished,
     UnknownOption,
 )
-from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, Term, revision
+from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, StoreId, Term, revision
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.limits import CHANGES_KEEP_MS
 from raftdoc.query.context import Context
@@ -454,7 +454,11 @@ class FakeBackend:
         return ClusterStatus(
             ClusterId("fake"),
             NODE,
-            (MemberStatus(NODE, "http://127.0.0.1:8101", "127.0.0.1:7101", "here", True, "member", "0.2.0"),),
+            (
+                MemberStatus(
+                    NODE, "http://127.0.0.1:8101", "127.0.0.1:7101", "here", True, "member", "0.2.0", StoreId("s1")
+                ),
+            ),
             tuple(GroupStatus(id, name, NODE, Term(1), Index(self.index), (replica,)) for id, name in groups),
             {"document_bytes_max": 1 << 20},
             self.level,

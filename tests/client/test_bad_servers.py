@@ -315,6 +315,30 @@ async def test_a_client_at_rest_writes_nothing_to_a_cluster_that_has_taken_all_i
     assert (foreign.received, foreign.cluster_asked_count) == ([], 1)
 
 
+@pytest.mark.parametrize(("stores_here", "is_used"), [(("x1", "x2"), False), (("s1", "s3"), True), ((None,), True)])
+async def test_behind_a_tunnel_another_cluster_with_the_same_id_gets_nothing(
+    stores_here: tuple[str | None, ...], *, is_used: bool
+) -> None:
+    far, here = ScriptedServer(echo), ScriptedServer(echo, node="n2")
+    async with running(far, here), AsyncClient([far.url], ClientOptions(balance="round_robin")) as client:
+        far.members = [{"id": "n1", "store_id": "s1"}, {"id": "n2", "http": here.url, "store_id": "s2"}]
+        here.members = [{"store_id": store} for store in stores_here]
+        for number in range(8):
+            await client["d"]["c"].put(str(number), {})
+    assert bool(here.received) == is_used
+    assert len(far.received) + len(here.received) == 8
+
+
+async def test_a_client_goes_on_with_a_cluster_that_was_set_up_anew_at_its_address() -> None:
+    server = ScriptedServer(echo, members=[{"id": "n1", "store_id": "old"}])
+    async with running(server) as urls, AsyncClient(urls) as client:
+        await client["d"]["c"].put("a", {})
+        server.members = [{"id": "n1", "store_id": "new"}]
+        await learn(client)
+        await client["d"]["c"].put("b", {})
+    assert [request.id for request in server.received] == ["a", "b"]
+
+
 async def test_a_client_goes_with_the_nodes_that_the_cluster_tells_of() -> None:
     """They may all move while it runs, and others take their addresses."""
     first, second, moved = ScriptedServer(echo), ScriptedServer(echo, node="n2"), ScriptedServer(echo, node="n2")

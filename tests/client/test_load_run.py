@@ -153,18 +153,19 @@ def test_parts_are_loaded_at_their_leaders_and_watched(raftdoc_cluster: LocalClu
     assert min(sample.replicas for sample in samples if sample.second > 1) >= 4
 
 
-@pytest.mark.parametrize("there", [None, "another"])
+@pytest.mark.parametrize("there", [None, "another", "far"])
 def test_a_load_through_a_tunnel_goes_to_no_address_that_its_cluster_does_not_have_here(
     monkeypatch: pytest.MonkeyPatch, there: str | None
 ) -> None:
     tunnel, leader = "http://127.0.0.1:9", "http://127.0.0.1:8101"
-    view = {"members": [{"id": "n1", "http": leader}], "groups": [{"database": "bench", "leader": "n1"}]}
 
     def call(_: Control, method: str, url: str, **more: object) -> Answer:
         cluster_id = "far" if url.startswith(f"{tunnel}/") else there
         if cluster_id is None:
             raise NodeUnreachable(url, "refused")
-        return Answer(200, {}, json.dumps({**view, "cluster_id": cluster_id}).encode())
+        members = [{"id": "n1", "http": leader, "store_id": f"behind {url}"}]
+        view = {"cluster_id": cluster_id, "members": members, "groups": [{"database": "bench", "leader": "n1"}]}
+        return Answer(200, {}, json.dumps(view).encode())
 
     monkeypatch.setattr(Control, "call", call)
     monkeypatch.setattr(load, "LEADER_TIMEOUT_S", -1)

@@ -421,3 +421,4 @@ async def test_a_node_that_hangs_is_not_alive_and_nobody_takes_it_for_the_leader
         database = world.database(outsider)
         for members in database.cluster_status().members, await database.members(world.request()):
             assert [member.id for member in members if not member.alive] == [former]
+        assert len({member.store_id for member in database.cluster_status().members}) == len(world.ids)

@@ -295,7 +295,14 @@ SCHEMAS: Final[dict[str, Schema]] = {
     ),
     "Groups": object_of({"groups": array_of(ref("Group"))}),
     "Member": object_of(
-        {"id": NODE, **_ADDRESSES, "alive": {"type": "boolean"}, "state": NODE_STATE, "version": VERSION}
+        {
+            "id": NODE,
+            **_ADDRESSES,
+            "alive": {"type": "boolean"},
+            "state": NODE_STATE,
+            "version": VERSION,
+            "store_id": TEXT | {"description": "The id of its data directory."},
+        }
     ),
     "Membership": object_of(
         {

@@ -85,6 +85,7 @@ class Status:
                 self.answers(record.id),
                 record.state,
                 self.version_of(record.id),
+                record.store_id,
             )
             for _, record in sorted(self._directory.nodes().items())
         )
