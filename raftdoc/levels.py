@@ -92,7 +92,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "databases: the command BEGIN_LIFE, behind a log that has lost its end",
                 "databases: BEGIN_LIFE notes that a group has begun anew",
                 "backups: the commands SET_BACKUP and NOTE_BACKUP",
-                "backups: a schedule still needs the key when its database is renamed",
+                "backups: a schedule still needs the key after any later note, and when its database is renamed",
                 "access: the commands SET_USER, SET_ROLE, ADD_TOKEN and DROP_ACCESS",
                 "access: if there is no room for a token, it takes the place of the one that has expired first",
                 "updates: the refusal of a failed `test` in a JSON Patch says so",

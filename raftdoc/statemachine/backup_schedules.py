@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftdoc.statemachine.commands import Op
+import orjson
+
+from raftdoc.statemachine.commands import Op, encode_options
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.outcome import OK, Outcome
 
@@ -31,6 +33,11 @@ class BackupSchedule(NamedTuple):
     """When backups to this place began."""
     status_json: bytes = NOTHING_YET
     """How far they have come, as the node that writes them said last."""
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether only a node with a key may write to the place."""
+        return bool(orjson.loads(self.status_json).get("is_encrypted"))
 
 
 def set_backup(target: CatalogSlice, command: Command) -> Outcome:
@@ -59,6 +66,9 @@ def note_backup(target: CatalogSlice, command: Command) -> Outcome:
     known = target.backups.get(name)
     if known is None or known.since_ms != since_ms:
         return Outcome("backup_not_found", time_ms=time_ms)
+    if known.is_encrypted:
+        # Safety: a late note of a node without the key must not let such nodes write.
+        status = encode_options(orjson.loads(status) | {"is_encrypted": True})
     target.set_backup(known._replace(status_json=status))
     return Outcome(OK, time_ms=time_ms)
 

@@ -140,7 +140,7 @@ def rename_database(target: CatalogSlice, command: Command) -> Outcome:
     target.set_database(known._replace(name=new_name, options_json=encode_options(options)))
     if backup is not None:
         # What was backed up lies under the earlier name. The place is the same, so it still needs the key.
-        status = ONLY_ENCRYPTED if orjson.loads(backup.status_json).get("is_encrypted") else NOTHING_YET
+        status = ONLY_ENCRYPTED if backup.is_encrypted else NOTHING_YET
         target.set_backup(backup._replace(database=new_name, since_ms=time_ms, status_json=status))
     return Outcome(OK, data=known.group, time_ms=time_ms)
 

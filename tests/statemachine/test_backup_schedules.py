@@ -42,6 +42,14 @@ def test_what_came_of_a_schedule_is_known_until_the_place_changes() -> None:
     assert catalog.one(commands.note_backup("shop", since_ms, {"until_ms": 8})).code == "backup_not_found"
 
 
+def test_backups_stay_encrypted_after_a_late_note_of_a_node_without_the_key() -> None:
+    catalog = _scheduled("s3://a")
+    since_ms = catalog.machine.backups["shop"].since_ms
+    catalog.one(commands.note_backup("shop", since_ms, {"is_encrypted": True}))
+    catalog.one(commands.note_backup("shop", since_ms, {"until_ms": 7, "is_encrypted": False}))
+    assert catalog.machine.backups["shop"].status_json == b'{"is_encrypted":true,"until_ms":7}'
+
+
 def test_backups_stay_encrypted_under_the_new_name_of_their_database() -> None:
     """Else a node without a key could write them."""
     catalog = _scheduled("s3://a")
