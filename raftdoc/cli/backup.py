@@ -194,7 +194,7 @@ def _restore(arguments: argparse.Namespace) -> int:
     moment = shown_time(restored.time_ms)
     print(f"{name}: {counted(restored.document_count, 'document')}, as {arguments.database} was at {moment}")
     print("what idempotency keys did is not known here, and feeds have to begin anew")
-    print(f"no backups of {name} are scheduled yet: raftdoc backup schedule {name} PLACE")
+    print(f"no backups of {name} are scheduled yet: raftdoc backup schedule {name} PLACE --keep TIME")
     return 0
 
 

@@ -47,6 +47,14 @@ async def test_a_schedule_is_set_changed_shown_and_deleted(shop: Api, backend: F
     assert (await shop("DELETE", BACKUP)).code == "backup_not_found"
 
 
+async def test_a_changed_schedule_keeps_its_backups_as_long_as_before_unless_it_says_otherwise(shop: Api) -> None:
+    assert (await shop("PUT", BACKUP, {"to": STORE})).json()["keep"] == "30d"
+    await shop("PUT", BACKUP, {"to": STORE, "keep": "365d"})
+    assert (await shop("PUT", BACKUP, {"to": STORE, "every": "1m"})).json()["keep"] == "365d"
+    assert (await shop("PUT", BACKUP, {"to": "/mnt/backups/shop"})).json()["keep"] == "365d"
+    assert (await shop("PUT", BACKUP, {"to": STORE, "keep": "7d"})).json()["keep"] == "7d"
+
+
 @pytest.mark.parametrize(
     ("wanted", "pointer"),
     [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,7 +15,7 @@ from raftdoc.api.protocol.periods import parse_period, shown_period
 from raftdoc.api.resources.cluster import members_of
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.backup.schedule import DAY_MS, SECOND_MS, Schedule, check_place
-from raftdoc.errors import InvalidRequest, shown
+from raftdoc.errors import InvalidRequest, NotFound, shown
 from raftdoc.statemachine.backup_schedules import BackupSchedule
 
 PERIODS: Final = {
@@ -61,6 +62,11 @@ class Backups:
             f"{member}_ms": parse_period(value, f"/{member}", least_ms=PERIODS[member][0], most_ms=PERIODS[member][1])
             for member, value in body.items()
         }
+        if "keep_ms" not in given:
+            # Safety: the default may be shorter than what the schedule has, and would delete backups for good.
+            with suppress(NotFound):
+                before = await self._schedules.get(call.request, name)
+                given["keep_ms"] = orjson.loads(before.settings_json)["keep_ms"]
         settings = Schedule(**given)._asdict()
         created, schedule = await self._schedules.set(call.request, name, place, settings)
         return json_response(_shown(schedule), 201 if created else 200)
