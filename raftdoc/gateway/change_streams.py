@@ -63,6 +63,8 @@ SEEN_AS: Final = {"enter": "insert", "leave": "delete"}
 """What an update is for somebody who may read the document only after it, or only before."""
 LATE_IMAGES: Final = frozenset({"updateLookup", "whenAvailable", "required"})
 EARLY_IMAGES: Final = frozenset({"whenAvailable", "required"})
+WITH_OLD: Final = frozenset({"update", "replace", "delete"})
+"""The operations that have a document before them."""
 IMAGES: Final = {"fullDocument": ["default", *LATE_IMAGES], "fullDocumentBeforeChange": ["off", *EARLY_IMAGES]}
 """All that these options can be."""
 TICKS: Final = 1 << 31
@@ -84,6 +86,8 @@ class StreamOptions:
     """Whether an update is told with the whole document."""
     with_early: bool
     """Whether a change is told with the document before it."""
+    needs_old: frozenset[str]
+    """The operations that cannot be told without that document."""
     pipeline: Pipeline
 
 
@@ -154,6 +158,14 @@ class ChangeStream:
     async def _follow(self, command: Command, wait_ms: int) -> None:
         told = await self._ask(command, wait_ms)
         for event in map(_as_seen, told.batch.events):
+            if event.old is None and event.operation in self._options.needs_old:
+                # Safety: an update would be told as if it had removed no field.
+                if not self._left:
+                    detail = "the document before the next change was not kept, because `old` of the change log was off"
+                    raise CommandRefused(f"{detail}: begin again, without a token", HISTORY_LOST)
+                # The events in front of it come first.
+                self._since = self._opened(self._left[-1].token)
+                return
             token = self._token_of(told, event.reached)
             if event.operation in OPERATIONS:
                 byte_count = len(event.document or b"") + len(event.old or b"")
@@ -186,8 +198,8 @@ class ChangeStream:
             shown["to"] = {"db": self._name, "coll": event.to}
         if event.id:
             shown["documentKey"] = {"_id": _read(event.id)}
-        if event.operation == "update" and document is not None:
-            updated, removed = difference(old or {"_id": document["_id"]}, document)
+        if event.operation == "update" and document is not None and old is not None:
+            updated, removed = difference(old, document)
             shown["updateDescription"] = {"updatedFields": updated, "removedFields": removed, "truncatedArrays": []}
         if event.operation in ("insert", "replace") or (event.operation == "update" and self._options.with_late):
             shown["fullDocument"] = document
@@ -241,6 +253,7 @@ class ChangeStream:
             since="now" if token is None else self._opened(token),
             with_late=asked.get("fullDocument") in LATE_IMAGES,
             with_early=asked.get("fullDocumentBeforeChange") in EARLY_IMAGES,
+            needs_old=WITH_OLD if asked.get("fullDocumentBeforeChange") == "required" else frozenset({"update"}),
             pipeline=parse_pipeline(stages, "/pipeline"),
         )
 

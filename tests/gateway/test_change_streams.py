@@ -124,6 +124,33 @@ async def test_a_driver_goes_on_by_itself_after_a_moment_without_a_leader(
     assert (event["documentKey"]["_id"], failures) == (2, [])
 
 
+async def _token_before_old_documents_end(world: World, orders: Any) -> Any:
+    await orders.insert_one({"_id": 1, "note": "x"})
+    async with await orders.watch() as stream:
+        token = stream.resume_token
+    await world.database("n1").keep_changes(world.request(), "shop", old=False, keep_ms=None)
+    return token
+
+
+async def test_a_stream_ends_at_an_update_whose_removed_fields_it_cannot_know(world: World, orders: Any) -> None:
+    token = await _token_before_old_documents_end(world, orders)
+    await orders.replace_one({"_id": 1}, {"note": "y"})
+    await orders.update_one({"_id": 1}, {"$unset": {"note": 1}})
+    async with await orders.watch(resume_after=token, full_document_before_change="whenAvailable") as stream:
+        (event,) = await take(stream, 1)
+        assert (event["operationType"], event["fullDocumentBeforeChange"]) == ("replace", None)
+        with pytest.raises(OperationFailure, match="the document before") as refusal:
+            await take(stream, 1)
+    assert refusal.value.code == 286
+
+
+async def test_a_stream_that_requires_old_documents_ends_at_a_change_without_one(world: World, orders: Any) -> None:
+    token = await _token_before_old_documents_end(world, orders)
+    await orders.delete_one({"_id": 1})
+    with pytest.raises(OperationFailure, match="the document before"):
+        await orders.watch(resume_after=token, full_document_before_change="required")
+
+
 async def test_a_pipeline_chooses_and_shapes_events(client: Any) -> None:
     pipeline = [{"$match": {"operationType": "update"}}, {"$project": {"fullDocument": 1, "ns": 1}}]
     async with await client.shop.watch(pipeline, full_document="updateLookup") as stream:
