@@ -27,6 +27,8 @@ class Schedule(NamedTuple):
     """How often the newest chain is read and compared."""
     drill_ms: int = 0
     """How often the newest backup is restored to a database that is then deleted; 0: never."""
+    spares_earlier: bool = False
+    """Nobody has named `keep_ms` for this place, so backups that were there before the schedule began stay."""
 
 
 class Status(NamedTuple):

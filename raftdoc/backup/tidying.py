@@ -87,14 +87,16 @@ def _thinned(run: tuple[Manifest, ...]) -> tuple[Cut, ...]:
     return tuple({cut.time_ms // MINUTE_MS: cut for backup in run for cut in backup.cuts}.values())
 
 
-def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int) -> int:
+def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int, *, spared_ms: int = 0) -> int:
     """Delete what brings back only moments that are older, what others have taken the place of, what is broken, and
     what was never finished. The newest chain stays. Return the number of backups that were deleted.
+
+    A base that was begun before `spared_ms` stays at any age, and so does all that follows it.
 
     Raises:
         OSError: something cannot be deleted.
     """
-    since_ms = now_ms - keep_ms
+    since_ms, spared = now_ms - keep_ms, moment_name(spared_ms)
     # Not the one that begins last: an older one may have gone on behind its end.
     last = newest(listing.chains) if listing.chains else None
     loose = {backup.name for backup in listing.loose}
@@ -112,10 +114,11 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int) -> int:
     cut_short = {chain.backups[0].name for chain in listing.chains if listing.lost_behind(chain) is not None}
 
     def is_old(backup: Manifest) -> bool:
-        if backup.base_name in outdated:
+        is_spared = backup.base_name < spared
+        if backup.base_name in outdated and not is_spared:
             return True
         if backup.name in loose:
-            return is_certain and backup.until_ms < since_ms
+            return is_certain and backup.until_ms < since_ms and not is_spared
         return backup.name not in used and backup.base_name not in cut_short and backup.until_ms < now_ms - SPARE_MS
 
     old = dispensable(listing.backups, listing.chains, is_old)
@@ -124,7 +127,7 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int) -> int:
     broken = []
     if is_end_known and loose.issubset([backup.name for backup in old]):
         # Nothing is left that could be used with them, if what they lack came back.
-        broken = [name for name in listing.broken if name < moment_name(since_ms)]
+        broken = [name for name in listing.broken if spared <= name < moment_name(since_ms)]
     _delete_folders(archive, listing, broken)
     _delete_unfinished(archive, listing, now_ms)
     prune_access(archive.target, since_ms)

@@ -77,7 +77,12 @@ def add_parser(commands: Subparsers) -> None:
     keep.add_argument("--every", metavar="1m", type=period_ms, default="1m", help="how much one may lose (default: 1m)")
     keep.add_argument("--full", metavar="7d", type=period_ms, default="7d", help="all documents so often (default: 7d)")
     keep.add_argument("--verify", metavar="1d", type=period_ms, default="1d", help="read it all so often (default: 1d)")
-    keep.add_argument("--keep", metavar="30d", type=period_ms, default="30d", help="how far back one wants to go")
+    keep.add_argument(
+        "--keep",
+        metavar="30d",
+        type=period_ms,
+        help="how far back one wants to go (default: 30d, and backups from before this command stay)",
+    )
     keep.add_argument("--drill", metavar="30d", type=period_ms, help="try to restore so often (default: never)")
     keep.add_argument("--metrics", metavar="FILE", type=Path, help="write metrics for Prometheus' node exporter there")
     key = actions.add_parser("key", help="make a key to encrypt backups with", allow_abbrev=False)
@@ -245,11 +250,13 @@ def _keep(arguments: argparse.Namespace) -> int:
     from raftdoc.client.client import AsyncClient
 
     archive = _archive(arguments)
-    schedule = Schedule(arguments.every, arguments.full, arguments.keep, arguments.verify, arguments.drill or 0)
+    schedule = Schedule(arguments.every, arguments.full, verify_ms=arguments.verify, drill_ms=arguments.drill or 0)
+    schedule = schedule._replace(keep_ms=arguments.keep or schedule.keep_ms, spares_earlier=arguments.keep is None)
 
     async def keep() -> None:
         async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
-            await Keeping(client, archive, schedule, tell=KeepingReport(arguments.database, arguments.metrics)).run()
+            report = KeepingReport(arguments.database, arguments.metrics)
+            await Keeping(client, archive, schedule, tell=report, since_ms=time.time_ns() // 1_000_000).run()
 
     async def keep_on() -> None:
         ended = asyncio.Event()

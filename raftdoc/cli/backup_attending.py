@@ -81,8 +81,8 @@ async def _keep(task: dict[str, Any], news: News) -> None:
         return
     options = ClientOptions(tls_ca=tls_ca, credentials=credentials_of(token=task["token"]))
     async with AsyncClient(task["urls"], options) as client:
-        archive = Archive(place, task["database"])
-        await Keeping(client, archive, Schedule(**task["schedule"]), status, _tell, lambda: news.state).run()
+        archive, schedule = Archive(place, task["database"]), Schedule(**task["schedule"])
+        await Keeping(client, archive, schedule, status, _tell, lambda: news.state, since_ms=task["since_ms"]).run()
 
 
 def _tell(status: Status) -> None:

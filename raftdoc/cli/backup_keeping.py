@@ -47,14 +47,18 @@ class Keeping:
         status: Status = NOTHING_YET,
         tell: Callable[[Status], None] = lambda _: None,
         access: Callable[[], dict[str, Any] | None] = lambda: None,
+        *,
+        since_ms: int = 0,
     ) -> None:
         """`status` is how far it had come before; `tell` is called with each new one.
 
         `access` returns the users, roles, tokens and schedules of the cluster, to be kept beside the backups.
+        `since_ms` is when the schedule began to write to this place.
         """
         self._client = client
         self._archive = archive
         self._schedule = schedule
+        self._spared_ms = since_ms if schedule.spares_earlier else 0
         self._status = status._replace(fault=None)
         self._tell = tell
         self._access = access
@@ -229,7 +233,8 @@ class Keeping:
             raise
         self._damaged = None
         self._note(verified_until_ms=chain.until_ms, verified_ms=started_ms, verified_name=chain.backups[-1].name)
-        await asyncio.to_thread(prune, self._archive, listing, started_ms, self._schedule.keep_ms)
+        keep_ms = self._schedule.keep_ms
+        await asyncio.to_thread(prune, self._archive, listing, started_ms, keep_ms, spared_ms=self._spared_ms)
         if listing.faults:
             raise ArchiveFault(listing.faults[0])
 

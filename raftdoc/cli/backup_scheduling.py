@@ -19,7 +19,7 @@ LOOKS_MAX: Final = 50
 PERIODS = {
     "every": "how much may be lost (default: 10s)",
     "base": "write all documents so often (default: 7d)",
-    "keep": "how far back one wants to go; older backups are deleted (default: as before, else 30d)",
+    "keep": "how far back one wants to go; older backups are deleted (default: as before, else 30d for its own)",
     "verify": "read and compare everything so often (default: 1d)",
     "drill": "try to restore so often (default: never)",
 }

@@ -6,6 +6,7 @@ import argparse
 import time
 from typing import Any, Final
 
+from raftdoc.api.protocol.periods import period_of, shown_period
 from raftdoc.backup.access import access_at
 from raftdoc.backup.manifest import ArchiveFault, shown_time
 from raftdoc.backup.target import Target
@@ -70,8 +71,10 @@ async def _has_schedule(client: AsyncClient, schedule: dict[str, Any], moment: s
     periods = {
         name.removesuffix("_ms"): f"{ms // 1000}s" for name, ms in schedule.items() if name.endswith("_ms") and ms
     }
+    # Safety: a `keep` that is named also deletes the backups from before the schedule.
+    unnamed = periods.pop("keep") if schedule.get("spares_earlier") else None
     try:
-        await client.schedule_backup(database, schedule["to"], **periods)
+        begun = await client.schedule_backup(database, schedule["to"], **periods)
     except NotFound:
         # The other schedules run again, so the newest copy will soon be one without this schedule.
         complain(f"there is no database {database}: restore it, then run this again with --at {moment} to schedule it")
@@ -80,6 +83,9 @@ async def _has_schedule(client: AsyncClient, schedule: dict[str, Any], moment: s
         complain(f"the schedule of {database} is not restored: {error.detail}")
         refusals.append(error)
         return False
+    if unnamed and (period_of(begun["keep"]) or 0) < schedule["keep_ms"]:
+        had = shown_period(schedule["keep_ms"])
+        complain(f"the schedule of {database} keeps its backups for {begun['keep']}, not {had}: set it with --keep")
     return True
 
 

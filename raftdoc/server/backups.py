@@ -151,6 +151,7 @@ class ScheduledBackups:
             "database": schedule.database,
             "place": schedule.place,
             "schedule": orjson.loads(schedule.settings_json),
+            "since_ms": schedule.since_ms,
             "status": self._known(schedule)._asdict(),
             "urls": [_own_url(settings), *others],
             "token": self._database.access.prove(PROOF_MS),

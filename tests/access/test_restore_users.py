@@ -11,6 +11,7 @@ import pytest
 
 from raftdoc.api.server import HttpServer
 from raftdoc.backup.access import store_access
+from raftdoc.backup.schedule import DAY_MS
 from raftdoc.backup.target import Folder
 from raftdoc.cli.backup_users import restore_users
 from raftdoc.cli.connection import add_connection
@@ -89,6 +90,27 @@ async def test_a_schedule_that_is_not_restored_is_named_with_the_copy_that_has_i
     assert out.startswith("0 roles, 0 users, 0 tokens, 1 schedules")
     assert "the schedule of far is not restored: no\n" in err
     assert "no database missing: restore it, then run this again with --at 1970-01-01T00:00:00.005Z" in err
+
+
+async def test_a_keep_that_nobody_has_named_for_the_place_is_not_named_by_a_restore(
+    arguments: argparse.Namespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    named = {}
+
+    async def schedule_backup(client: AsyncClient, database: str, to: str, **periods: Any) -> dict[str, Any]:
+        named[database] = periods.get("keep")
+        return {"keep": periods.get("keep", "30d")}
+
+    monkeypatch.setattr(AsyncClient, "schedule_backup", schedule_backup)
+    schedules = [
+        {"database": name, "to": "/backups", "keep_ms": days * DAY_MS, "spares_earlier": name != "named"}
+        for name, days in (("named", 1), ("default", 30), ("moved", 365))
+    ]
+    store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, 5)
+    await restore_users(arguments, Folder(tmp_path))
+    assert named == {"named": "86400s", "default": None, "moved": None}
+    (complaint,) = capsys.readouterr().err.splitlines()
+    assert "moved keeps its backups for 30d, not 365d" in complaint
 
 
 async def test_a_user_who_keeps_his_password_is_not_told_to_have_none(

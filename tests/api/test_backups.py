@@ -5,9 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+import orjson
 import pytest
 
 from raftdoc.api.settings import HttpSettings
+from raftdoc.backup.schedule import Schedule
 from raftdoc.document import encode_json
 from raftdoc.levels import LEVEL_MAX
 
@@ -53,6 +55,23 @@ async def test_a_changed_schedule_keeps_its_backups_as_long_as_before_unless_it_
     assert (await shop("PUT", BACKUP, {"to": STORE, "every": "1m"})).json()["keep"] == "365d"
     assert (await shop("PUT", BACKUP, {"to": "/mnt/backups/shop"})).json()["keep"] == "365d"
     assert (await shop("PUT", BACKUP, {"to": STORE, "keep": "7d"})).json()["keep"] == "7d"
+
+
+async def test_a_schedule_spares_earlier_backups_until_keep_is_named_for_its_place(
+    shop: Api, backend: FakeBackend
+) -> None:
+    async def spares(**wanted: str) -> bool:
+        await shop("PUT", BACKUP, wanted)
+        return Schedule(**orjson.loads(backend.backups.written["shop"].settings_json)).spares_earlier
+
+    assert await spares(to=STORE)
+    assert await spares(to=STORE, every="1m")
+    assert not await spares(to=STORE, keep="1h")
+    assert not await spares(to=STORE)
+    assert await spares(to="/mnt/backups/shop")
+    assert not await spares(to="/mnt/backups/shop", keep="30d")
+    await shop("DELETE", BACKUP)
+    assert await spares(to="/mnt/backups/shop")
 
 
 @pytest.mark.parametrize(

@@ -186,6 +186,18 @@ def test_old_chains_go_and_the_newest_stays(archive: SmallArchive) -> None:
     assert archive.restored() == list(range(1, 22))
 
 
+def test_a_base_that_is_spared_stays_with_all_that_follows_it(archive: SmallArchive) -> None:
+    damaged, earlier, own = archive.add(0, 2), archive.add(0, 5), archive.add(0, 12)
+    archive.add(5, 11, base=earlier)
+    archive.add(0, 20)
+    archive.target.write(f"shop/{damaged.name}/{MANIFEST}", b"{}")
+    others = _names(archive.listing().backups) - {own.name}
+    prune(archive, archive.listing(), now_ms=2 * SPARE_MS, keep_ms=1, spared_ms=10)
+    assert (_names(archive.listing().backups), archive.listing().broken) == (others, [damaged.name])
+    archive.add(13, 14, base=earlier)
+    assert prune(archive, archive.listing(), now_ms=2 * SPARE_MS, keep_ms=1, spared_ms=10) == 0, "nothing leads to it"
+
+
 def test_the_last_moment_stays_also_if_its_chain_began_earlier(archive: SmallArchive) -> None:
     """All documents were written again, and then the earlier chain went on."""
     old = archive.add(0, 5)

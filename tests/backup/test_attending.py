@@ -43,6 +43,7 @@ async def test_the_cluster_learns_that_backups_are_encrypted(tmp_path: Path, mon
     monkeypatch.setattr(backup_attending, "_tell", told.append)
     make_key(tmp_path / "key")
     task = {"database": "shop", "place": str(tmp_path), "schedule": {}, "status": {}, "tls_ca": None, "token": "rdt_x"}
+    task["since_ms"] = 0
     for key_file in (None, str(tmp_path / "key")):
         await backup_attending._keep(
             {**task, "urls": ["http://127.0.0.1:9"], "key_file": key_file}, backup_attending.News()
@@ -65,6 +66,6 @@ async def test_the_cluster_learns_of_the_key_before_the_first_backup_ends(
     if has_key_file:
         make_key(tmp_path / "key")
     task = {"database": "shop", "place": str(tmp_path), "schedule": {}, "status": {}, "tls_ca": None, "token": "rdt_x"}
-    task |= {"urls": ["http://127.0.0.1:9"], "key_file": str(tmp_path / "key")}
+    task |= {"urls": ["http://127.0.0.1:9"], "key_file": str(tmp_path / "key"), "since_ms": 0}
     await backup_attending._keep(task, backup_attending.News())
     assert {status.is_encrypted for status in told} == {True}

@@ -238,3 +238,14 @@ async def test_what_was_verified_in_the_folder_of_another_node_does_not_count(
     second = Keeping(cast(AsyncClient, None), archives[next_folder], Schedule(), first._status)
     await second._write()
     assert second._status.verified_ms == verified_ms
+
+
+@pytest.mark.parametrize(("spares_earlier", "left"), [(True, [5, 20]), (False, [20])])
+async def test_only_a_keep_that_was_named_deletes_backups_from_before_the_schedule(
+    tmp_path: Path, left: list[int], *, spares_earlier: bool
+) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    for until in (5, 12, 20):
+        archive.add(0, until)
+    await Keeping(cast(AsyncClient, None), archive, Schedule(spares_earlier=spares_earlier), since_ms=10)._verify()
+    assert [chain.until_ms for chain in archive.listing().chains] == left

@@ -12,7 +12,11 @@ _SETTINGS: Final[dict[str, Any]] = {
     | {"description": "The URL of an object store, such as `s3://bucket/backups`, or a folder in `backup_folder`."},
     "every": TEXT | {"description": "How soon a change is in a backup: `10s` by default."},
     "base": TEXT | {"description": "How often all documents are written again: `7d` by default."},
-    "keep": TEXT | {"description": "How far back one can go: by default as before, or `30d` for a new schedule."},
+    "keep": TEXT
+    | {
+        "description": "How far back one can go: by default as before, or `30d` for a new schedule. "
+        "Backups that were in the place before the schedule stay until it is named."
+    },
     "verify": TEXT | {"description": "How often the newest base and what follows it are checked: `1d` by default."},
     "drill": {
         "type": ["string", "null"],

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -62,14 +61,22 @@ class Backups:
             f"{member}_ms": parse_period(value, f"/{member}", least_ms=PERIODS[member][0], most_ms=PERIODS[member][1])
             for member, value in body.items()
         }
-        if "keep_ms" not in given:
-            # Safety: the default may be shorter than what the schedule has, and would delete backups for good.
-            with suppress(NotFound):
-                before = await self._schedules.get(call.request, name)
-                given["keep_ms"] = orjson.loads(before.settings_json)["keep_ms"]
-        settings = Schedule(**given)._asdict()
+        kept = {} if "keep_ms" in given else await self._unnamed_keep(call, name, place)
+        settings = Schedule()._asdict() | given | kept
         created, schedule = await self._schedules.set(call.request, name, place, settings)
         return json_response(_shown(schedule), 201 if created else 200)
+
+    async def _unnamed_keep(self, call: Call, name: str, place: str) -> dict[str, Any]:
+        """Return the settings that stand for a `keep` that is left out.
+
+        Safety: a time that nobody has named for this place may be shorter than that of the backups in it.
+        """
+        try:
+            before = await self._schedules.get(call.request, name)
+        except NotFound:
+            return {"spares_earlier": True}
+        known = Schedule(**orjson.loads(before.settings_json))
+        return {"keep_ms": known.keep_ms, "spares_earlier": known.spares_earlier or before.place != place}
 
     async def delete(self, call: Call) -> Response:
         await self._schedules.drop(call.request, checked_name(call.parameters[0]))

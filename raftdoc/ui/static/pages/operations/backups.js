@@ -107,17 +107,17 @@ async function askForBackup(backups, look) {
   }
   const database = h("select", null, names.map((/** @type {string} */ name) => h("option", null, name)));
   const to = h("input", { required: true, placeholder: "s3://bucket/backups", spellcheck: "false", autofocus: true });
-  const keep = h("input", { required: true, value: "30d", pattern: "[0-9]+[smhd]" });
+  const keep = h("input", { placeholder: "30d", pattern: "[0-9]+[smhd]" });
   openForm({
     title: "Back up a database",
     action: "Begin",
     content: [
       field("Database", database),
       field("Place", to, "An object store (s3://, gs://, az://), or a folder below the setting backup_folder of the nodes."),
-      field("Keep for", keep, "How far back you can go, such as 30d."),
+      field("Keep for", keep, "How far back you can go: older backups in the place are deleted. Empty: 30d, and backups that are there already stay."),
     ],
     submit: async () => {
-      await api.call("PUT", api.path("dbs", database.value, "backup"), { to: to.value, keep: keep.value });
+      await api.call("PUT", api.path("dbs", database.value, "backup"), { to: to.value, ...(keep.value ? { keep: keep.value } : {}) });
       note(`The first backup of ${database.value} is being written.`);
       await lookAgain(look);
     },
