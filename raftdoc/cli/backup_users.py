@@ -71,8 +71,10 @@ async def _has_schedule(client: AsyncClient, schedule: dict[str, Any], moment: s
     periods = {
         name.removesuffix("_ms"): f"{ms // 1000}s" for name, ms in schedule.items() if name.endswith("_ms") and ms
     }
-    # Safety: a `keep` that is named also deletes the backups from before the schedule.
-    unnamed = periods.pop("keep") if schedule.get("spares_earlier") else None
+    keep_ms = schedule.get("keep_ms", 0)
+    is_shorter = any(each["database"] == database and _keep_ms(each) > keep_ms for each in await client.backups())
+    # Safety: backups would be deleted for good: by a shorter time, and by a named one those from before the schedule.
+    left_out = periods.pop("keep", None) if is_shorter or schedule.get("spares_earlier") else None
     try:
         begun = await client.schedule_backup(database, schedule["to"], **periods)
     except NotFound:
@@ -83,10 +85,14 @@ async def _has_schedule(client: AsyncClient, schedule: dict[str, Any], moment: s
         complain(f"the schedule of {database} is not restored: {error.detail}")
         refusals.append(error)
         return False
-    if unnamed and (period_of(begun["keep"]) or 0) < schedule["keep_ms"]:
-        had = shown_period(schedule["keep_ms"])
-        complain(f"the schedule of {database} keeps its backups for {begun['keep']}, not {had}: set it with --keep")
+    if left_out and _keep_ms(begun) != keep_ms:
+        times = f"{begun['keep']}, not {shown_period(keep_ms)}"
+        complain(f"the schedule of {database} keeps its backups for {times}: to change that, set it with --keep")
     return True
+
+
+def _keep_ms(backup: dict[str, Any]) -> int:
+    return period_of(backup["keep"]) or 0
 
 
 async def _put(client: AsyncClient, kind: str, record: dict[str, Any], refusals: list[Refused]) -> bool:

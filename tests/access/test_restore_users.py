@@ -66,7 +66,7 @@ async def arguments(
     monkeypatch.setenv("RAFTDOC_TOKEN", (await ask("POST", "/v1/login", by="ada")).json()["session"])
     parser = argparse.ArgumentParser()
     add_connection(parser)
-    parser.set_defaults(at=None)
+    parser.set_defaults(at=None, place=str(tmp_path))
     return parser.parse_args(["--url", f"http://127.0.0.1:{(await serve('n1')).port}"])
 
 
@@ -111,6 +111,20 @@ async def test_a_keep_that_nobody_has_named_for_the_place_is_not_named_by_a_rest
     assert named == {"named": "86400s", "default": None, "moved": None}
     (complaint,) = capsys.readouterr().err.splitlines()
     assert "moved keeps its backups for 30d, not 365d" in complaint
+
+
+async def test_a_restore_does_not_shorten_the_keep_of_a_schedule_that_runs(
+    ask: Ask, arguments: argparse.Namespace, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The administrator wants a user back. The next verification would delete backups for good."""
+    await ask("PUT", "/v1/dbs/shop", {}, by="ada")
+    await ask("PUT", "/v1/dbs/shop/backup", {"to": "s3://a", "keep": "365d"}, by="ada")
+    for days, expected in ((7, "365d"), (400, "400d")):
+        schedules = [{"database": "shop", "to": "s3://a", "keep_ms": days * DAY_MS}]
+        store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, 5)
+        await restore_users(arguments, Folder(tmp_path))
+        assert (await ask("GET", "/v1/dbs/shop/backup", by="ada")).json()["keep"] == expected
+        assert (f"keeps its backups for 365d, not {days}d" in capsys.readouterr().err) == (days == 7)
 
 
 async def test_a_user_who_keeps_his_password_is_not_told_to_have_none(
