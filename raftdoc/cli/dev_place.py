@@ -237,7 +237,9 @@ def _identity(data: Path, node_count: int) -> Identity:
     file = data / IDENTITY
     if not file.exists():
         (data / SECRET).touch(mode=0o600)
-        (data / SECRET).write_text(secrets.token_hex(32) + "\n")
+        # Safety: the directory may have the secret of another cluster, and perhaps its only copy.
+        if not (data / SECRET).stat().st_size:
+            (data / SECRET).write_text(secrets.token_hex(32) + "\n")
         file.write_text(json.dumps({"cluster_id": f"dev-{secrets.token_hex(8)}", "nodes": node_count}) + "\n")
     identity = json.loads(file.read_text())
     return Identity(str(identity["cluster_id"]), int(identity["nodes"]))

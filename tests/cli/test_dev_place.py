@@ -27,6 +27,12 @@ def test_same_directory_is_the_same_cluster(tmp_path: Path) -> None:
     assert (tmp_path / "d/secret").stat().st_mode & 0o777 == 0o600
 
 
+def test_a_secret_that_lies_in_the_directory_is_not_overwritten(tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text("of another cluster")
+    place_of(tmp_path)
+    assert (tmp_path / "secret").read_text() == "of another cluster"
+
+
 def test_other_count_of_nodes_is_refused(tmp_path: Path) -> None:
     place_of(tmp_path)
     with pytest.raises(CannotStart, match="was made with 3 nodes, not 5: leave --nodes out"):
