@@ -20,6 +20,7 @@ from raftdoc.backup.renames import Rename
 from raftdoc.backup.schedule import SECOND_MS
 from raftdoc.backup.target import Target
 from raftdoc.backup.writer import BackupWriter, time_in
+from raftdoc.cli.commands import complain
 from raftdoc.client.options import CallOptions
 from raftdoc.document.place import spans
 from raftdoc.ids import REVISION_ORDINAL_BITS
@@ -35,6 +36,8 @@ END_TIMEOUT_S: Final = 300.0
 """One moment over all parts needs a quick answer of every leader. Busy ones may need many tries."""
 ENDS_MAX: Final = 10
 """How many states are asked for at most, if collections are dropped all the time."""
+INFOS_MAX: Final = 10
+"""How often a database is asked for, if its group is too slow to tell the settings of its change log."""
 CHECK_TIMEOUT_S: Final = 600.0
 """Every document is read: a million in some seconds."""
 BEHIND_MAX: Final = 1000
@@ -389,7 +392,7 @@ class Taking:
         from raftdoc.client.errors import InvalidRequest
 
         if not self._places:
-            info = (await self._client.call("GET", self._path, self._options)).object()
+            info = await self._whole_info()
             self._created_ms = info["created_ms"]
             self._origin = f"{info['group']}:{self._created_ms}"
             changes = info.get("changes")
@@ -402,6 +405,16 @@ class Taking:
         if any(group not in self._places for group, _, _ in indexes):
             raise InvalidRequest(f"another database has got the name {self._database}", code="database_replaced")
         return {self._places[group]: ((int(index) + 1) << REVISION_ORDINAL_BITS) - 1 for group, _, index in indexes}
+
+    async def _whole_info(self) -> dict[str, Any]:
+        """Return what the database is. A node leaves `changes` out after a second: a restore would lose them."""
+        for _ in range(INFOS_MAX):
+            info = (await self._client.call("GET", self._path, self._options)).object()
+            if "changes" in info:
+                return info
+        # The documents matter more.
+        complain(f"{self._database} is too slow to tell the settings of its change log: they are left out")
+        return info
 
     async def cluster_id(self) -> str:
         return (await self._client.call("GET", "/v1/cluster", self._options)).member("cluster_id", str)

@@ -65,7 +65,13 @@ class _Another:
 
     async def call(self, method: str, path: str, *_: Any) -> Answer:
         fields = {"Raftdoc-Index": "7:0", "Date": "Thu, 01 Jan 1970 00:20:00 GMT"}
-        info = {"group": 7, "created_ms": self._created_ms, "collections": [], "groups": []}
+        info = {
+            "group": 7,
+            "changes": False,
+            "created_ms": self._created_ms,
+            "collections": [],
+            "groups": [],
+        }
         return Answer(200, fields, orjson.dumps(info))
 
     async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
@@ -95,7 +101,14 @@ class _Ahead:
             self._count += 1
         ended_s = self._written_ms[self._count - 1] // 1000 + 2
         fields = {"Raftdoc-Index": f"7:{self._count}", "Date": formatdate(ended_s, usegmt=True)}
-        info = {"group": 7, "created_ms": 0, "collections": [], "groups": [], "cluster_id": "x"}
+        info = {
+            "group": 7,
+            "changes": False,
+            "created_ms": 0,
+            "collections": [],
+            "groups": [],
+            "cluster_id": "x",
+        }
         return Answer(200, fields, orjson.dumps(info))
 
     async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
@@ -179,6 +192,31 @@ async def test_a_collection_that_is_dropped_at_the_end_of_a_backup_does_not_brea
     assert ([each.name for each in end.collections], end.state) == (["orders"], "7:1")
 
 
+class _Slow:
+    """A cluster that leaves the settings of the change log out of its first answers."""
+
+    def __init__(self, slow_count: int) -> None:
+        self._slow_count = slow_count
+
+    async def call(self, method: str, path: str, *_: Any) -> Answer:
+        body: dict[str, Any] = {"group": 7, "created_ms": 1, "collections": []}
+        self._slow_count -= path.endswith("/shop")
+        if self._slow_count < 0:
+            body["changes"] = {"always": True, "keep": "7d", "old": True}
+        return Answer(200, {"Raftdoc-Index": "7:0", "Date": formatdate(1, usegmt=True)}, orjson.dumps(body))
+
+
+async def test_a_backup_has_the_settings_of_the_change_log_although_the_database_is_slow_to_tell_them() -> None:
+    end = await Taking(cast(AsyncClient, _Slow(2)), "shop").end()
+    assert end.changes == {"keep": "7d", "old": True}
+
+
+async def test_a_backup_goes_on_without_these_settings_and_says_so(capsys: pytest.CaptureFixture[str]) -> None:
+    end = await Taking(cast(AsyncClient, _Slow(backup_taking.INFOS_MAX)), "shop").end()
+    assert end.changes is None
+    assert "change log" in capsys.readouterr().err
+
+
 class _Interrupted:
     """A cluster whose piece of a feed arrives at the moment at which the reader is cancelled."""
 
@@ -218,7 +256,14 @@ class _Behind:
 
     async def call(self, method: str, path: str, *_: Any) -> Answer:
         fields = {"Raftdoc-Index": f"7:{self._index}", "Date": formatdate(self._now_s, usegmt=True)}
-        info = {"group": 7, "created_ms": self._created_ms, "collections": [], "groups": [], "cluster_id": "x"}
+        info = {
+            "group": 7,
+            "changes": False,
+            "created_ms": self._created_ms,
+            "collections": [],
+            "groups": [],
+            "cluster_id": "x",
+        }
         return Answer(200, fields, orjson.dumps(info))
 
     async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
