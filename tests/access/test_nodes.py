@@ -14,7 +14,7 @@ from raftdoc.database.router import Router
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.node.replica import Replica
-from tests.api.wire import Wire
+from tests.api.wire import Wire, request_bytes
 
 from .conftest import PASSWORD, Ask
 
@@ -131,6 +131,38 @@ async def test_nodes_whose_leaders_have_no_leases_ask_again_when_their_time_of_g
         assert (await locked("GET", "/v1/me", on=node, by="ada")).status == 200
         monkeypatch.setattr(world.database(node).access, "_grace_ms", -1)
         assert (await locked("GET", "/v1/me", on=node, by="ada")).status == 200
+
+
+@pytest.mark.parametrize(
+    ("leases", "by", "told"),
+    [(True, "token", b'"no_leader"'), (True, "secret", b'"insert"'), (False, "token", b'"insert"')],
+)
+async def test_an_open_feed_ends_when_its_node_may_not_know_who_was_locked_out(
+    locked: Ask,
+    world: World,
+    serve: Callable[[str], Awaitable[HttpServer]],
+    monkeypatch: pytest.MonkeyPatch,
+    by: str,
+    told: bytes,
+) -> None:
+    """A node that has lost only the leader of the catalog still gets every change of the database."""
+    node = next(node for node in world.ids[1:] if world.processes[node].directory.replica("shop") is not None)
+    gate = world.database(node).access
+    token = (await locked("PUT", "/v1/tokens/web", {}, by="ada")).json()["token"]
+    headers = {
+        "Accept": "application/x-ndjson",
+        "Authorization": f"Bearer {token if by == 'token' else gate.prove(60_000)}",
+    }
+    wire = await Wire.open((await serve(node)).port)
+    await wire.send(request_bytes("GET", "/v1/dbs/shop/collections/orders/changes", **headers))
+    await wire.until(b'"op":"token"')
+    monkeypatch.setattr(gate, "_grace_ms", -1)
+    assert (await locked("PUT", DOCUMENT, {}, by="ada")).status == 201
+    line = b""
+    while b'"insert"' not in line and b'"$error"' not in line:
+        line = await wire.until(b"\n")
+    await wire.close()
+    assert told in line
 
 
 @pytest.fixture

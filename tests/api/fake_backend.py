@@ -96,6 +96,9 @@ class OpenDoor:
     def renewed(self, caller: object) -> None:
         return None
 
+    async def inform_for(self, request: Request) -> None:
+        return None
+
     async def users(self, request: Request) -> list[Any]:
         return []
 

@@ -174,7 +174,7 @@ class Feeds:
     async def _poll(self, call: Call, feed: Feed, since: Since) -> Response:
         left_ms = (call.request.deadline_ns - self._backend.now_ns()) // NS_PER_MS
         wait_ms = max(left_ms - POLL_MARGIN_MS, left_ms // 2, 0)
-        told = await self._backend.follow(call.request, feed.database, feed.scope, since, wait_ms=wait_ms)
+        told = await self._wait(call.request, feed, since, wait_ms)
         changes = b",".join([line.text for line in self._lines_of(feed, told)])
         token = self._token(feed, told, told.batch.reached)
         self._renew(call, feed)
@@ -215,7 +215,7 @@ class Feeds:
             deadline_ns = self._backend.now_ns() + (TOKEN_EVERY_MS + self._timeout_ms) * NS_PER_MS
             try:
                 request = Request(deadline_ns, caller=self._renew(call, feed))
-                work = self._backend.follow(request, feed.database, feed.scope, since, wait_ms=wait_ms)
+                work = self._wait(request, feed, since, wait_ms)
                 told = await told_if_cancelled(self._next(work), lambda: call.request.is_cancelled)
                 self._renew(call, feed)
             except Fatal:
@@ -224,6 +224,13 @@ class Feeds:
                 yield show(error)
                 return
             wait_ms = TOKEN_EVERY_MS
+
+    async def _wait(self, request: Request, feed: Feed, since: Since, wait_ms: int) -> Told:
+        """Return what comes next, once this node knows whether the reader may still have it."""
+        told = await self._backend.follow(request, feed.database, feed.scope, since, wait_ms=wait_ms)
+        # A node that has lost only the leader of the catalog still gets the changes of the database.
+        await self._backend.access.inform_for(request)
+        return told
 
     @staticmethod
     def _sight(call: Call, database: str, collection: str = "") -> JsonValue:

@@ -22,6 +22,7 @@ from raftdoc.access.tokens import CLUSTER, SESSION, TOKEN, Claims, read_signed, 
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.access.slowdown import Slowdown
 from raftdoc.database.callers import CLUSTER_USER, NOT_VALID, Callers
+from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.errors import LoginRequired, NoLeader, OverBudget
 from raftdoc.ids import CATALOG_GROUP
@@ -156,6 +157,15 @@ class Gate:
         if not self.is_informed():
             await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
             self._confirmed_ns = self._now_ns()
+
+    async def inform_for(self, request: Request) -> None:
+        """Do as `inform` does, for a request that has no end: it must not outlast the grace of this node.
+
+        Raises:
+            NoLeader: this node may not know that the sender was locked out.
+        """
+        if request.caller is not None and request.caller.identity.credential != "secret":
+            await self.inform(request.deadline_ns)
 
     def is_informed(self) -> bool:
         """Return whether this node knows the state of access; False: `inform` finds out.
