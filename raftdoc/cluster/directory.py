@@ -27,6 +27,9 @@ class Directory:
         self._peers = dict(peers)
         self._dial = dict(dial)
         self._heard: dict[NodeId, str] = {}
+        """Where each peer has last said that it is dialled."""
+        self._chosen: dict[NodeId, str] = {}
+        """Where a peer is dialled now, if it has moved or was lost."""
         self._routes: dict[str, Replica] = {}
         """Open databases with one part whose group is hosted here, by name: what every request looks up."""
         self._names: dict[GroupId, str] = {}
@@ -149,27 +152,31 @@ class Directory:
 
         A node that moved cannot be told of by the catalog as long as its vote is needed to commit there.
         """
-        if not address or self.addresses().get(node) == address:
+        if not address:
             return False
         self._heard[node] = address
+        if self.addresses().get(node) == address:
+            return False
+        self._chosen[node] = address
         return True
 
     def seek(self, node: NodeId) -> bool:
-        """Dial a lost peer elsewhere: by turns where it is registered, and where the settings have it.
+        """Dial a lost peer elsewhere: by turns where it said, where it is registered, and where the settings have it.
 
         After all nodes have moved at once, none of them can tell the others. Return whether there is another address.
         """
         present = self.addresses().get(node)
-        registered = self._registered().get(node)
-        other = self._peers.get(node, registered) if present == registered else registered
-        if node in self._dial or other is None or other == present:
+        # A peer says its address only when it dials in, so that one has to stay among them.
+        sources = (self._heard, self._registered(), self._peers)
+        known = list(dict.fromkeys(source[node] for source in sources if node in source))
+        if node in self._dial or known in ([], [present]):
             return False
-        self._heard[node] = other
+        self._chosen[node] = known[(known.index(present) + 1) % len(known) if present in known else 0]
         return True
 
     def addresses(self) -> dict[NodeId, str]:
-        """Return where each peer is dialled: an override, else what it said last, registered, or was given first."""
-        known = {**self._peers, **self._registered(), **self._heard, **self._dial}
+        """Return where each peer is dialled: an override, else what was chosen, registered, or given first."""
+        known = {**self._peers, **self._registered(), **self._chosen, **self._dial}
         return {node: address for node, address in known.items() if not self.is_removed(node)}
 
     def _registered(self) -> dict[NodeId, str]:
