@@ -17,11 +17,11 @@ class ClusterView(NamedTuple):
     leaders: Mapping[str, str]
     """The id of the node that leads it, for each database."""
     leaderless: frozenset[str]
-    """Databases of which this node has a replica, and knows no leader."""
+    """Databases of which this node knows no leader that it reaches."""
     level: int = 0
     """Of the cluster, which says what its nodes know; 0: the node does not say."""
     is_catalog_leaderless: bool = False
-    """Whether this node knows no leader of the catalog."""
+    """Whether this node knows no leader of the catalog that it reaches."""
     stores: frozenset[str] = frozenset()
     """The random ids of the members' data directories. Empty: the node does not say."""
 
@@ -49,10 +49,12 @@ def view_of(body: Mapping[str, Any]) -> ClusterView | None:
     members = [node for member in _dicts(body, "members") if (node := _node_of(member)) is not None]
     groups = [group for group in _dicts(body, "groups") if isinstance(group.get("database"), str)]
     leaders = {group["database"]: group["leader"] for group in groups if isinstance(group.get("leader"), str)}
-    leaderless = frozenset(group["database"] for group in groups if group.get("leader", "") is None)
+    # Behind a firewall, a node can hear a leader that it does not reach.
+    unreached = [None, *(member.id for member in members if member.is_absent)]
+    leaderless = frozenset(group["database"] for group in groups if group.get("leader", "") in unreached)
     level = body.get("level")
     is_catalog_leaderless = any(
-        group.get("id") == CATALOG_GROUP and group.get("leader", "") is None for group in _dicts(body, "groups")
+        group.get("id") == CATALOG_GROUP and group.get("leader", "") in unreached for group in _dicts(body, "groups")
     )
     stores = frozenset(id for member in _dicts(body, "members") if isinstance(id := member.get("store_id"), str))
     return ClusterView(

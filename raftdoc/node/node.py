@@ -197,6 +197,12 @@ class Node:
         """Return whether it is of use to ask a peer: it is connected, and does not hang."""
         return self._transport.connected(peer) and peer not in self.staleness.silent()
 
+    def has_lost(self, peer: NodeId) -> bool:
+        """Return whether this node has not reached a peer for seconds, or never has."""
+        if self.staleness.has_answered(peer):
+            return peer in self.staleness.silent()
+        return not self._transport.connected(peer)
+
     def persisted(self, tickets: list[Ticket]) -> None:
         """Note what the log writer has made durable."""
         self._durable.extend(tickets)

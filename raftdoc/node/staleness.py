@@ -95,6 +95,9 @@ class Staleness:
         since_ns = self._asked_ns - SILENT_NS
         return {peer for peer, answered_ns in self._answered_ns.items() if answered_ns < since_ns}
 
+    def has_answered(self, peer: NodeId) -> bool:
+        return peer in self._answered_ns
+
     def leader(self, group: GroupId, *, but: Container[NodeId] = ()) -> NodeId | None:
         """Return the peer that last reported to lead a group with a valid lease, or None."""
         return next((peer for peer, groups in self._leads.items() if group in groups and peer not in but), None)

@@ -74,7 +74,7 @@ def test_a_line_that_delays_every_answer_costs_its_delay_and_no_call(timeout_s: 
     assert len(cluster.done) == 1
 
 
-@pytest.mark.parametrize("health", ["hangs", "cut off"])
+@pytest.mark.parametrize("health", ["hangs", "cut off", "unheard"])
 @settings(max_examples=30)
 @given(TIMEOUTS_S)
 def test_a_node_that_cannot_answer_is_passed_over_after_two_short_waits(health: Health, timeout_s: float) -> None:
@@ -99,7 +99,7 @@ def test_a_node_that_cannot_answer_is_passed_over_after_two_short_waits(health: 
 
 
 @pytest.mark.parametrize("database", [None, "new"])
-@pytest.mark.parametrize(("health", "asked_count"), [("cut off", 2), ("busy", 1)])
+@pytest.mark.parametrize(("health", "asked_count"), [("cut off", 2), ("unheard", 2), ("busy", 1)])
 def test_a_call_that_needs_the_catalog_waits_only_at_a_node_that_knows_its_leader(
     health: Health, asked_count: int, database: str | None
 ) -> None:

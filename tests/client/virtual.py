@@ -15,7 +15,8 @@ from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from tests.client.scripted import answer, problem
 
 T = TypeVar("T")
-Health = Literal["well", "busy", "hangs", "cut off", "gone"]
+Health = Literal["well", "busy", "hangs", "cut off", "unheard", "gone"]
+"""Unheard: it hears its leader, which does not hear it."""
 """Busy: not ready, because of another database than the one that is asked for."""
 
 
@@ -55,7 +56,7 @@ class Node:
             self.question_count += 1
             is_ready = self.health == "well"
             delay_s, data = self.line_s, answer(200, b"{}") if is_ready else problem(503, "not_ready", retryable=True)
-        elif self.health == "cut off":
+        elif self.health in ("cut off", "unheard"):
             # It waits for a leader as long as the caller does.
             self.asked.append(method)
             delay_s = int(fields["Raftdoc-Timeout"].removesuffix("ms")) / 1000
@@ -141,9 +142,12 @@ class Cluster:
 
     def description(self, node: Node) -> bytes:
         members = [{"id": other.id, "http": other.url} for other in self.nodes]
+        leader = {"cut off": None, "unheard": "n2"}.get(node.health, "n1")
+        if node.health == "unheard":
+            members = [{**member, "alive": member["id"] == node.id} for member in members]
         groups = [
-            {"id": 0, "database": None, "leader": None if node.health == "cut off" else "n1"},
-            {"id": 1, "database": "d", "leader": None if node.health == "cut off" else "n1"},
+            {"id": 0, "database": None, "leader": leader},
+            {"id": 1, "database": "d", "leader": leader},
             {"id": 2, "database": "e", "leader": "n1" if node.health == "well" else None},
         ]
         view = {"cluster_id": "c", "members": members, "groups": groups, "level": self.level}

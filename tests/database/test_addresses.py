@@ -1,10 +1,13 @@
-"""Where a node looks for a peer that it has lost."""
+"""A node that does not reach a peer: where it looks for it, and what it says meanwhile."""
 
 from __future__ import annotations
 
+import pytest
 from world import World
 
-from raftdoc.ids import NodeId
+from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.limits import NS_PER_MS
+from raftdoc.node import staleness
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 
@@ -19,3 +22,25 @@ async def test_a_node_looks_for_a_lost_peer_by_turns_at_every_address_that_it_kn
         assert directory.hear(N2, "moved:1")
         dialled = [directory.addresses()[N2] for _ in range(6) if directory.seek(N2)]
         assert dialled == 2 * [directory.nodes()[N2].peer, "settings:1", "moved:1"]
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+async def test_a_node_that_hears_its_leader_but_does_not_reach_it_is_not_ready(
+    monkeypatch: pytest.MonkeyPatch, has_restarted: bool
+) -> None:
+    """It can do no write and no linearizable read, and a rolling restart must not count on it."""
+    async with World(3) as world:
+        leader = world.node(N1).replicas[CATALOG_GROUP].core.leader
+        unheard = N2 if leader == N1 else N1
+        for other in set(world.ids) - {unheard}:
+            world.hub.cut_one_way(unheard, other)
+        if has_restarted:
+            await world.stop(unheard)
+            await world.start(unheard)
+        else:
+            monkeypatch.setattr(staleness, "SILENT_NS", 50 * NS_PER_MS)
+        readiness = world.database(unheard).readiness
+        await world.until("it says so", lambda: "this node does not reach" in str(readiness()), timeout_s=10)
+        monkeypatch.undo()
+        world.hub.heal()
+        await world.until("it is ready", lambda: not readiness())

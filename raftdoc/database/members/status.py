@@ -135,6 +135,9 @@ class Status:
             return ""
         if core.leader is None:
             return f"group {group} has no leader"
+        # Not `answers`: when a leader dies, all its followers would be taken out of service at once.
+        if core.leader != me and self._node.has_lost(core.leader):
+            return f"this node does not reach {core.leader}, the leader of group {group}"
         # A node that needs a snapshot cannot learn from the log how far its leader is.
         told = core.commit_index if core.leader == me else self._node.staleness.applied_index(core.leader, group)
         if told is None or core.commit_index == 0:
