@@ -43,6 +43,8 @@ class Reconciler:
         self._node.level = catalog.level
         if catalog.access.number and catalog.access.number != self._directory.access_number:
             self._node.access_index = catalog.applied_index
+        renamed = [record for record in catalog.databases.values() if record.renamed_at]
+        self._node.renamed_at = {group: each.renamed_at for each in renamed for group in (each.group, *each.parts)}
         wanted = catalog.groups
         for group, record in wanted.items():
             if group not in self._node.replicas and self._node.node in record.replicas:

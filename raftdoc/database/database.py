@@ -6,6 +6,7 @@ A facade over the parts that do the work; nothing is decided here.
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import TypeVar
@@ -70,7 +71,7 @@ from raftdoc.database.writes.bulk import Bulk
 from raftdoc.database.writes.bulk_writes import BulkWrites
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
-from raftdoc.errors import InvalidRequest, NoLeader, RaftdocError, Unfinished
+from raftdoc.errors import InvalidRequest, NoLeader, NotFound, RaftdocError, Unfinished
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId, Term
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.limits import LIST_BYTES_MAX
@@ -347,11 +348,16 @@ class Database:
 
         Raises:
             Conflict: there is one of the new name.
+            NoLeader: a leader of the database would not hear of it.
         """
         if request.caller is not None:
             require_database_rename(request.caller, name, to)
+        # Without a database of that name, this may be a retry. The catalog knows.
+        with suppress(NotFound):
+            record = await self._places.record(name, deadline_ns=request.deadline_ns, is_doubted=True)
+            await self._status.require_informed_leaders(record, request.deadline_ns)
         outcome, info = await self._catalog.rename(request, name, to)
-        # Other nodes would go on to take writes under the old name, which may soon be that of another database.
+        # Until they know, leaders take writes under the old name, which may soon be that of another database.
         await self._status.spread(outcome.entry_index, request.deadline_ns)
         return outcome, info
 

@@ -44,7 +44,7 @@ from raftdoc.node.replica import Replica, StateMachine
 from raftdoc.node.snapshot_stream import SnapshotHost
 from raftdoc.node.staleness import Staleness
 from raftdoc.raft import LogMark, Ready, RoleChange
-from raftdoc.raft.messages import HardState, Message, ReadIndexRequest, ReadIndexResponse
+from raftdoc.raft.messages import HardState, Message, ReadIndexRequest, ReadIndexResponse, VoteRequest
 from raftdoc.raft.quorum import has_quorum
 from raftdoc.statemachine.commands import refuse_early
 from raftdoc.statemachine.outcome import Outcome
@@ -122,6 +122,8 @@ class Node:
         """Of the cluster, as the catalog here says."""
         self.access_index = Index(0)
         """Where in the catalog's log the newest change of access is that is known here."""
+        self.renamed_at: dict[GroupId, Index] = {}
+        """Where in the catalog's log the database of a group got its name, if it had another one before."""
         self._now_ns = clock.now_ns
         self._log = log
         self._persister: Persister | None = None
@@ -576,7 +578,13 @@ class Node:
         if kind is StateDigest:
             self._digests.heard(peer, group, message, replica.core.configuration.voters)
             return
+        if kind is VoteRequest and self._has_old_name(peer, group):
+            return  # As the leader, it would answer its own clients.
         if kind is ReadIndexRequest:
+            if self._has_old_name(peer, group):
+                refusal = ReadIndexResponse(message.term, message.context, Index(0), message.boot_id)
+                self._outbox.put(peer, group, refusal)
+                return
             answer = replica.core.answer_read(peer, message, now_ns)
             if answer is not None:
                 self._outbox.put(peer, group, answer)
@@ -595,9 +603,17 @@ class Node:
             # The peer may have let somebody in who was locked out since. It asks again when it knows.
             served.refuse_all(NoLeader(f"node {peer} does not know the newest change of access yet"))
             return
+        if self._has_old_name(peer, request.group):
+            served.refuse_all(NoLeader(f"node {peer} does not know yet that the database was renamed"))
+            return
         replica = self.replicas.get(request.group)
         if served.propose(replica, now_ns, is_draining=self.is_draining):
             self._touched[request.group] = self.replicas[request.group]
+
+    def _has_old_name(self, peer: NodeId, group: GroupId) -> bool:
+        """Return whether a peer may bring the requests for an earlier name to a group: another database may have it."""
+        index = self.renamed_at.get(group)
+        return index is not None and (self.staleness.applied_index(peer, CATALOG_GROUP) or 0) < index
 
     def _meet(self, peer: NodeId) -> None:
         """Have no lease rest on a peer that has just started, before it has said for how long it refuses votes.

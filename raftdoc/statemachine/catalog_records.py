@@ -8,7 +8,7 @@ import msgpack
 import orjson
 
 from raftdoc.errors import StateCorrupt
-from raftdoc.ids import ClusterId, GroupId, NodeId, StoreId
+from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.limits import REPLICAS
 from raftdoc.sharding.view import NodeState
@@ -60,6 +60,9 @@ class NodeRecord(NamedTuple):
     state: NodeState = "member"
 
 
+NEVER_RENAMED: Final = Index(0)
+
+
 class DatabaseRecord(NamedTuple):
     name: str
     group: GroupId
@@ -82,6 +85,8 @@ class DatabaseRecord(NamedTuple):
     parts: tuple[GroupId, ...] = ()
     """The groups of its parts, in the order of their places. Only stored if there are any: the first release does not
     know them."""
+    renamed_at: Index = NEVER_RENAMED
+    """Where in the catalog's log it last lost a name that was in use. Only stored if it has."""
 
     @property
     def placement(self) -> tuple[NodeId, ...]:

@@ -82,7 +82,7 @@ class CatalogSlice:
 
     def set_database(self, record: DatabaseRecord) -> None:
         self.databases[record.name] = record
-        stored = record if record.parts else record[:-1]
+        stored = record if record.renamed_at else record[:-1] if record.parts else record[:-2]
         self._put(f"{DATABASE_PREFIX}{record.name}", encode_record(stored))
 
     def remove_database(self, name: str) -> None:

@@ -10,10 +10,11 @@ from world import World
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.files.layout import CHUNKS, UPKEEP
 from raftdoc.database.indexes import driver
+from raftdoc.database.members import status
 from raftdoc.database.members.steward import Steward
 from raftdoc.document import parse_document
-from raftdoc.errors import Conflict, KeyExpired, NotFound, Unfinished
-from raftdoc.ids import Index, NodeId
+from raftdoc.errors import Conflict, DeadlineExceeded, KeyExpired, NoLeader, NotFound, Unfinished
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.statemachine.checksum import Checksum, added
 
 ABOVE = Index(1 << 32)
@@ -167,6 +168,69 @@ async def test_no_node_takes_a_write_under_the_old_name_of_a_database() -> None:
                 await world.database(node).create_document(
                     world.request(), "shop", "c", node, b'{"_id":"%b"}' % node.encode()
                 )
+
+
+async def _with_a_node_that_misses_the_catalog(
+    monkeypatch: pytest.MonkeyPatch, world: World, *, leads: bool
+) -> tuple[NodeId, NodeId, GroupId]:
+    """Return a node that hears all but the catalog, the leader of the catalog, and the group of `shop`."""
+    monkeypatch.setattr(status, "HEARD_MS_MAX", 300)
+    await world.create("shop")
+    await world.database("n1").create_document(world.request(), "shop", "c", "1", b'{"_id":"1"}')
+    informed = world.node("n1").replicas[CATALOG_GROUP].core.leader
+    deaf = min(set(world.ids) - {informed})
+    group, leader = world.database(informed).home_of("shop"), deaf if leads else informed
+    if await world.leader("shop") != leader:
+        await world.database(informed).transfer_leader(group, leader)
+    await world.until(
+        "all follow", lambda: {world.node(id).replicas[group].core.leader for id in world.ids} == {leader}
+    )
+    node, take = world.node(deaf), world.node(deaf)._take
+
+    def take_all_but_entries(peer: NodeId, items: list[tuple[GroupId, object]], now_ns: int) -> None:
+        take(peer, [item for item in items if item[0] != CATALOG_GROUP or not getattr(item[1], "entries", ())], now_ns)
+
+    monkeypatch.setattr(node, "_take", take_all_but_entries)
+    await world.database(informed).create_database(world.request(), "missed", {})
+    return deaf, informed, group
+
+
+async def test_a_node_that_has_missed_a_rename_neither_writes_nor_reads_nor_leads_under_the_old_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with World(3) as world:
+        deaf, informed, group = await _with_a_node_that_misses_the_catalog(monkeypatch, world, leads=False)
+        await world.database(informed).rename_database(world.request(), "shop", "old")
+        with pytest.raises(DeadlineExceeded, match="renamed") as caught:
+            await world.database(deaf).create_document(world.request(timeout_ms=300), "shop", "c", "2", b'{"_id":"2"}')
+        assert caught.value.outcome == "not_applied"
+        with pytest.raises(DeadlineExceeded):
+            await world.database(deaf).get_document(world.request(timeout_ms=200), "shop", "c", "1")
+        core = world.node(informed).replicas[group].core
+        term = core.term
+        await world.database(informed).transfer_leader(group, deaf)
+        await world.until("it has a new leader", lambda: core.term > term and core.leader is not None)
+        assert core.leader != deaf
+        monkeypatch.undo()
+        await world.until("it knows", lambda: world.database(deaf).home_of("old") == group)
+        await world.database(deaf).create_document(world.request(), "old", "c", "2", b'{"_id":"2"}')
+
+
+async def test_a_database_is_not_renamed_while_its_leader_would_miss_that(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World(3) as world:
+        deaf, informed, group = await _with_a_node_that_misses_the_catalog(monkeypatch, world, leads=True)
+        with pytest.raises(NoLeader, match=f"{deaf} may lead shop"):
+            await world.database(informed).rename_database(world.request(), "shop", "old")
+        assert world.database(informed).home_of("shop") == group
+
+
+async def test_a_database_is_renamed_while_a_node_is_down() -> None:
+    async with World(3) as world:
+        await world.create("shop")
+        leaders = {await world.leader("shop"), world.node("n1").replicas[CATALOG_GROUP].core.leader}
+        await world.kill(min(set(world.ids) - leaders))
+        _, info = await world.database(min(leaders)).rename_database(world.request(), "shop", "old")
+        assert info.name == "old"
 
 
 async def test_a_database_that_is_being_restored_is_refused_on_every_node_until_it_is_renamed() -> None:
