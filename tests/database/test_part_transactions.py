@@ -570,6 +570,7 @@ async def test_a_key_that_a_part_has_used_is_refused_for_a_transaction_that_home
 
 
 async def test_a_transaction_is_not_done_again_by_a_part_that_had_no_room_for_its_key(world: World) -> None:
+    """Neither after a drop, nor by a first attempt that comes behind a retry under the caller's own key."""
     database, name = world.database("n1"), NAMES[0]
     id = next(id for number in range(20) if part(id := f"loan-{number}") == part(name))
 
@@ -584,11 +585,12 @@ async def test_a_transaction_is_not_done_again_by_a_part_that_had_no_room_for_it
     parts = world.processes[world.ids[0]].directory.catalog.databases["bank"].parts
     await database.create_collection(world.request(), "bank", "loans", {"whole": True})
     bound_parts(RequestBounds(kept_bytes=0))
-    # A caller's own key only needs room in home.
-    await commit(world.request(key="own"))
+    with suppress(KeysFull):
+        await database.commit_transaction(world.request(key="late"), "bank", [], [add(name, 1)], bytes_max=MIB)
     with suppress(KeysFull):
         await commit(made_for_it(world, "pay"))
     bound_parts(RequestBounds())
+    await database.commit_transaction(made_for_it(world, "late"), "bank", [], [add(name, 1)], bytes_max=MIB)
     await database.drop_collection(world.request(), "bank", "loans")
     await commit(made_for_it(world, "pay"), "n2")
     assert (await sums(world, "n2"))[0] == START + 2

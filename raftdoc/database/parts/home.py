@@ -176,11 +176,8 @@ class Home:
     async def _claim_in_part(self, part: GroupId, key: Idempotency, request: Request, database: str) -> Outcome | None:
         """Return the answer of a part to a request. None: home decides."""
         outcome = await self._router.write(part, commands.claim(0, key), request.deadline_ns, has_key=True)
-        if outcome.code == KeysFull.code and not request.is_key_fresh:
-            # Home may have room, and it decides about every retry under a caller's own key.
-            return None
         if outcome.code in (KeyExpired.code, KeysFull.code):
-            # The part may have done it, or could do a retry when it has room again. Home can only repeat an answer.
+            # The part may have done it, or could do another attempt when it has room. Home can only repeat an answer.
             return None if await self._remembered(request, database) else outcome
         if outcome.code == KeyReused.code:
             # If another request has only told the part, it may never reach home. Then the key is still free.
