@@ -374,6 +374,26 @@ async def test_a_transaction_that_checks_a_hidden_document_is_not_done_again_aft
     assert await sums(world, "n1") == before
 
 
+async def test_a_transaction_is_done_once_although_a_grant_narrows_its_query_to_one_part_meanwhile(
+    world: World,
+) -> None:
+    database, name, asked = world.database("n1"), NAMES[0], Asked.of(parse_find({}), find_work)
+    await commit_what_was_read(world, asked, {})
+    await world.until("nothing is locked any more", lambda: is_at_rest(world))
+    seen = world.request()
+    await database.run_query(seen, "bank", "accounts", asked, max_time_ms=None)
+    check = TransactionCheck("accounts", None, checks.unchanged({"sum": 0}, seen.indexes))
+    for key, sights in (("narrowed", [None, {"_id": name}]), ("widened", [{"_id": name}, None])):
+        replays = []
+        for sight in sights:
+            rights = Rights("bob", [Grant("bank", "*", {Verb.READ: sight, Verb.WRITE: None})])
+            request = replace(made_for_it(world, key), caller=Caller(Identity("bob", "password"), rights, 0))
+            done = await database.commit_transaction(request, "bank", [check], [add(name, 1)], bytes_max=MIB)
+            replays.append(done.replayed)
+        assert replays == [False, True], key
+    assert (await sums(world, "n2"))[0] == START + 3
+
+
 async def test_hidden_documents_are_looked_for_a_few_at_a_time_and_not_for_too_many_checks(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

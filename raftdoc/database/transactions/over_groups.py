@@ -274,10 +274,13 @@ class GroupTransactions:
 def _could_decide(parts: Mapping[GroupId, Part], home: GroupId) -> list[GroupId]:
     """Return the parts that could do a transaction alone if its other collections were spread in another way.
 
-    These have all its documents of a collection in which it writes.
+    These have all its documents of a collection in which it writes. The check of a query does not count: the sender's
+    grant narrows its filter, and may leave only one part for another attempt.
     """
-    named = {group: {name for name, _ in (*part.checks, *part.writes)} for group, part in parts.items()}
-    groups = Counter(name for names in named.values() for name in names)
+    groups: Counter[str] = Counter()
+    for part in parts.values():
+        checked = {name for name, check in part.checks if check[0] != CheckKind.SINCE}
+        groups.update(checked | {name for name, _ in part.writes})
     return [
         group for group, part in parts.items() if group != home and any(groups[name] == 1 for name, _ in part.writes)
     ]
