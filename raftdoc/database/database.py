@@ -139,8 +139,8 @@ class Database:
         bulk, bulk_writes = Bulk(directory, router, places), BulkWrites(self._writes)
         bulks = PartBulks(places, home, bulk, bulk_writes, JoinedBulks(over_groups, router))
         self._places = places
-        self.create_documents = places.newest(bulks.create)
-        self.write_bulk = places.newest(bulks.write)
+        self.create_documents = places.newest(places.bound(bulks.create))
+        self.write_bulk = places.newest(places.bound(bulks.write))
         transactions = Transactions(road, self._reads, self._writes, places, over_groups)
         self.commit_transaction = places.newest(transactions.commit)
         self.refuse_write = transactions.refuse

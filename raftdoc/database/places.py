@@ -152,6 +152,23 @@ class Places:
 
         return do
 
+    def bound(
+        self, operation: Callable[Concatenate[Request, str, P], Awaitable[T]]
+    ) -> Callable[Concatenate[Request, str, P], Coroutine[Any, Any, T]]:
+        """Return an operation whose commands all go to the database that has the name when it begins.
+
+        Safety: the next database of this name does not know the keys of the first commands.
+        """
+
+        async def do(request: Request, database: str, /, *args: P.args, **kwargs: P.kwargs) -> T:
+            request.bound_to = await self.record(database, deadline_ns=request.deadline_ns)
+            try:
+                return await operation(request, database, *args, **kwargs)
+            finally:
+                request.bound_to = None
+
+        return do
+
     async def is_anew(self, request: Request, database: str, group: GroupId, error: NotFound) -> bool:
         """Return whether a request did nothing because the database of a group is gone, and another one has the name.
 

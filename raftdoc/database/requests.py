@@ -13,6 +13,7 @@ from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId, Term
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.query.context import Budget
 from raftdoc.sharding import Load, NodeState
+from raftdoc.statemachine.catalog_machine import DatabaseRecord
 from raftdoc.statemachine.outcome import ChangesInfo, Idempotency, Outcome, StoredDocument
 
 Consistency = Literal["linearizable", "stale", "snapshot"]
@@ -78,6 +79,8 @@ class Request:
     """Another node has sent the request to this one, because the data are here: it cannot be sent on again."""
     part: GroupId | None = None
     """In a database with parts, the one group in which all of this is done; None: that is not decided yet."""
+    bound_to: DatabaseRecord | None = None
+    """The only database that it may write, even if another one gets the name. None: any."""
     cut: Cut | None = None
     """The moment as of which this is read. None: the state as it is now."""
     asks_once: bool = False

@@ -337,6 +337,9 @@ class Router:
     ) -> None:
         if request is not None:
             self._callers.check(request)
+            bound = request.bound_to
+            if bound is not None and group != bound.group and group not in bound.parts:
+                raise NotFound("database", bound.name)
         proposal = Proposal(command, waiter, deadline_ns)
         replica = self._node.replicas.get(group)
         if replica is None:

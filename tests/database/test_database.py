@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from functools import partial
 
 import pytest
@@ -11,6 +12,7 @@ from world import World
 from raftdoc.cluster.view import ClusterView
 from raftdoc.database.catalog import Catalog
 from raftdoc.database.requests import Request
+from raftdoc.database.router import Router
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk_writes import BulkItem
@@ -29,6 +31,7 @@ from raftdoc.errors import (
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.outcome import Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import ChangeKind, Mode, insert
 
@@ -498,6 +501,40 @@ async def test_a_node_without_a_replica_finds_a_database_that_was_made_anew_whil
         world.hub.heal()
         await writing
         assert (await world.database(away).collection_info(world.request(), DB, COLLECTION)).document_count == 2
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_a_bulk_does_not_go_on_in_the_next_database_of_its_name(
+    options: dict[str, object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It told lines as done that had gone with the first database, and then wrote the others into the second."""
+    monkeypatch.setattr("raftdoc.database.writes.bulk_writes.STEPS_MAX", 4)
+    items = [BulkItem(id, insert(id, b'{"_id":%d}' % id), None, 9) for id in range(8)]
+    write, start, sent = Router.write, Router.start, []
+
+    async def make_anew() -> None:
+        await database.drop_database(world.request(), DB)
+        await database.create_database(world.request(), DB, options)
+        await database.create_collection(world.request(), DB, COLLECTION, {})
+
+    async def answer_late(sending: Awaitable[Outcome], command: bytes) -> Outcome:
+        outcome = await sending
+        if command[1] in (Op.WRITE_MANY, Op.DECIDE) and not sent:
+            sent.append(command)
+            await make_anew()
+        return outcome
+
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), DB, options)
+        bulk = partial(database.write_bulk, mode=Mode.ORDERED, bytes_max=100)
+        monkeypatch.setattr(Router, "write", lambda *given, **more: answer_late(write(*given, **more), given[2]))
+        monkeypatch.setattr(Router, "start", lambda *given, **more: answer_late(start(*given, **more), given[2]))
+        first = await bulk(world.request(key="k"), DB, COLLECTION, items)
+        assert [result.code for result in first.results] == ["ok"] * 4 + ["database_not_found"] * 4
+        assert (await database.collection_info(world.request(), DB, COLLECTION)).document_count == 0
+        assert (await bulk(world.request(key="k"), DB, COLLECTION, items)).is_ok
+        assert (await database.collection_info(world.request(), DB, COLLECTION)).document_count == len(items)
 
 
 async def test_a_drop_that_is_not_finished_in_time_says_that_it_took_effect() -> None:

@@ -142,15 +142,7 @@ class Writes:
         if record.parts:
             return await self._write_in_parts(request, command, names)
         place = await self._places.find(*names[:3], deadline_ns=request.deadline_ns)
-        try:
-            return await self._send(request, place.group, command, names)
-        except NotFound as error:
-            # `in_newest` does not repeat a bulk whose later commands have already found the new database.
-            is_anew = await self._places.is_anew(request, names[0], place.group, error)
-            # With parts, the whole operation has to begin again.
-            if not is_anew or await self._places.has_parts(names[0], request.deadline_ns):
-                raise
-        return await self._write_later(request, command, names)
+        return await self._send(request, place.group, command, names)
 
     async def _write_in_parts(
         self, request: Request, command: bytes, names: Names, moved: Moved | NotFound | None = None
