@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from functools import partial
 
 import pytest
 
@@ -67,6 +68,25 @@ async def test_a_write_without_a_key_is_sent_once_and_its_fate_is_said_to_be_unk
             await client.database("d").collection("c").put("a", {})
     assert caught.value.outcome == "unknown"
     assert len(server.received) == 1
+
+
+async def test_a_change_of_access_is_not_sent_again_when_its_answer_is_lost() -> None:
+    """It has no key. After a success of the second copy, the first could still come, and undo a later change."""
+    server = ScriptedServer(saying(b"", then_close=True))
+    async with running(server) as urls, AsyncClient(urls, call_options=BRIEF) as client:
+        changes = [
+            partial(client.create_user, "bob"),
+            partial(client.change_user, "bob", roles=["read"]),
+            partial(client.drop_user, "bob"),
+            partial(client.create_role, "clerk", []),
+            partial(client.drop_role, "clerk"),
+            partial(client.create_token, "web"),
+            partial(client.drop_token, "web"),
+        ]
+        for count, change in enumerate(changes, start=1):
+            with pytest.raises(errors.OutcomeUnknown):
+                await change()
+            assert len(server.received) == count
 
 
 async def test_a_lost_answer_is_asked_for_again_under_the_same_key() -> None:
