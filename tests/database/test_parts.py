@@ -15,7 +15,9 @@ import pytest
 import pytest_asyncio
 from world import World
 
+from raftdoc.access.passwords import PasswordKeys
 from raftdoc.cluster.directory import database_machine
+from raftdoc.database.access.accounts import UserChange
 from raftdoc.database.calls import values as calls
 from raftdoc.database.database import Database
 from raftdoc.database.members import steward
@@ -36,6 +38,7 @@ from raftdoc.errors import (
     InvalidRequest,
     KeyExpired,
     KeyReused,
+    LoginRequired,
     Moved,
     NoLeader,
     NotFound,
@@ -1006,6 +1009,22 @@ async def test_a_write_is_done_in_a_database_that_is_made_anew_with_one_part_mea
     assert record is not None
     assert not record.parts
     assert await get(world, "n2", "ada") == {"_id": "ada", "n": 1}
+
+
+async def test_a_write_whose_sender_loses_his_rights_on_the_way_creates_no_collection(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, create = world.database("n1"), Home._create
+
+    async def create_later(home: Home, *arguments: Any) -> None:
+        root = UserChange(keys=PasswordKeys(b"s", 9, b"k", b"v"), roles=("root",))
+        await database.accounts.set_user(world.request(), "ada", root, must_exist=False)
+        await create(home, *arguments)
+
+    monkeypatch.setattr(Home, "_create", create_later)
+    with pytest.raises(LoginRequired):
+        await put(world, "n1", "ada")
+    assert not await database.collections(database.own_request(world.request().deadline_ns), "shop")
 
 
 async def test_the_token_of_a_drop_names_every_part(world: World) -> None:

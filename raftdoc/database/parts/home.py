@@ -331,7 +331,7 @@ class Home:
         deadline_ns = request.deadline_ns
         record = await self._places.record(database, deadline_ns=deadline_ns)
         command = commands.create_collection(collection)
-        outcome = await self._router.write(record.group, command, deadline_ns, has_key=True)
+        outcome = await self._router.write(record.group, command, deadline_ns, has_key=True, request=request)
         if outcome.code != "conflict":
             # With other options, it was created by somebody else.
             result_of(outcome, {"database": database, "collection": collection})
