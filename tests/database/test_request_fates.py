@@ -19,7 +19,7 @@ from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk import CHUNK_DOCUMENTS, CHUNKS_IN_FLIGHT
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
-from raftdoc.errors import DuplicateKey, KeyExpired, NotFound, RaftdocError, UpdateRefused
+from raftdoc.errors import DuplicateKey, InvalidQuery, KeyExpired, NotFound, RaftdocError, UpdateRefused
 from raftdoc.ids import NodeId
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import IDEMPOTENCY_RETENTION_MS, MIB
@@ -388,6 +388,25 @@ async def test_upsert_of_many_that_a_taken_id_refuses_is_finished() -> None:
             told = await fate(world, "n1")
             assert (told.is_finished, told.outcome.code) == (True, "duplicate_key")
         assert refusals[0] == refusals[1]
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_upsert_of_many_that_can_make_no_document_is_finished(options: dict[str, object]) -> None:
+    """The lookup said `unknown` until the key expired."""
+    updates = [{"$inc": {"n": 1}}, [{"$set": {"n": {"$add": ["$n", 1]}}}]]
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), "shop", options)
+        for id, update in enumerate(updates):
+            wanted = {"filter": {"_id": id, "n": 1, "n.m": 1}, "update": update, "upsert": True, "multi": True}
+            refusals = []
+            for _ in range(2):
+                with pytest.raises(InvalidQuery) as refused:
+                    await change(world, key=f"k{id}", **wanted)
+                error = refused.value
+                refusals.append((error.code, error.detail, error.pointer, error.mongo_code, error.outcome))
+                told = await world.database("n1").request_outcome(world.request(), "shop", f"k{id}")
+                assert told.outcome.code == error.code
+            assert refusals[0] == refusals[1]
 
 
 class HastyClock(SteadyClock):

@@ -29,6 +29,7 @@ from raftdoc.errors import (
     Cancelled,
     DeadlineExceeded,
     DuplicateKey,
+    InvalidRequest,
     NotFound,
     PreconditionFailed,
     RaftdocError,
@@ -384,10 +385,16 @@ class UpdateTask:
 
     async def _upsert(self) -> tuple[Resume, list[bytes]]:
         """Insert the upserted document. If a document has its id, that is a refusal, unless the filter matches it."""
-        step, id_ = self._plan.upsert_step()
+        number, key = self._number, self._next_key()
+        try:
+            step, id_ = self._plan.upsert_step()
+        except InvalidRequest as error:
+            if key is None or self._writes.level < 2:
+                raise
+            # The chunk before has recorded that a document is still to be made. Another attempt may have decided.
+            return self._take_in(await self._write(commands.refuse(error.code, reason_of(error), idempotency=key)), [])
         resume = self._resume(None, [id_key(id_)], (), is_last=True)
         resume = resume._replace(upserted=encode_json(id_), upserts=False)
-        number, key = self._number, self._next_key()
         if self._writes.level >= 2:
             try:
                 outcome = await self._write(self._chunk_command([step], resume, key, Mode.ATOMIC))
