@@ -162,6 +162,18 @@ async def test_update_that_some_documents_refused_says_how_many_again_on_a_retry
     assert (told.outcome.code, told.refused, told.done, told.total) == ("ok", 1, 3, 4)
 
 
+async def test_update_names_the_documents_that_refused_it_by_their_ids_as_they_are_stored() -> None:
+    ids = [1.0, {"$numberDecimal": "2.50"}, {"$date": "2026-01-01T00:00:00Z"}]
+    items = [(id, orjson.dumps({"_id": id, "n": "text"})) for id in ids]
+    async with World(1) as world:
+        await world.create("shop")
+        await fill(world, 1)
+        await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=False)
+        for _ in range(2):
+            changed = await change(world, key="k", **UPDATE)
+            assert orjson.dumps([each.id for each in changed.errors]) == orjson.dumps(ids)
+
+
 async def test_bulk_of_which_nothing_was_done_is_not_applied(world: World) -> None:
     await fill(world, 3)
     items = [(number, b'{"_id":%d}' % number) for number in range(3)]

@@ -124,6 +124,8 @@ class UpdateTask:
         self._number = 0
         """Of the next command: its idempotency key is derived with it."""
         self._changed = Changed()
+        self._found: dict[bytes, Found] = {}
+        """The documents of the present chunk, by their id keys."""
 
     # One document ---------------------------------------------------------------------------------
 
@@ -278,6 +280,7 @@ class UpdateTask:
             await self._check_decided(error)
             steps, kept, refused, after, is_last = [], [], [], None, True
         key = self._next_key()
+        self._found = {each.key: each for each in kept}
         resume = self._resume(after, [each.key for each in kept], refused, is_last=is_last)
         if not steps and key is None:
             self._refuse(refused)
@@ -356,13 +359,18 @@ class UpdateTask:
             if result.code in MISSED:
                 continue
             if result.code != "ok":
-                self._refuse([RefusedUpdate(check_id(decode_key(key)[0]), self._error_of(result.code, result.reason))])
+                self._refuse([RefusedUpdate(self._id_of(key), self._error_of(result.code, result.reason))])
             elif result.flags & Flag.CREATED:
                 changed.upserted_id = None if resume.upserted is None else orjson.loads(resume.upserted)
             else:
                 changed.matched += 1
                 changed.modified += bool(result.flags & Flag.MODIFIED)
         return resume, missed(resume, results)
+
+    def _id_of(self, key: bytes) -> DocumentId:
+        """Return an id as it stands in its document, if that was found: a key does not tell 1 from 1.0."""
+        found = self._found.get(key)
+        return check_id(decode_key(key)[0] if found is None else found.document["_id"])
 
     def _take_over(self, recorded: Resume) -> None:
         """Go on from what the first attempt had counted before this chunk was done: it may have met other documents."""
