@@ -234,7 +234,11 @@ class DatabaseMachine:
         if size >= ENTRY_BYTES_MAX:
             return size
         if op == Op.FINISH:
-            locked = self._prepared.get(msgpack.unpackb(command)[3])
+            id, is_committed = msgpack.unpackb(command)[3:]
+            locked = self._prepared.get(id)
+            if locked is None and is_committed and self._service is not None and self._service.span is not None:
+                # A new leader of a part may not have applied the PREPARE yet, which can have any size.
+                return ENTRY_BYTES_MAX
             return max(_FINISH_WEIGHT_MIN, 0 if locked is None else locked.byte_count)
         if op == Op.MODIFY:
             fields = Modify(*msgpack.unpackb(command))

@@ -481,6 +481,14 @@ def test_a_finish_weighs_what_the_change_log_gets(runner, writes: Sequence[tuple
         assert list(map(len, entries_of(machine, [T, U, V]))) == [1, 2]
 
 
+def test_a_part_that_has_not_applied_a_vote_takes_its_commit_for_a_large_one() -> None:
+    """So does a new leader. Home still forgets many transactions in one entry."""
+    for span, counts in ((spans(1)[0], [1, 1, 1]), (None, [3])):
+        runner = Runner()
+        runner.one(commands.serve(span))
+        assert list(map(len, entries_of(runner.machine, [T, U, V]))) == counts
+
+
 def test_locks_are_in_the_state_and_their_loss_is_found(runner) -> None:
     runner.one(prepare(T, since(runner, {"qty": 1})))
     for kind in (KeyKind.PREPARED, KeyKind.LOCK, KeyKind.CONDITION):
