@@ -45,7 +45,7 @@ class BackupSchedules:
     ) -> tuple[bool, BackupSchedule]:
         """Have a database backed up; return whether it had no schedule before, and the schedule."""
         # If its outcome is unknown, the command is sent again. Without the key, it would undo a change in between.
-        command = commands.set_backup(database, place, settings, idempotency=self._router.catalog_key())
+        command = commands.set_backup(database, place, settings, idempotency=self._router.own_key(CATALOG_GROUP))
         created = await self._write(request, database, command, is_repeatable=True)
         with applied():
             return created, await self.get(request, database)

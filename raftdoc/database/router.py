@@ -247,10 +247,11 @@ class Router:
                     raise
                 last, is_unknown = error, is_unknown or isinstance(error, OutcomeUnknown)
 
-    def catalog_key(self) -> Idempotency:
-        """Return a key for a command to the catalog whose request has none, so that `write` can send it again."""
+    def own_key(self, group: GroupId) -> Idempotency:
+        """Return a key for a command to a group whose request has none, so that `write` can send it again."""
+        replica = self._node.replicas.get(group)
         # A wrong clock must not have the key refused: it is not ahead of the leader, and later than all forgotten ones.
-        time_ms = max(self._node.passed_time_ms(), self._directory.catalog.log_time_ms + 1)
+        time_ms = max(self._node.passed_time_ms(), 0 if replica is None else replica.machine.log_time_ms + 1)
         return node_key(time_ms, self._random)
 
     async def read_barrier(self, group: GroupId, deadline_ns: int) -> Replica:

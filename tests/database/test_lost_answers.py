@@ -181,3 +181,17 @@ async def test_a_fast_clock_keeps_no_node_from_changing_a_role() -> None:
         clock.days = 1
         await world.until("it knows the other clock", lambda: clock.wall_ms() - node.passed_time_ms() > 3_600_000)
         assert await make_role(world.database(name), world.request())
+
+
+async def test_a_fast_clock_keeps_no_node_from_committing_over_parts_without_a_key() -> None:
+    async with World(2, clock=LateClock()) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
+        await world.database("n1").create_collection(world.request(), "shop", "c", {})
+        home = world.database("n1").home_of("shop")
+        name = next(id for id in world.ids if not world.node(id).replicas[home].is_leader)
+        node = world.node(name)
+        node.clock = clock = LateClock()
+        clock.days = 1
+        await world.until("it knows the other clock", lambda: clock.wall_ms() - node.passed_time_ms() > 3_600_000)
+        items = [(id, b'{"_id":%d}' % id) for id in range(8)]
+        assert await world.database(name).create_documents(world.request(), "shop", "c", items, atomic=True)

@@ -99,7 +99,7 @@ class Accounts:
             grants=_encoded(change.grants),
             must_exist=must_exist,
             must_be_new=must_be_new,
-            idempotency=None if must_be_new else self._router.catalog_key(),
+            idempotency=None if must_be_new else self._router.own_key(CATALOG_GROUP),
         )
         return await self._set(request, command, "user", name, must_be_new=must_be_new)
 
@@ -125,7 +125,7 @@ class Accounts:
             PreconditionFailed: the role exists, and has to be new.
         """
         self._check_level()
-        key = None if must_be_new else self._router.catalog_key()
+        key = None if must_be_new else self._router.own_key(CATALOG_GROUP)
         command = commands.set_role(name, _encoded(grants) or b"[]", must_be_new=must_be_new, idempotency=key)
         return await self._set(request, command, "role", name, must_be_new=must_be_new)
 
@@ -158,7 +158,7 @@ class Accounts:
         token = None if hash is not None else token_text(self._random.randbytes(SECRET_BYTES))
         hash = token_hash(token) if token is not None else hash
         assert hash is not None
-        key = self._router.catalog_key()
+        key = self._router.own_key(CATALOG_GROUP)
         command = commands.add_token(name, user, hash, roles=roles, expires_ms=expires_ms, idempotency=key)
         try:
             return token, await self._change(request, command, {"user": user, "token": name})

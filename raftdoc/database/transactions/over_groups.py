@@ -24,7 +24,6 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.database.access.permits import as_told, guarded
-from raftdoc.database.fingerprints import node_key
 from raftdoc.database.outcomes import CLAIMED_EARLIER, error_of, refuse_claim
 from raftdoc.database.parts.home import Home
 from raftdoc.database.parts.queries import numbered
@@ -60,8 +59,6 @@ class GroupTransactions:
         self._router = router
         self._places = places
         self._home = home
-        self._time_ms = node.time_ms
-        self._random = random
         self._coordinator = Coordinator(keeper.ask, keeper.begin, node.clock.now_ns, node.time_ms, random)
 
     async def commit(
@@ -188,7 +185,7 @@ class GroupTransactions:
             claiming = asyncio.ensure_future(self._home.claim_in(told, request, database))
             ask, undecided = partial(_ask_beside, claiming, home, ask), (KEPT,)
         own = parts.pop(home, Part())
-        decisive = key or node_key(self._time_ms(), self._random)
+        decisive = key or self._router.own_key(home)
         work = Work(home, own, parts, results, bytes_max, decisive, ask, answer, undecided)
         decided = await self._coordinator.commit(work, request.deadline_ns)
         if key is None:
