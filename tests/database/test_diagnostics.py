@@ -109,6 +109,26 @@ async def test_indexes_are_told_with_their_sizes_and_uses_on_all_nodes() -> None
         assert (await database.diagnostics.indexes.list(world.request(), "bank"))[0] == []
 
 
+async def test_a_query_uses_an_index_also_if_it_sorts_the_ids_of_a_range() -> None:
+    async with World(1) as world:
+        await world.create("shop")
+        database = world.database("n1")
+        await database.create_index(world.request(), "shop", "orders", {"fields": {"n": 1}})
+        documents = [(n, b'{"_id":%d,"n":%d}' % (n, n)) for n in range(3000)]
+        await database.create_documents(world.request(), "shop", "orders", documents, atomic=False)
+        while [index["state"] for index in await indexes_of(world)] != ["ready"]:
+            pass
+        # The index has many entries for the last filter, so that a scan begins first, and loses.
+        for count, condition in enumerate(({"$in": [1, 2]}, {"$gt": 2990}, {"$gt": 2700}), 1):
+            request, work = world.request(), Asked.of(parse_find({"filter": {"n": condition}}), find_work)
+            stats = (await database.run_query(request, "shop", "orders", work, max_time_ms=None)).stats
+            assert stats.index_name == "n_1"
+            assert [index["use_count"] for index in await indexes_of(world)] == [count]
+            # The slow log and the list of requests show these.
+            costs = request.work.costs
+            assert (costs.plan.index_name, costs.keys_examined) == ("n_1", stats.keys_examined)
+
+
 async def test_indexes_of_a_database_with_parts_count_the_entries_of_all_its_groups() -> None:
     async with World(1) as world:
         database = world.database("n1")

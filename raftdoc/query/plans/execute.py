@@ -48,7 +48,7 @@ class Counters:
     budget: Budget = field(default_factory=Budget)
     """The loop steps for expressions in the filter, and in the consumer of the rows."""
     plan: Plan | None = None
-    """The first that was run."""
+    """The first that was run, or the one that has overtaken it."""
 
     def begin(self, plan: Plan) -> None:
         """Note that a plan is run, for those who look at the request meanwhile."""

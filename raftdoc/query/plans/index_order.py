@@ -140,6 +140,7 @@ class OrderedRun:
         return run_plan(plan, self._reader, self._predicate, self._counters, position)
 
     def _by_ids(self, ranges: Sequence[KeyRange], after: bytes | None) -> Rows:
+        self._counters.begin(self._plan)
         sorter = self.sorter()
         yield from self.collect(sorter, ranges, after)
         yield from self.looked_up(sorter, ranges, after)

@@ -119,7 +119,7 @@ class Race:
                 continue
             pause_count += 1
             if pause_count > HEAD_START and next(index_pauses, _DONE) is _DONE:
-                self.winner = self._index
+                self.winner = self._counters.plan = self._index
                 # A large document is read before a pause, and judged after it.
                 yield from run.looked_up(sorter, ranges, scan.last if given == scan.last else scan.before)
                 return
