@@ -212,8 +212,6 @@ class Dispatcher:
         if length is None:
             reply = self._in_form(call, reply)
         status, fields, content = reply[:3]
-        if call.request.violations is not None:
-            self._metrics.violations.value += call.request.violations[0]
         origin = call.fields.get(b"origin")
         if origin is not None:
             fields += self._guests.fields(call, origin.decode("latin-1"))

@@ -51,9 +51,6 @@ class HttpMetrics:
         self.failed_handshakes = registry.counter(
             "raftdoc_http_tls_failures_total", "Connections of clients that ended without a TLS handshake."
         )
-        self.violations = registry.counter(
-            "raftdoc_schema_violations_total", "Documents written although they violate the schema of their collection."
-        )
         self._bound: dict[tuple[str, int], tuple[Counter, Histogram]] = {}
 
     def remember(self, history: History) -> None:

@@ -247,6 +247,12 @@ class Router:
                     raise
                 last, is_unknown = error, is_unknown or isinstance(error, OutcomeUnknown)
 
+    def note_violations(self, request: Request, outcome: Outcome) -> None:
+        """Tell a request of the documents that a command has written against their rules, and count them."""
+        if outcome.violations is not None:
+            request.note_violations(outcome)
+            self._node.metrics.violations.value += outcome.violations[0]
+
     def own_key(self, group: GroupId) -> Idempotency:
         """Return a key for a command to a group whose request has none, so that `write` can send it again."""
         replica = self._node.replicas.get(group)

@@ -40,6 +40,9 @@ class NodeMetrics:
         self.query_slices = registry.counter(
             "raftdoc_query_slices_beside_total", "Slices of queries, of up to 20 ms each, that ran in a thread."
         )
+        self.violations = registry.counter(
+            "raftdoc_schema_violations_total", "Documents written although they violate the schema of their collection."
+        )
         self.flushes = registry.counter("raftdoc_state_flushes_total", "Flushes of the state to disk.")
         self.role_changes = registry.counter(
             "raftdoc_role_changes_total", "Changes of role or term of the replicas on this node."

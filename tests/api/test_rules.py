@@ -67,4 +67,3 @@ async def test_what_was_written_though_it_breaks_a_rule_is_told_in_a_header(shop
     backend.violations = (3, "/qty must be at least 0, not -1")
     answer = await shop("PUT", f"{DOCS}/1", {})
     assert answer["Raftdoc-Violation"] == "/qty must be at least 0, not -1; 3 documents break rules"
-    assert b"\nraftdoc_schema_violations_total 4\n" in (await shop("GET", "/metrics")).body

@@ -59,6 +59,25 @@ async def test_rules_hold_on_every_node_for_updates_by_filter_and_bulks(world: W
     assert caught.value.detail == 'item 2, document f: /qty must be an integer, not "x"'
 
 
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_violations_are_counted_whatever_the_request_came_by(parts: int) -> None:
+    """Lines of batches and commands of MongoDB have no answer of HTTP of their own."""
+    async with World(1) as world:
+        database, counter = world.database("n1"), world.node("n1").metrics.violations
+        await database.create_database(world.request(), "shop", {"parts": parts})
+        await database.create_collection(world.request(), "shop", "c", {"schema": QTY, "on_violation": "warn"})
+        await put(world, "n1", "one", qty=-1)
+        await put(world, "n1", "good", qty=1)
+        assert counter.value == 1
+        for atomic in (False, True):
+            documents = [body(f"{atomic}-{number}", qty=-1) for number in range(8)]
+            await database.create_documents(world.request(), "shop", "c", documents, atomic=atomic)
+        assert counter.value == 17
+        wanted = Wanted(filter={"qty": -1}, update={"$inc": {"qty": -1}}, multi=True)
+        await database.change_documents(world.request(), "shop", "c", wanted)
+        assert counter.value == 34
+
+
 async def test_a_warning_comes_back_with_the_request_and_violations_are_listed(world: World) -> None:
     for number in range(5):
         await put(world, "n1", str(number), qty=number - 2)

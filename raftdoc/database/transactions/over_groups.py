@@ -100,7 +100,8 @@ class GroupTransactions:
             )
             if outcome.code != Moved.code:
                 for group, told in answers.items():
-                    _note(request, group, as_told(request, database, "", told))
+                    _note(request, group, told)
+                    self._router.note_violations(request, as_told(request, database, "", told))
                 refuse_claim(outcome)
                 if outcome.is_ok and not isinstance(outcome.data, dict):
                     # Home did the write as that of one group: the collection was created again since then.
@@ -298,7 +299,6 @@ def _note(request: Request, group: GroupId, outcome: Outcome) -> None:
     seen = request.in_part(group)
     index = outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS
     seen.group, seen.indexes = group, ((group, Index(index)),)
-    seen.note_violations(outcome)
     request.take_in(seen)
 
 

@@ -78,7 +78,7 @@ class Bulk:
         # A refusal also tells of a state, such as that a document exists.
         self._note_state(request, group, [outcome])
         outcome = as_told(request, database, collection, outcome, is_sent_whole=True)
-        request.note_violations(outcome)
+        self._router.note_violations(request, outcome)
         return _split(outcome, items, {"database": database, "collection": collection})
 
     async def _create_chunks(
@@ -100,7 +100,7 @@ class Bulk:
                     outcome = await self._router.write(
                         group, command, request.deadline_ns, has_key=key is not None, request=request
                     )
-                    request.note_violations(outcome)
+                    self._router.note_violations(request, outcome)
                     return _split(outcome, chunk, names)
                 except RaftdocError as error:
                     return error

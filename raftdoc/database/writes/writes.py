@@ -212,7 +212,7 @@ class Writes:
         if outcome.is_ok:
             if outcome.replayed:
                 refuse_claim(outcome)
-            request.note_violations(outcome)
+            self._router.note_violations(request, outcome)
             return outcome
         if not items:
             return result_of(outcome, {"database": database, "collection": collection, "document": id_text(document)})
