@@ -13,7 +13,7 @@ from raftdoc.limits import NS_PER_S
 from raftdoc.telemetry.history import History, Window, quantile, rate
 from raftdoc.telemetry.metrics import Counter, Histogram, Registry
 
-Kind: TypeAlias = Literal["read", "query", "write", "other"]
+Kind: TypeAlias = Literal["read", "query", "write", "other", "batch"]
 MS_PER_S: Final = 1000
 
 
@@ -22,6 +22,9 @@ def _kind(operation: Operation) -> Kind:
     if operation.collection == FILES:
         # How long a file takes is up to its length, and to the connection of the client.
         return "other"
+    if operation.id == "do_batch":
+        # It has no plot: its lines count as reads and writes.
+        return "batch"
     if operation.access is Access.WRITE:
         return "write"
     if operation.needs != READ or EVENTS in operation.media:
@@ -52,6 +55,7 @@ class HttpMetrics:
             "raftdoc_http_tls_failures_total", "Connections of clients that ended without a TLS handshake."
         )
         self._bound: dict[tuple[str, int], tuple[Counter, Histogram]] = {}
+        self._lines: dict[Kind, int] = {"read": 0, "write": 0}
 
     def remember(self, history: History) -> None:
         """Have plots of the requests: how many a second, and how long half of them, and 99 of 100, took at most."""
@@ -67,7 +71,7 @@ class HttpMetrics:
         return [latency for labels, latency in self._latencies.children() if KINDS.get(labels[0][1], "other") == kind]
 
     def _count(self, kind: Kind) -> int:
-        return sum(latency.count for latency in self._of(kind))
+        return sum(latency.count for latency in self._of(kind)) + self._lines.get(kind, 0)
 
     def _count_errors(self) -> int | float:
         return sum(counter.value for labels, counter in self._requests.children() if labels[1][1] >= "500")
@@ -75,6 +79,11 @@ class HttpMetrics:
     def _times(self, kind: Kind, window: Window, _elapsed_s: float) -> Sequence[float]:
         counts = window.take(self._of(kind))
         return [quantile(share, LATENCY_BUCKETS_S, counts) * MS_PER_S for share in (0.5, 0.99)]
+
+    def count_lines(self, read_count: int, write_count: int) -> None:
+        """Count the lines of a batch."""
+        self._lines["read"] += read_count
+        self._lines["write"] += write_count
 
     def answered(self, operation: str, status: int, latency_ns: int) -> None:
         try:

@@ -66,10 +66,11 @@ class HttpServer:
         self._feeds = Feeds(backend, settings)
         self.audit = None if settings.audit_file is None else Audit(settings.audit_file, settings.audit)
         """Shared with the other servers of the node, which are closed before this one."""
+        handlers = _handlers(backend, settings, metrics, self._metrics, self._parser, self.audit)
         self.dispatcher = Dispatcher(
             node=backend.node,
             now_ns=backend.now_ns,
-            handlers=_handlers(backend, settings, metrics, self._parser, self.audit) | self._feeds.handlers(),
+            handlers=handlers | self._feeds.handlers(),
             settings=settings,
             metrics=self._metrics,
             on_fatal=on_fatal,
@@ -173,7 +174,12 @@ class HttpServer:
 
 
 def _handlers(
-    backend: Backend, settings: HttpSettings, metrics: Registry, parser: Parser, audit: Audit | None
+    backend: Backend,
+    settings: HttpSettings,
+    metrics: Registry,
+    counted: HttpMetrics,
+    parser: Parser,
+    audit: Audit | None,
 ) -> dict[str, Handler]:
     """Return the handlers by the ids of their operations; those of feeds are added to them."""
     ids = IdSource()
@@ -209,7 +215,7 @@ def _handlers(
         "delete_documents": updates.delete,
         "find_and_modify": updates.find_and_modify,
         "write_bulk": BulkWrites(backend, settings, backend.now_ns, ids, parser).post,
-        "do_batch": Batches(backend, settings, backend.now_ns, ids, parser).post,
+        "do_batch": Batches(backend, settings, backend.now_ns, ids, parser, counted.count_lines).post,
         "commit_transaction": Transactions(backend, settings, ids, parser).commit,
         "list_indexes": indexes.list,
         "create_index": indexes.create,

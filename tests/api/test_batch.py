@@ -40,6 +40,17 @@ def put(id: Any, document: Any, key: str | None = None, **more: Any) -> dict[str
     return line if key is None else line | {"idempotency_key": key}
 
 
+async def test_the_history_counts_each_line_as_a_read_or_a_write(shop: Api, backend: FakeBackend) -> None:
+    history = backend.diagnostics.history
+    history.take(0)
+    await send(shop, *[{"collection": "orders", "get": "42"}] * 3)
+    history.take(1000)
+    await send(shop, put("1", {}), put("2", {}), {"collection": "orders", "get": "1"})
+    history.take(2000)
+    series = history.since(0)["series"]
+    assert (series["reads_per_s"], series["writes_per_s"], series["others_per_s"]) == ([3, 1], [0, 2], [0, 0])
+
+
 async def test_reads_and_writes_of_several_collections_go_together(shop: Api) -> None:
     await shop("PUT", f"{ORDERS}/42", {"qty": 1})
     read, created, inserted, changed, deleted = results(

@@ -67,12 +67,14 @@ class Batches:
         now_ns: Callable[[], int],
         ids: IdSource,
         parser: Parser,
+        count_lines: Callable[[int, int], None],
     ) -> None:
         self._backend = backend
         self._settings = settings
         self._now_ns = now_ns
         self._ids = ids
         self._parser = parser
+        self._count_lines = count_lines
 
     async def post(self, call: Call) -> Reply:
         media_type(call.fields, (NDJSON_TYPE,))
@@ -81,6 +83,8 @@ class Batches:
             raise InvalidRequest(f"a batch has no key for all its lines: give each write its {KEY}")
         (database,) = map(checked_name, call.parameters)
         lines = await self._receive(call)
+        read_count = sum([line.is_read for line in lines])
+        self._count_lines(read_count, len(lines) - read_count)
         is_fresh, answers = is_key_fresh(call.fields), Answers(len(lines))
         for number, line in enumerate(lines):
             if number and not number % BEGUN_AT_ONCE:
