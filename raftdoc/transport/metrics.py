@@ -22,11 +22,18 @@ class LaneMetrics:
 
 class TransportMetrics:
     def __init__(self, registry: Registry) -> None:
-        family = registry.counter_family
-        sent_frames = family("raftdoc_peer_sent_frames_total", "Frames written to connections to peers.", ("lane",))
-        sent_bytes = family("raftdoc_peer_sent_bytes_total", "Bytes of frames written to peers.", ("lane",))
-        received_frames = family("raftdoc_peer_received_frames_total", "Frames of messages from peers.", ("lane",))
-        received_bytes = family("raftdoc_peer_received_bytes_total", "Bytes received from peers.", ("lane",))
+        sent_frames = registry.counter_family(
+            "raftdoc_peer_sent_frames_total", "Frames written to connections to peers.", ("lane",)
+        )
+        sent_bytes = registry.counter_family(
+            "raftdoc_peer_sent_bytes_total", "Bytes of frames written to peers.", ("lane",)
+        )
+        received_frames = registry.counter_family(
+            "raftdoc_peer_received_frames_total", "Frames of messages from peers.", ("lane",)
+        )
+        received_bytes = registry.counter_family(
+            "raftdoc_peer_received_bytes_total", "Bytes received from peers.", ("lane",)
+        )
         self.lanes = {
             lane: LaneMetrics(
                 *(
@@ -36,7 +43,7 @@ class TransportMetrics:
             )
             for lane in Lane
         }
-        dropped = family(
+        dropped = registry.counter_family(
             "raftdoc_peer_dropped_frames_total",
             "Frames to peers that were not sent, by reason: no_link, queue_full, too_large for one message, or "
             "too_new for the peer.",
@@ -48,7 +55,7 @@ class TransportMetrics:
         self.dropped_too_new = dropped.bind(reason="too_new")
         self.dials_failed = registry.counter("raftdoc_peer_dial_failures_total", "Failed attempts to connect to peers.")
         self.links_lost = registry.counter("raftdoc_peer_links_lost_total", "Connections with peers that broke.")
-        refusals = family(
+        refusals = registry.counter_family(
             "raftdoc_peer_refusals_total", "Connections that this node refused, by error code.", ("code",)
         )
         self.refusals = {code: refusals.bind(code=code) for code in REFUSAL_CODES}
