@@ -18,13 +18,13 @@ from pymongo.errors import BulkWriteError, ClientBulkWriteException, DuplicateKe
 from world import World
 
 from raftdoc.access.grants import parse_grants
-from raftdoc.errors import DiskFull, KeyReused, OutcomeUnknown, OverBudget, RaftdocError
+from raftdoc.errors import DeadlineExceeded, DiskFull, KeyReused, OutcomeUnknown, OverBudget, RaftdocError
 from raftdoc.gateway import transactions
 from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.pending import FEW
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.limits import LIST_BYTES_MAX
+from raftdoc.limits import LIST_BYTES_MAX, NS_PER_MS, REQUEST_TIMEOUT_MS
 from raftdoc.node.parser import Parser
 from raftdoc.statemachine.checks import CHECKS_MAX
 from raftdoc.statemachine.draft import Draft
@@ -648,6 +648,48 @@ async def test_a_commit_that_got_lost_is_never_done(
         refused = await wire.command("admin", **commit)
         assert refused.get("errorLabels") == [TRANSIENT], refused
     assert await shop.orders.count_documents({}) == 0
+
+
+def silence(monkeypatch: pytest.MonkeyPatch, world: World, method: str, name: str | None) -> list[int]:
+    """Have the calls for a database, or for none, end by their deadlines. Return how long each would have waited."""
+    database, waits_ms = world.database("n1"), []
+    call = getattr(database, method)
+
+    async def silent(request: Any, *arguments: Any, **options: Any) -> Any:
+        if next(iter(arguments), None) != name:
+            return await call(request, *arguments, **options)
+        waits_ms.append((request.deadline_ns - database.now_ns()) // NS_PER_MS)
+        raise DeadlineExceeded("there is no leader")
+
+    monkeypatch.setattr(database, method, silent)
+    return waits_ms
+
+
+@pytest.mark.parametrize("is_done", [True, False])
+async def test_a_database_without_a_leader_does_not_hide_the_commit_of_another(
+    world: World, wires: tuple[Wire, Wire], client: Any, monkeypatch: pytest.MonkeyPatch, is_done: bool
+) -> None:
+    one, other = wires
+    await client.bank.accounts.insert_one({})
+    commit = await begin(one, has_token=False)
+    if is_done:
+        assert (await one.command("admin", **commit))["ok"]
+    silence(monkeypatch, world, "commit_transaction", "bank")
+    assert (await other.command("admin", **commit)).get("code") == (None if is_done else 89)
+
+
+@pytest.mark.parametrize(
+    ("method", "name"), [("databases", None), ("commit_transaction", "shop"), ("request_outcome", "shop")]
+)
+async def test_a_node_that_cannot_find_out_about_a_commit_soon_has_the_driver_ask_again(
+    world: World, wires: tuple[Wire, Wire], monkeypatch: pytest.MonkeyPatch, method: str, name: str | None
+) -> None:
+    one, other = wires
+    commit = await begin(one, has_token=False)
+    assert (await one.command("admin", **commit))["ok"]
+    waits_ms = silence(monkeypatch, world, method, name)
+    assert (await other.command("admin", **commit))["code"] == 89
+    assert max(waits_ms) <= REQUEST_TIMEOUT_MS
 
 
 def first(id: int, number: int = 1) -> dict[str, Any]:

@@ -122,8 +122,16 @@ class Commits:
 
     async def commit(self, command: Command) -> Body:
         transaction = self._transactions.find(command)
-        if transaction is None:
-            return await self._recover(command)
+        try:
+            return await (self._recover(command) if transaction is None else self._commit_own(command, transaction))
+        except DeadlineExceeded as error:
+            if "maxTimeMS" in command.body:
+                raise
+            # The client has set no time. By this error its driver asks again what became of the commit.
+            raise OutcomeUnknown(error.detail) from None
+
+    async def _commit_own(self, command: Command, transaction: Transaction) -> Body:
+        """Commit a transaction that this node has."""
         transaction.check_not_failed()
         transaction.is_sealed = True
         await self._make(command, transaction)
@@ -133,16 +141,10 @@ class Commits:
         if transaction.is_committed or not (transaction.writes or transaction.moment_count > 1):
             self._transactions.note_commit(transaction)
             return {"ok": 1.0}
-        request = command.step()
-        request.deadline_ns = min(request.deadline_ns, command.end_ns(self._settings.request_timeout_ms))
+        request = self._short_step(command)
         request.idempotency = _named(transaction.key, COMMIT, request)
         try:
             await self._commit(request, transaction, transaction.writes)
-        except DeadlineExceeded as error:
-            if "maxTimeMS" in command.body:
-                raise
-            # The client has set no time. By this error its driver asks again what became of the commit.
-            raise OutcomeUnknown(error.detail) from None
         except KeyReused:
             # Another node was asked, and did not know of it: the client has begun again.
             self._transactions.end(command)
@@ -226,12 +228,23 @@ class Commits:
         caller = command.request.caller
         names = [named] if isinstance(named, str) and (caller is None or caller.rights.sees(named)) else []
         if token is None:
-            names = [info.name for info in await self._database.databases(command.step())]
+            names = [info.name for info in await self._database.databases(self._short_step(command))]
+        silences: list[RaftdocError] = []
+
+        async def has_done(name: str) -> bool:
+            try:
+                return await self._was_done(command, name, key)
+            except RaftdocError as error:
+                if not error.retryable:
+                    raise
+                # That does not matter if another database has done the commit.
+                silences.append(error)
+                return False
+
         for start in range(0, len(names), ASKED_AT_ONCE):
-            some = names[start : start + ASKED_AT_ONCE]
-            if any(await together(self._was_done(command, name, key) for name in some)):
+            if any(await together(map(has_done, names[start : start + ASKED_AT_ONCE]))):
                 return {"ok": 1.0}
-        raise gone(key)
+        raise silences[0] if silences else gone(key)
 
     async def _was_done(self, command: Command, database: str, key: str) -> bool:
         """Return whether a database has done a commit. If it has not, it never will.
@@ -239,7 +252,7 @@ class Commits:
         The key is used for a transaction that does nothing. Either it was used before, and the commit is decided; or
         the commit can never be done any more.
         """
-        request = command.step()
+        request = self._short_step(command)
         request.idempotency = _named(key, BURN, request)
         try:
             await self._database.commit_transaction(
@@ -249,8 +262,15 @@ class Commits:
             return False
         except KeyReused:
             with suppress(NotFound):  # It was another user's.
-                return (await self._database.request_outcome(command.step(), database, key)).outcome.is_ok
+                return (await self._database.request_outcome(self._short_step(command), database, key)).outcome.is_ok
         return False
+
+    def _short_step(self, command: Command) -> Request:
+        """Return a request with the time of a single write, so that the driver has time left to ask another node."""
+        request = command.step()
+        end_ns = self._database.now_ns() + self._settings.request_timeout_ms * NS_PER_MS
+        request.deadline_ns = min(request.deadline_ns, end_ns)
+        return request
 
 
 def _named(key: str, what: bytes, request: Request) -> Idempotency:
