@@ -121,7 +121,8 @@ RENEWED = "raftdoc_peer_links_renewed_total"
 
 
 async def test_links_are_renewed_without_losing_a_frame(certificates: PeerCertificates) -> None:
-    world = TcpWorld(TcpSettings(renewal_ms_max=20))
+    # On a busy machine, a handshake or a link must not time out: that may lose frames.
+    world = TcpWorld(TcpSettings(renewal_ms_max=20, handshake_timeout_ms=60_000, silence_ms_max=60_000))
     tls = certificates.tls(N1)
     a = await world.start(N1, tls=tls)
     b = await world.start(N2, tls=certificates.tls(N2))
@@ -133,6 +134,7 @@ async def test_links_are_renewed_without_losing_a_frame(certificates: PeerCertif
         tls.accepting, tls.dialling = newer.accepting, newer.dialling
         a.transport.renew_links(at_once=turn % 2 == 0)
         while world.value(N1, RENEWED) < turn * len(Lane):
+            assert not a.reports
             for lane in Lane:
                 sent += 1
                 a.transport.send(N2, lane, big(sent, 1_000))
