@@ -9,6 +9,7 @@ import logging
 from collections.abc import Callable
 from typing import NamedTuple
 
+from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_MS, WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.node.clock import Clock, ClockWatchdog
 from raftdoc.storage.log.log import SharedLog
@@ -21,22 +22,20 @@ log = logging.getLogger("raftdoc.node")
 class Verdict(NamedTuple):
     is_clock_suspect: bool
     is_wall_clock_skewed: bool
-    """This node's wall clock is too far from the others' to stamp log time: it may not lead."""
+    """This node's wall clock is too far from the others' to stamp log time: it leads only if no other node can."""
     stall_changed: bool | None
     """True: the disk has begun to stall; False: it has ended; None: as before."""
     full_changed: bool | None
     is_stopping: bool = False
     """The node drains: a group that it led would have to change its leader again."""
-
-    @property
-    def may_lead(self) -> bool:
-        return not (self.is_wall_clock_skewed or self.is_stopping)
+    unfit: frozenset[NodeId] = frozenset()
+    """If the wall clock is skewed: the peers that would be no better as leaders."""
 
     @property
     def concerns_all(self) -> bool:
         """Return whether every replica must be told, even if it has nothing else to do."""
         is_change = self.stall_changed is not None or self.full_changed is not None
-        return self.is_clock_suspect or not self.may_lead or is_change
+        return self.is_clock_suspect or self.is_wall_clock_skewed or self.is_stopping or is_change
 
 
 class Health:
@@ -59,7 +58,7 @@ class Health:
         is_skewed = abs(wall_skew_ms) > WALL_CLOCK_SKEW_MS_MAX
         if is_skewed != self.is_wall_clock_skewed:
             self.is_wall_clock_skewed = is_skewed
-            log.warning("wall clock against the others skew_ms=%d may_lead=%s", wall_skew_ms, not is_skewed)
+            log.warning("wall clock against the others skew_ms=%d avoids_leading=%s", wall_skew_ms, is_skewed)
         is_stalled = oldest_write_ns is not None and now_ns - oldest_write_ns > self._stall_after_ns
         stall_changed = is_stalled if is_stalled != self.is_disk_stalled else None
         self.is_disk_stalled = is_stalled

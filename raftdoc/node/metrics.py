@@ -91,7 +91,7 @@ class NodeMetrics:
         )
         registry.gauge(
             "raftdoc_wall_clock_skew_seconds",
-            "How far this node's wall clock is ahead of the median of all nodes; above 10 s it may not lead.",
+            "How far this node's wall clock is ahead of the median of all nodes; above 10 s it avoids leading.",
             lambda: wall_skew_ms() / 1000,
         )
         registry.gauge(

@@ -210,9 +210,14 @@ class Replica:
             core.on_disk_stalled(verdict.stall_changed, now_ns)
         if verdict.full_changed is not None:
             core.on_disk_full(verdict.full_changed, now_ns)
-        if self.is_leader and not verdict.may_lead:
+        if verdict.is_stopping:
             core.transfer(None, now_ns)
-        core.tick(now_ns, may_campaign=may_campaign and verdict.may_lead)
+            may_campaign = False
+        elif verdict.is_wall_clock_skewed:
+            core.offer_leadership(verdict.unfit, now_ns)
+            # It stands in the end: it may be the only living node that has the newest entry.
+            may_campaign = may_campaign and core.is_campaign_overdue(now_ns)
+        core.tick(now_ns, may_campaign=may_campaign)
         self._sweep(now_ns)
         self.proposals.is_due = bool(self.proposals.queued)
 

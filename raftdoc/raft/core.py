@@ -5,6 +5,7 @@ Pure and synchronous. The contract with the host is in the package's docstring.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import assert_never
 
 from raftdoc.ids import Incarnation, Index, NodeId, Term
@@ -30,7 +31,7 @@ from raftdoc.raft.reads import Asker, FollowerReads, refuse
 from raftdoc.raft.ready import LogMark, Ready, Rejection, RejectReason, Role
 from raftdoc.raft.settings import Configuration, RaftSettings, Random, Restored
 from raftdoc.raft.snapshots import SnapshotMeta, SnapshotOffer, SnapshotVerdict
-from raftdoc.raft.state import State
+from raftdoc.raft.state import GIVING_WAY_TIMEOUTS, State
 
 NEVER_DUE_NS = 1 << 62
 Response = VoteResponse | AppendResponse | HeartbeatResponse | ReadIndexResponse
@@ -162,6 +163,11 @@ class Raft:
         if self._leader is None:
             return Rejection(RejectReason.NOT_LEADER, self._state.leader)
         return self._leader.transfer.begin(target, now_ns)
+
+    def offer_leadership(self, unfit: Container[NodeId], now_ns: int) -> None:
+        """Begin a transfer if a living voter takes entries and is not unfit. Otherwise go on leading."""
+        if self._leader is not None:
+            self._leader.transfer.offer(unfit, now_ns)
 
     def change_membership(self, change: MembershipChange, now_ns: int) -> tuple[Term, Index] | Rejection:
         """Begin to make the group what change says; return where its first configuration stands, or why it is refused.
@@ -299,6 +305,10 @@ class Raft:
         """Return when a tick would make this node ask for votes, if it hears nothing until then."""
         is_calm = self._leader is not None or self._state.has_failed
         return NEVER_DUE_NS if is_calm else self._state.election_deadline_ns
+
+    def is_campaign_overdue(self, now_ns: int) -> bool:
+        """Return whether this node has put its campaign off for long enough that another one could have won."""
+        return now_ns - self.campaigns_at_ns() >= GIVING_WAY_TIMEOUTS * self._state.settings.election_timeout_ns
 
     def has_ready(self) -> bool:
         return self._state.has_ready()

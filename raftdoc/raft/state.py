@@ -19,7 +19,7 @@ from raftdoc.raft.snapshots import LogReset, SnapshotMeta
 APPLY_BYTES_MAX = 1 << 20
 """Of payload, that one Ready hands out to be applied; two such hand-outs wait at most."""
 GIVING_WAY_TIMEOUTS = 3
-"""For how many more election timeouts a leader that gave way waits. The others need two, and one for a split vote."""
+"""For how many more election timeouts a node that gives way waits. The others need two, and one for a split vote."""
 NEVER_NS = -(1 << 62)
 NO_CONFIGURATION = 1 << 62
 CONFIGURATION = int(EntryKind.CONFIGURATION)

@@ -8,12 +8,12 @@ Source: dissertation 3.10.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 from raftdoc.ids import NodeId
 from raftdoc.raft.lease import Lease
 from raftdoc.raft.messages import TimeoutNow
-from raftdoc.raft.progress import Progress
+from raftdoc.raft.progress import Progress, ProgressState
 from raftdoc.raft.ready import Rejection, RejectReason
 from raftdoc.raft.state import State
 
@@ -46,6 +46,20 @@ class Transfer:
         self.deadline_ns = now_ns + self._state.settings.election_timeout_ns
         self.on_matched(target)
         return None
+
+    def offer(self, unfit: Container[NodeId], now_ns: int) -> None:
+        """Begin only if a voter could take over at once, because a transfer that fails holds all writes for W."""
+        state = self._state
+        matched = {
+            peer: progress.match_index
+            for peer, progress in self._progress.items()
+            if peer in state.configuration.voters
+            and peer not in unfit
+            and progress.state is ProgressState.REPLICATE
+            and now_ns - progress.heard_ns < state.settings.election_timeout_ns
+        }
+        if matched:
+            self.begin(max(matched, key=lambda peer: (matched[peer], peer)), now_ns)
 
     def leave(self, now_ns: int) -> None:
         """Hand over to the best voter, and lead no more: the group goes on without this node (dissertation 4.2.2)."""

@@ -72,7 +72,7 @@ def test_a_cluster_that_is_well_has_no_findings() -> None:
             with_report(N2, clock_skew_ms=-11_000),
             "critical",
             "clock_wrong",
-            "The clock of n2 is 11.0 s behind: it may not lead.",
+            "The clock of n2 is 11.0 s behind: it avoids leading.",
         ),
         (
             with_report(N1, begun_anew=[SHOP, GroupId(8)]),

@@ -6,15 +6,15 @@ import asyncio
 
 import pytest
 
-from raftdoc.ids import CATALOG_GROUP, Index, Term
+from raftdoc.ids import CATALOG_GROUP, Index, NodeId, Term
 from raftdoc.limits import APPLY_REST_MS, NS_PER_MS
 from raftdoc.node.health import Verdict
 from raftdoc.node.proposals import Batch
 from raftdoc.node.reads import ReadWaiter
 from raftdoc.node.replica import Replica
 from raftdoc.raft import Rejection, RejectReason, Role
-from raftdoc.raft.messages import Entry, EntryKind
-from tests.raft.lone import N1, N2, W_MS, Lone
+from raftdoc.raft.messages import Entry, EntryKind, TimeoutNow
+from tests.raft.lone import N1, N2, N3, W_MS, Lone
 
 from .replicas import replica_of
 
@@ -43,6 +43,25 @@ def test_leader_whose_wall_clock_is_wrong_or_that_stops_hands_over(verdict: Verd
     node.beat_of(N2)
     replica_of(node).tick(verdict, node.now_ns)
     assert node.propose() == Rejection(RejectReason.TRANSFERRING, N1)
+
+
+@MAY_NOT_LEAD
+def test_node_whose_wall_clock_is_wrong_campaigns_in_the_end_and_one_that_stops_never(verdict: Verdict) -> None:
+    node = Lone()
+    node.now_ms += 6 * W_MS
+    replica_of(node).tick(verdict, node.now_ns)
+    assert node.role is (Role.FOLLOWER if verdict.is_stopping else Role.PRE_CANDIDATE)
+
+
+@pytest.mark.parametrize(("unfit", "heirs"), [({N2}, [N3]), ({N3}, [N2]), ({N2, N3}, [])])
+def test_leader_whose_wall_clock_is_wrong_hands_over_only_to_a_fit_node(
+    unfit: set[NodeId], heirs: list[NodeId]
+) -> None:
+    node = Lone().elect()
+    replica_of(node).tick(WELL._replace(is_wall_clock_skewed=True, unfit=frozenset(unfit)), node.now_ns)
+    node.take()
+    assert [peer for peer, message in node.sent if isinstance(message, TimeoutNow)] == heirs
+    assert isinstance(node.propose(), Rejection) == bool(heirs)
 
 
 def test_core_learns_that_the_disk_is_full() -> None:

@@ -509,7 +509,7 @@ SERVING = (
     Fault(
         "a wall clock that is wrong and leads",
         "raftdoc.node.replica",
-        "core.tick(now_ns, may_campaign=may_campaign and verdict.may_lead)",
+        "core.tick(now_ns, may_campaign=may_campaign)",
         "core.tick(now_ns)",
         test="node/test_replica.py::test_node_whose_wall_clock_is_wrong_or_that_stops_does_not_campaign",
     ),

@@ -64,7 +64,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The clock of {{ $labels.instance }} differs from the others by {{ $value | humanizeDuration }}
-          description: From 10 s on this node may not lead. Look at its time service.
+          description: From 10 s on this node avoids leading. Look at its time service.
 
       - alert: RaftdocCertificateExpires
         expr: raftdoc_certificate_days_left < 21

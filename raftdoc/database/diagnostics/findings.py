@@ -242,7 +242,7 @@ def _clock_wrong(cluster: Cluster) -> Iterator[Finding]:
                 "warning" if may_lead else "critical",
                 "clock_wrong",
                 f"The clock of {node} is {skew_ms / 1000:.1f} s {'ahead' if report.clock_skew_ms > 0 else 'behind'}"
-                f"{'.' if may_lead else ': it may not lead.'}",
+                f"{'.' if may_lead else ': it avoids leading.'}",
                 "Look at its time service (chrony, systemd-timesyncd).",
                 node,
             )

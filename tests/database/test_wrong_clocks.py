@@ -1,0 +1,109 @@
+"""A node whose wall clock is wrong avoids leading. That must not cost a group with a quorum its leader."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+from world import ELECTION_TIMEOUT_MS, World
+
+from raftdoc.ids import NodeId
+from raftdoc.limits import NS_PER_MS, WALL_CLOCK_SKEW_MS_MAX
+from raftdoc.node.clock import Clock
+from raftdoc.raft import Raft
+from raftdoc.statemachine.outcome import Outcome
+
+DB = "shop"
+HOUR_MS = 3_600_000
+
+pytestmark = pytest.mark.parametrize("skew_ms", [HOUR_MS, -HOUR_MS], ids=["ahead", "behind"])
+
+
+@dataclass
+class WrongClock:
+    right: Clock
+    skew_ms: int
+
+    def now_ns(self) -> int:
+        return self.right.now_ns()
+
+    def raw_ns(self) -> int:
+        return self.right.raw_ns()
+
+    def wall_ms(self) -> int:
+        return self.right.wall_ms() + self.skew_ms
+
+
+async def create(world: World) -> dict[NodeId, Raft]:
+    """Create a database on three of the nodes. Return its cores in the order of the nodes; the last one leads."""
+    created = (await world.database("n1").create_database(world.request(), DB, {}))[-1]
+    await world.until("it is hosted", lambda: all(created.group in world.node(id).replicas for id in created.replicas))
+    cores = {id: world.node(id).replicas[created.group].core for id in sorted(created.replicas)}
+    last = max(cores)
+
+    def leads() -> bool:
+        for core in cores.values():
+            core.transfer(last, world.node(last).clock.now_ns())
+        return all(core.leader == last for core in cores.values())
+
+    await world.until("the last one leads", leads)
+    await put(world, last)
+    return cores
+
+
+async def set_wrong(world: World, skew_ms: int, *ids: NodeId) -> None:
+    for id in ids:
+        world.node(id).clock = WrongClock(world.node(id).clock, skew_ms)
+    await world.until("all know it", lambda: not any(world.node(on).can_lead(id) for on in world.ids for id in ids))
+
+
+async def put(world: World, on: NodeId) -> Outcome:
+    request = world.request(timeout_ms=10_000, key=str(world.node(on).clock.now_ns()))
+    return await world.database(on).put_document(
+        request, DB, "c", "a", b'{"_id":"a"}', if_match=None, if_none_match=False
+    )
+
+
+async def wait_for_calm(world: World, core: Raft) -> None:
+    """Wait until one term has lasted for several election timeouts."""
+    now_ns = world.node(min(world.processes)).clock.now_ns
+    began_ns: dict[int, int] = {}
+
+    def is_calm() -> bool:
+        return now_ns() - began_ns.setdefault(core.term, now_ns()) > 4 * ELECTION_TIMEOUT_MS * NS_PER_MS
+
+    await world.until("a leader stays", lambda: is_calm() and core.leader)
+
+
+async def test_two_nodes_with_wrong_clocks_hand_a_group_to_the_third_and_not_to_each_other(skew_ms: int) -> None:
+    async with World(5) as world:
+        cores = await create(world)
+        right, *wrong = cores
+        await set_wrong(world, skew_ms, *wrong)
+        await world.until("the node with the right clock leads", lambda: cores[right].leader == right)
+        assert (await put(world, right)).is_ok
+
+
+async def test_a_node_with_a_wrong_clock_is_elected_if_only_it_has_the_newest_entry(skew_ms: int) -> None:
+    async with World(5) as world:
+        cores = await create(world)
+        behind, wrong, leader = cores
+        await set_wrong(world, skew_ms, wrong)
+        await world.stop(behind)
+        await put(world, leader)
+        await world.kill(leader)
+        await world.start(behind)
+        assert (await put(world, behind)).is_ok
+        await world.until("it has handed over", lambda: cores[wrong].leader == behind)
+
+
+async def test_a_quorum_with_wrong_clocks_keeps_a_leader_whose_log_time_is_not_ahead(skew_ms: int) -> None:
+    async with World(7) as world:
+        cores = await create(world)
+        *wrong, right = cores
+        clock = world.node(right).clock
+        await set_wrong(world, skew_ms, *wrong)
+        await world.kill(right)
+        await put(world, wrong[0])
+        await wait_for_calm(world, cores[wrong[0]])
+        assert (await put(world, wrong[0])).time_ms <= clock.wall_ms() + WALL_CLOCK_SKEW_MS_MAX
