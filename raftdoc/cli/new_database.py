@@ -2,12 +2,14 @@
 
 It has its name only when it holds all that it has to. Until then it is called NAME.restoring, nobody else uses it,
 and nothing expires in it. The cluster has a note of how far it has come, so that another attempt goes on there.
+The note also names the attempt that fills it: an earlier one that still runs must end.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -40,6 +42,8 @@ CALL_TIMEOUT_S: Final = 120.0
 BATCHES_IN_FLIGHT: Final = 4
 CREATED_AT_ONCE: Final = 1000
 SUFFIX: Final = ".restoring"
+ATTEMPT: Final = "attempt"
+"""The member of a note that names the attempt that wrote it."""
 PAUSE_S: Final = 0.5
 DUPLICATE: Final = "duplicate_key"
 VIOLATION: Final = "schema_violation"
@@ -91,6 +95,11 @@ class NewDatabase:
         self._path = f"/v1/dbs/{self.stored_name}"
         self._created_ms: int | None = None
         """Known when it was created, or found."""
+        self._attempt = secrets.token_hex(8)
+        self._has_noted = False
+        """The note names this attempt, unless another one has come since."""
+        self._note_left: dict[str, Any] | None = None
+        """What `left` has found."""
         self._under_way: set[asyncio.Task[None]] = set()
         """Documents that are being created."""
         self.options_of: Callable[[str], Awaitable[Mapping[str, Any]]] | None = None
@@ -102,6 +111,9 @@ class NewDatabase:
         """A schema or an index was taken away since the last `align`."""
 
     async def __aenter__(self) -> Self:
+        if self._note_left is not None and not self._has_noted:
+            # The attempt that wrote this note may still run: this ends it.
+            await self.note(self._note_left)
         return self
 
     async def __aexit__(
@@ -133,6 +145,9 @@ class NewDatabase:
                 # Only an empty one can be what an attempt has left that was broken off at once.
                 detail = f"there is a database {self.stored_name} with documents, which would be deleted: rename it"
                 raise Conflict(detail, code="conflict")
+            if note is not None:
+                note.pop(ATTEMPT, None)
+            self._note_left = note
             return note
         return None
 
@@ -158,8 +173,10 @@ class NewDatabase:
 
         with suppress(NotFound):
             await self._send_call("DELETE", "")
-        self._created_ms = orjson.loads(await self._send_call("PUT", "", orjson.dumps({"parts": parts})))["created_ms"]
-        await self._send_call("PUT", "/restore", orjson.dumps({"above": str(index + 1), "note": note}))
+        self._created_ms, self._has_noted = None, False
+        created_ms = orjson.loads(await self._send_call("PUT", "", orjson.dumps({"parts": parts})))["created_ms"]
+        await self._send_note(note, above=str(index + 1))
+        self._created_ms = created_ms
         self._made.clear()
         for collection in collections:
             # Else a unique index is not possible.
@@ -190,7 +207,23 @@ class NewDatabase:
     async def note(self, note: Mapping[str, Any]) -> None:
         """Have the next attempt go on here: everything that was sent is stored first."""
         await self.settle()
-        await self._send_call("PUT", "/restore", orjson.dumps({"note": note}))
+        await self._send_note(note)
+
+    async def _send_note(self, note: Mapping[str, Any], **more: str) -> None:
+        await self._send_call("PUT", "/restore", orjson.dumps({"note": {**note, ATTEMPT: self._attempt}, **more}))
+        self._has_noted = True
+
+    async def _check_own(self) -> None:
+        """Raise ArchiveFault if another attempt has replaced the database, or goes on with it."""
+        if self._created_ms is None:
+            return
+        info = (await self._client.call("GET", self._path, self._options)).object()
+        attempt = info["options"].get("restoring", {}).get(ATTEMPT)
+        if info["created_ms"] != self._created_ms or (self._has_noted and attempt != self._attempt):
+            self._give_way()
+
+    def _give_way(self) -> NoReturn:
+        raise ArchiveFault(f"somebody else restores or copies a database as {self.name}: this command ends")
 
     async def publish(self) -> None:
         """Give the database its name.
@@ -201,13 +234,11 @@ class NewDatabase:
         from raftdoc.client.errors import NotFound
 
         with suppress(NotFound):
-            if self._created_ms is not None:
-                answer = await self._client.call("GET", self._path, self._options)
-                if answer.member("created_ms", int) != self._created_ms:
-                    raise ArchiveFault(f"somebody else restores or copies a database as {self.name}: this one is gone")
             await self._send_call("POST", "/rename", orjson.dumps({"to": self.name}))
         # If an answer was lost, it has its name already; if somebody has deleted it, this says so.
-        await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
+        named = await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
+        if self._created_ms is not None and named.member("created_ms", int) != self._created_ms:
+            self._give_way()
         self.stored_name = self.name
         self._path = f"/v1/dbs/{self.name}"
 
@@ -507,6 +538,8 @@ class NewDatabase:
         """
         from raftdoc.client.errors import OutcomeUnknown, error_of_problem
 
+        # Safety: the name may stand for the database of another attempt by now, which has compared its documents.
+        await self._check_own()
         terms: dict[str, Any] = {"is_write": True, "key": None, "is_repeatable": True, "conditions": [RESTORING]}
         terms["database"] = self.stored_name
         try:

@@ -12,7 +12,7 @@ import pytest
 
 from raftdoc.backup.archive import Archive
 from raftdoc.backup.manifest import ArchiveFault
-from raftdoc.backup.records import Record
+from raftdoc.backup.records import Record, parse_record
 from raftdoc.backup.target import Folder
 from raftdoc.cli import backup_restoring, copy_database
 from raftdoc.cli.backup_restoring import Restored, restore
@@ -170,6 +170,45 @@ def test_a_restore_does_not_give_its_name_to_what_another_one_has_begun(
 
     _run(cluster, work)
     assert "once" not in client.list_database_names()
+
+
+@pytest.mark.parametrize("begins_anew", [True, False])
+def test_an_attempt_writes_nothing_once_another_one_has_its_database(
+    cluster: LocalCluster, client: Client, *, begins_anew: bool
+) -> None:
+    """The second one has compared its documents, and would give its name to those of two moments."""
+    name = f"rivals-{begins_anew}"
+    late = parse_record(b'{"op":"delete","at":"0:1","collection":"a","_id":1}')._replace(
+        operation="insert", document=b'{"_id":1}'
+    )
+
+    async def work(client: AsyncClient) -> None:
+        first, second = NewDatabase(client, name), NewDatabase(client, name)
+        await first.create(0, {"files": 0}, [], 1)
+        assert await second.left() == {"files": 0}
+        if begins_anew:
+            await second.create(0, {"files": 0}, [], 1)
+        async with second:
+            await second.check({})
+        for write in (lambda: first.send([late]), lambda: first.note({"files": 9}), first.give_up, first.publish):
+            with pytest.raises(ArchiveFault, match=f"somebody else restores or copies a database as {name}"):
+                await write()
+        await second.publish()
+
+    _run(cluster, work)
+    assert client[name].list_collection_names() == []
+
+
+def test_an_attempt_does_not_take_the_database_of_another_one_for_its_success(cluster: LocalCluster) -> None:
+    async def work(client: AsyncClient) -> None:
+        first, second = NewDatabase(client, "overtaken"), NewDatabase(client, "overtaken")
+        await first.create(0, {}, [], 1)
+        await second.create(0, {}, [], 1)
+        await second.publish()
+        with pytest.raises(ArchiveFault, match="somebody else restores or copies a database as overtaken"):
+            await first.publish()
+
+    _run(cluster, work)
 
 
 def test_nodes_may_restart_meanwhile(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
