@@ -423,6 +423,9 @@ class AsyncClient(NamesElsewhere):
         retrier = await self._ready(deadline_s)
         call = self._make(method, path, options, is_write=is_write, **details)
         async for piece in retrier.stream(call, deadline_s, silence_s=silence_s, on_head=on_head):
+            if self._is_closed:
+                # `aclose` leaves a connection to its call, and a feed would never give it back.
+                raise InvalidUse("the client is closed")
             yield piece
 
     def _make(self, method: str, path: str, options: CallOptions, *, is_write: bool, **details: Any) -> Call:

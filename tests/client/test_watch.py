@@ -107,6 +107,25 @@ async def test_a_watch_that_cannot_begin_says_so() -> None:
             await anext(aiter(client.database("d").with_options(timeout_s=0.2).watch()))
 
 
+async def test_a_watch_ends_when_its_client_is_closed() -> None:
+    is_closed = asyncio.Event()
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(HEAD + chunk(insert(1)))
+        await is_closed.wait()
+        writer.write(chunk(insert(2)))
+
+    async with running(ScriptedServer(act)) as urls:
+        async with AsyncClient(urls) as client:
+            watch = client["d"]["c"].watch()
+            changes = aiter(watch)
+            await anext(changes)
+        is_closed.set()
+        with pytest.raises(errors.InvalidUse, match="the client is closed"):
+            await anext(changes)
+    assert watch.token == "t1"
+
+
 async def test_the_blocking_client_watches_too() -> None:
     script = Script([HEAD, chunk(insert(1)), END], [HEAD, chunk(insert(2))])
 
