@@ -44,7 +44,7 @@ PAGE: Final = 1000
 class Readable(Protocol):
     """A file that is open for reading bytes."""
 
-    def read(self, size: int, /) -> bytes: ...
+    def read(self, size: int, /) -> bytes | None: ...
 
     def seek(self, offset: int, whence: int = 0, /) -> int: ...
 
@@ -128,7 +128,7 @@ class Body:
                 self._content = self._file = FileIO(os.fspath(content))
                 # Files of the system say 0, whatever is in them.
                 self.length = os.fstat(self._file.fileno()).st_size or None
-        elif isinstance(content, Readable):
+        elif isinstance(content, Readable) and not isinstance(content, AsyncIterable):
             self.is_repeatable = content.seekable()
             if self.is_repeatable:
                 self._start = content.tell()
@@ -194,7 +194,10 @@ class Body:
         with self._lock:
             if self.is_repeatable:
                 file.seek(position)
-            return file.read(size)
+            piece = file.read(size)
+        if piece is None:
+            raise InvalidUse("a file to upload must be in blocking mode: this one has no bytes now, and has not ended")
+        return piece
 
 
 def _next(pieces: Iterator[bytes]) -> bytes:

@@ -76,6 +76,34 @@ async def test_a_file_is_sent_from_whatever_has_its_bytes(tmp_path: Path) -> Non
         assert "idempotency-key" in request.fields
 
 
+async def test_a_pause_of_a_pipe_that_does_not_block_is_not_the_end_of_the_file() -> None:
+    read_end, write_end = os.pipe()
+    os.set_blocking(read_end, False)
+    with io.FileIO(read_end) as pipe, io.FileIO(write_end, "w") as writer:
+        writer.write(b"the beginning")
+        sent = Body(pipe).open()
+        assert await anext(sent) == b"the beginning"
+        with pytest.raises(errors.InvalidUse, match="must be in blocking mode"):
+            await anext(sent)
+
+
+async def test_an_asynchronous_file_is_sent_once_by_its_pieces() -> None:
+    class File:
+        """Has the methods of a file, but they must be awaited."""
+
+        async def read(self, *_: int) -> None:
+            raise AssertionError
+
+        seek = seekable = tell = read
+
+        def __aiter__(self) -> AsyncIterator[bytes]:
+            return pieces()
+
+    body = Body(File())
+    assert b"".join([piece async for piece in body.open()]) == CONTENT
+    assert not body.is_repeatable
+
+
 @pytest.mark.parametrize("content_type", ["tëxt/€", "x/y\r\nIf-None-Match: *"])
 async def test_a_content_type_that_is_no_value_of_a_header_is_not_sent(content_type: str) -> None:
     server = ScriptedServer(store)
