@@ -175,13 +175,15 @@ class NewDatabase:
             await self._send_call("DELETE", "")
         self._created_ms, self._has_noted = None, False
         created_ms = orjson.loads(await self._send_call("PUT", "", orjson.dumps({"parts": parts})))["created_ms"]
-        await self._send_note(note, above=str(index + 1))
+        # No attempt goes on from an empty note: its documents would create the missing collections without options.
+        await self._send_note({}, above=str(index + 1))
         self._created_ms = created_ms
         self._made.clear()
         for collection in collections:
             # Else a unique index is not possible.
             is_whole = parts > 1 and any(index.get("unique") for index in collection.indexes)
             await self._make(collection.name, {"whole": True} if is_whole else collection.options)
+        await self._send_note(note)
 
     async def _make(self, collection: str, options: Mapping[str, Any]) -> None:
         """Create a collection, if it is not there, with what says how its documents are spread."""

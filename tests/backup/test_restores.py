@@ -211,6 +211,28 @@ def test_an_attempt_does_not_take_the_database_of_another_one_for_its_success(cl
     _run(cluster, work)
 
 
+def test_a_restore_that_is_broken_off_before_it_has_its_collections_still_spreads_them_as_they_were(
+    cluster: LocalCluster, client: Client, tmp_path: Path
+) -> None:
+    users = client.create_database("early", {"parts": 2}).create_collection("users", {"whole": True})
+    users.insert_one({"name": "ada"})
+    users.create_index({"name": 1}, unique=True)
+    assert main(["backup", "create", f"--url={cluster.urls[0]}", "early", str(tmp_path)]) == 0
+    archive = Archive(Folder(tmp_path), "early")
+
+    class Early(NewDatabase):
+        async def _make(self, *_: Any) -> None:
+            raise BrokenOff
+
+    async def work(client: AsyncClient) -> None:
+        with pytest.raises(BrokenOff):
+            await restore(archive, None, Early(client, "later"), Progress("records"))
+        await restore(archive, None, NewDatabase(client, "later"), Progress("records"))
+
+    _run(cluster, work)
+    assert client["later"]["users"].index("name_1")["unique"]
+
+
 def test_nodes_may_restart_meanwhile(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     notes = _made(client, "notes")
     assert main(["backup", "create", f"--url={cluster.urls[0]}", "notes", str(tmp_path)]) == 0
