@@ -200,6 +200,15 @@ def test_a_table_of_text_becomes_documents(run: Any) -> None:
     ]
 
 
+def test_the_ids_1_1_and_1_10_stay_two_ids(run: Any) -> None:
+    read = """async (m, text) => {
+        const {write} = await import("/ui/core/json.js");
+        return m.documentsOf(m.readRows(text), true).map(write);
+    }"""
+    found = run("core/tables.js", read, "_id,price\n1.1,2\n1.10,3.10\n")
+    assert found == ['{"_id":"1.1","price":2}', '{"_id":"1.10","price":3.10}']
+
+
 def test_a_column_of_a_table_has_one_kind_of_value(run: Any) -> None:
     read = """async (m, text) => {
         const {write} = await import("/ui/core/json.js");

@@ -29,7 +29,7 @@ from raftdoc.cli.files.sources import (
     text_of,
 )
 from raftdoc.cli.files.spreadsheets import read_sheet
-from raftdoc.cli.files.tables import Layout, TableOptions, TableSurvey
+from raftdoc.cli.files.tables import ID, Layout, TableOptions, TableSurvey
 from raftdoc.cli.files.text_tables import dialect_of, text_rows
 
 Look = Callable[[int, float | None], None]
@@ -168,7 +168,7 @@ class _Files:
         self._options = options
         self._notes = notes
         self._is_folder = is_folder
-        self._survey = TableSurvey(options.table, notes)
+        self._survey = TableSurvey(options.table, notes, options.id or ID)
         self._plans: list[_Plan] = []
         self._done = 0
         self._source: Input | None = None

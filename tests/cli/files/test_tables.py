@@ -124,6 +124,18 @@ def test_an_empty_cell_is_a_text_or_null_or_nothing(tmp_path: Path) -> None:
     assert read(path, infer=True, ignore_blanks=True) == [{"a": 1, "b": {"d": 2}}, {"a": 3}]
 
 
+@pytest.mark.parametrize(("name", "id"), [("_id", None), ("nr", "nr")])
+def test_the_ids_1_1_and_1_10_stay_two_ids(tmp_path: Path, name: str, id: str | None) -> None:
+    path = written(tmp_path, "a.csv", f"{name},price\n1.1,2.50\n1.10,3.10\n")
+    found = [(each["_id"], each["price"]) for each in read(path, infer=True, id=id)]
+    assert found == [("1.1", 2.5), ("1.10", 3.1)]
+
+
+def test_ids_with_a_fraction_are_numbers_as_an_export_writes_them_or_if_the_caller_says_so(tmp_path: Path) -> None:
+    assert read(written(tmp_path, "a.csv", "_id\n1.5\n20.0\n"), infer=True) == [{"_id": 1.5}, {"_id": 20.0}]
+    assert read(written(tmp_path, "a.csv", "_id\n1.50\n"), types={"_id": "number"}) == [{"_id": 1.5}]
+
+
 def test_an_empty_line_among_the_rows_of_one_column_is_counted_as_left_out(tmp_path: Path) -> None:
     # So PostgreSQL and SQLite write a NULL.
     assert noted(written(tmp_path, "one.csv", "\na\n1\n\n2\n\n")).blank_rows == 2

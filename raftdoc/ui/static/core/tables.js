@@ -3,6 +3,8 @@
 import { parse } from "./json.js";
 
 const VALUE = /^(?:true|false|-?(?:0|[1-9]\d{0,17})(?:\.\d{1,17})?)$/;
+/** As numbers, the ids 1.10 and 1.1 would be the same. */
+const PADDED_FRACTION = /\.\d+0$/;
 const EXACT_CHARACTERS = 16;
 
 /** @typedef {{fields: string[], line: number}} Row */
@@ -73,7 +75,9 @@ export function documentsOf([head, ...rows], isTyped) {
     const stray = fields.findIndex((field, index) => field !== "" && !names[index]);
     if (stray >= 0) throw new Error(`Line ${line}: ${JSON.stringify(fields[stray])} stands in column ${stray + 1}, which has no name in line ${head.line}.`);
   }
-  const isValue = names.map((_, index) => isTyped && isOfValues(rows, index));
+  const idAt = names.indexOf("_id");
+  const areIdsPadded = rows.some(({ fields }) => PADDED_FRACTION.test(fields[idAt] ?? ""));
+  const isValue = names.map((_, index) => isTyped && !(index === idAt && areIdsPadded) && isOfValues(rows, index));
   return rows.map(({ fields }) => {
     const document = new Map();
     for (const [index, field] of fields.entries()) if (field !== "") put(document, names[index].split("."), isValue[index] ? parse(field) : field);
