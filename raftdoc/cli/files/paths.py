@@ -41,11 +41,11 @@ def lists_of(paths: Sequence[tuple[str, ...]]) -> list[tuple[str, ...]]:
 
 
 def make_list(document: dict[str, Any], path: tuple[str, ...]) -> None:
-    """Make a list of the object at a path, if there is one."""
+    """Make a list of the object at a path, if there is one. A gap becomes null, so that no element moves."""
     inner = document
     for step in path[:-1]:
         if step not in inner:
             return
         inner = inner[step]
     if (members := inner.get(path[-1])) is not None:
-        inner[path[-1]] = [members[name] for name in sorted(members, key=int)]
+        inner[path[-1]] = [members.get(str(position)) for position in range(max(map(int, members)) + 1)]

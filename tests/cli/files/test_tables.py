@@ -136,6 +136,11 @@ def test_ids_with_a_fraction_are_numbers_as_an_export_writes_them_or_if_the_call
     assert read(written(tmp_path, "a.csv", "_id\n1.50\n"), types={"_id": "number"}) == [{"_id": 1.5}]
 
 
+def test_an_empty_cell_that_is_ignored_moves_no_element_of_a_list(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.csv", "n.0,n.1,n.2\n1,,3\n,2,\n")
+    assert read(path, infer=True, ignore_blanks=True) == [{"n": [1, None, 3]}, {"n": [None, 2]}]
+
+
 def test_an_empty_line_among_the_rows_of_one_column_is_counted_as_left_out(tmp_path: Path) -> None:
     # So PostgreSQL and SQLite write a NULL.
     assert noted(written(tmp_path, "one.csv", "\na\n1\n\n2\n\n")).blank_rows == 2
