@@ -227,6 +227,8 @@ def test_a_column_of_a_table_has_one_kind_of_value(run: Any) -> None:
     [
         ("a,b\n1,2,3\n", 'Line 2: "3" stands in column 3, which has no name in line 1.'),
         ('a,b\n1,"x\ny"\n2,"no end\n3,4\n', "Line 4: a quotation mark has no end."),
+        ('a,b\n1,"no end\n2,x\n3,"y"\n', "Line 2: text follows the quotation mark that ends this field in line 4."),
+        ('a\tb\n1\t"Hello" she said\n', "Line 2: text follows the quotation mark that ends this field in line 2."),
         ("a,b,a\n1,2,3\n", "Line 1: there are two columns with the name a."),
         ("a,a.b\n1,2\n", "Line 1: a cannot be a value and have members."),
     ],

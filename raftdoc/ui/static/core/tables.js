@@ -32,8 +32,9 @@ export function readRows(given) {
   let at = begin;
   while (at < text.length) {
     let field = "";
-    if (text[at] === '"') {
-      const quoted = line;
+    const isQuoted = text[at] === '"';
+    const quoted = line;
+    if (isQuoted) {
       for (at++; at < text.length; at++) {
         if (text[at] === "\n") line++;
         if (text[at] !== '"') field += text[at];
@@ -43,7 +44,9 @@ export function readRows(given) {
       if (at >= text.length) throw new Error(`Line ${quoted}: a quotation mark has no end.`);
       at++;
     }
+    const behind = at;
     while (at < text.length && text[at] !== separator && text[at] !== "\n") field += text[at++];
+    if (isQuoted && text.slice(behind, at).trim()) throw new Error(`Line ${quoted}: text follows the quotation mark that ends this field in line ${line}.`);
     fields.push(text[at] === separator ? field : field.replace(/\r$/, ""));
     if (text[at] === separator && at + 1 < text.length) {
       at++;
