@@ -209,6 +209,23 @@ def test_the_ids_1_1_and_1_10_stay_two_ids(run: Any) -> None:
     assert found == ['{"_id":"1.1","price":2}', '{"_id":"1.10","price":3.10}']
 
 
+@pytest.mark.parametrize(
+    ("text", "documents"),
+    [
+        ("\r\na;b\r\n1;2\r\n", ['{"a":1,"b":2}']),
+        ("No.,a..b\n1,2\n", ['{"No.":1,"a..b":2}']),
+        ('a,b\r1,"x\ny"\r2,z\r', ['{"a":1,"b":"x\\ny"}', '{"a":2,"b":"z"}']),
+        ('a,b\n1,"x\ry"\n', ['{"a":1,"b":"x\\ry"}']),
+    ],
+)
+def test_the_names_of_a_table_are_read_as_the_command_reads_them(run: Any, text: str, documents: list[str]) -> None:
+    read = """async (m, text) => {
+        const {write} = await import("/ui/core/json.js");
+        return m.documentsOf(m.readRows(text), true).map(write);
+    }"""
+    assert run("core/tables.js", read, text) == documents
+
+
 def test_a_column_of_a_table_has_one_kind_of_value(run: Any) -> None:
     read = """async (m, text) => {
         const {write} = await import("/ui/core/json.js");

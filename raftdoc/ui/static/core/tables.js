@@ -17,12 +17,11 @@ const EXACT_CHARACTERS = 16;
  * @returns {Row[]}
  */
 export function readRows(given) {
-  // Old programs of Macintosh end lines with CR only.
-  const text = (given.includes("\n") ? given : given.replaceAll("\r", "\n")).replace(/^\ufeff/, "");
+  // Old programs of Macintosh end lines with CR only, and have LF within fields.
+  const text = (/^[^\r\n]*\r(?!\r*\n)/.test(given) ? given.replace(/\r(?!\n)/g, "\n") : given).replace(/^\ufeff/, "");
   const named = /^sep=(.)\r?\n/.exec(text);
   const begin = named ? named[0].length : 0;
-  const end = text.indexOf("\n", begin);
-  const head = text.slice(begin, end < 0 ? text.length : end);
+  const [head] = text.slice(begin).trimStart().split("\n", 1);
   const separator = named?.[1] ?? [",", ";", "\t"].sort((one, other) => head.split(other).length - head.split(one).length)[0];
   const rows = [];
   /** @type {string[]} */
@@ -78,14 +77,21 @@ export function documentsOf([head, ...rows], isTyped) {
     const stray = fields.findIndex((field, index) => field !== "" && !names[index]);
     if (stray >= 0) throw new Error(`Line ${line}: ${JSON.stringify(fields[stray])} stands in column ${stray + 1}, which has no name in line ${head.line}.`);
   }
+  const paths = names.map(pathOf);
   const idAt = names.indexOf("_id");
   const areIdsPadded = rows.some(({ fields }) => PADDED_FRACTION.test(fields[idAt] ?? ""));
   const isValue = names.map((_, index) => isTyped && !(index === idAt && areIdsPadded) && isOfValues(rows, index));
   return rows.map(({ fields }) => {
     const document = new Map();
-    for (const [index, field] of fields.entries()) if (field !== "") put(document, names[index].split("."), isValue[index] ? parse(field) : field);
+    for (const [index, field] of fields.entries()) if (field !== "") put(document, paths[index], isValue[index] ? parse(field) : field);
     return document;
   });
+}
+
+/** Dots without names between them are text, as in `No.`. @param {string} name */
+function pathOf(name) {
+  const steps = name.split(".");
+  return steps.every(Boolean) ? steps : [name];
 }
 
 /** @param {string[]} names @param {number} line */
