@@ -362,6 +362,58 @@ def result_of_import(page: Page) -> str:
     return page.get_by_role("dialog").inner_text()
 
 
+def import_a_table(page: Page, text: str) -> str:
+    with page.expect_file_chooser() as chooser:
+        page.get_by_role("button", name="Import").click()
+    chooser.value.set_files({"name": "goods.csv", "mimeType": "text/csv", "buffer": text.encode()})
+    page.get_by_label("Replace documents that have the same _id").check()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_role("button", name="Import").click()
+    expect(dialog.get_by_text(re.compile("created|Nothing was imported"))).to_be_visible()
+    return dialog.inner_text()
+
+
+@pytest.mark.parametrize(
+    ("id", "cells"),
+    [
+        ("42", ["42"]),
+        (42, ["cap", "42"]),
+        ({"$oid": "a" * 24}, ["a" * 24]),
+        ({"$oid": "a" * 24}, ['"{""$oid"":""' + "a" * 24 + '""}"']),
+        ("1200", [str(number) for number in range(1201)]),
+    ],
+)
+def test_a_table_doubles_no_document_by_the_type_of_its_id(
+    look: Look, raftdoc_database: Any, goods: Any, id: Any, cells: list[str]
+) -> None:
+    goods.insert_one({"_id": id})
+    told = import_a_table(look.at(f"data/{raftdoc_database.name}/goods"), "\n".join(["_id", *cells]))
+    assert goods.count_documents({}) == 3
+    assert "with another type" in told
+
+
+def test_an_import_that_is_under_way_cannot_be_started_again(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    held = hold_first(page, "**/goods/docs")
+    with page.expect_file_chooser() as chooser:
+        page.get_by_role("button", name="Import").click()
+    chooser.value.set_files({"name": "cap.csv", "mimeType": "text/csv", "buffer": b"name\nCap\n"})
+    start = page.get_by_role("dialog").get_by_role("button", name="Import")
+    start.click()
+    while not held:
+        page.wait_for_timeout(10)
+    page.get_by_label("Numbers, true and false are not texts").click(force=True)
+    assert start.is_disabled()
+    held[0].continue_()
+    assert "1 document created" in result_of_import(page)
+
+
+def test_a_table_replaces_an_id_that_exists_with_both_types(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    goods.insert_many([{"_id": 42}, {"_id": "42"}])
+    told = import_a_table(look.at(f"data/{raftdoc_database.name}/goods"), f"_id\n42\n{'9' * 30}\n{{x\n")
+    assert "2 documents created, 1 replaced" in told
+
+
 def test_a_refused_retry_does_not_tell_that_nothing_was_imported(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     lose_an_answer_and_refuse_the_retry(page)

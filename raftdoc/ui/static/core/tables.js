@@ -2,7 +2,7 @@
 
 import { parse } from "./json.js";
 
-const VALUE = /^(?:true|false|-?(?:0|[1-9]\d{0,17})(?:\.\d{1,17})?)$/;
+export const VALUE = /^(?:true|false|-?(?:0|[1-9]\d{0,17})(?:\.\d{1,17})?)$/;
 /** As numbers, the ids 1.10 and 1.1 would be the same. */
 const PADDED_FRACTION = /\.\d+0$/;
 const EXACT_CHARACTERS = 16;

@@ -9,6 +9,7 @@ import { idText, parse, plain, write } from "../../core/json.js";
 import { documentsOf, readRows } from "../../core/tables.js";
 import { note, noteProblem, openDialog, problemBox } from "../../widgets/dialog.js";
 import { jsonView } from "../../widgets/json-text.js";
+import { checkIdTypes } from "./import-ids.js";
 
 /** Above this, the command is the better way: it needs no memory for the whole file. */
 const FILE_MAX = 256 * 1024 * 1024;
@@ -106,7 +107,17 @@ async function offerFile(place, file, done) {
     {
       onsubmit: async (/** @type {SubmitEvent} */ event) => {
         event.preventDefault();
-        start.disabled = true;
+        // A change of an option would read the file again, and offer the button a second time.
+        const controls = [start, isTyped, encoding];
+        for (const control of controls) control.disabled = true;
+        trouble.replaceChildren();
+        try {
+          if (isTable) await checkIdTypes(place, lines, stopping.signal);
+        } catch (error) {
+          trouble.replaceChildren(problemBox(error));
+          for (const control of controls) control.disabled = false;
+          return;
+        }
         const { created, replaced, unknown, failed, errors } = await send(place, lines, replaces.checked, stopping.signal, (sent) => (told.textContent = `${count(sent)} of ${count(lines.length)} are written…`));
         const result = [`${things(created, "document")} created`, replaced ? `${count(replaced)} replaced` : "", unknown ? `${count(unknown)} may be there` : "", failed ? `${count(failed)} not written` : ""].filter(Boolean).join(", ");
         if (stopping.signal.aborted) {

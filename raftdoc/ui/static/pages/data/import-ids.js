@@ -1,0 +1,62 @@
+/** A cell does not tell the text "7" from the number 7, so a table that was exported could double its documents. */
+
+import * as api from "../../core/api.js";
+import { JsonFault, parse, tagOf, write } from "../../core/json.js";
+import { VALUE } from "../../core/tables.js";
+
+/** This many of the longest ids fit into the body of a query. */
+const IDS_OF_REQUEST = 1_000;
+
+/**
+ * Refuse a table with an id that the collection does not have, if it has one that differs only by its type.
+ *
+ * @param {import("./collection.js").Place} place
+ * @param {string[]} lines the documents of the table
+ * @param {AbortSignal} signal
+ */
+export async function checkIdTypes(place, lines, signal) {
+  for (let begin = 0; begin < lines.length; begin += IDS_OF_REQUEST) {
+    const ids = lines.slice(begin, begin + IDS_OF_REQUEST).map((line) => parse(line).get("_id"));
+    const pairs = ids.map((id) => ({ id, other: lookalike(id) })).filter(({ other }) => other !== null);
+    const others = await existing(place, pairs.map(({ other }) => other), signal);
+    const doubtful = pairs.filter(({ other }) => others.has(write(other)));
+    const replaced = await existing(place, doubtful.map(({ id }) => id), signal);
+    const twice = doubtful.find(({ id }) => !replaced.has(write(id)));
+    if (!twice) continue;
+    const remedy = typeof twice.other === "string" ? "read numbers as texts" : "use raftdoc import";
+    throw new Error(`Nothing was imported: ${place.name} has the _id ${write(twice.other)}, which the file has with another type. Such documents would be there twice. Import NDJSON, which keeps all types, or ${remedy}.`);
+  }
+}
+
+/** Return the other id that a table shows as it shows this one, or null. @param {any} id */
+function lookalike(id) {
+  if (id === undefined || id instanceof Map) return null;
+  if (typeof id !== "string") return write(id);
+  if (VALUE.test(id)) return parse(id);
+  if (/^[0-9a-f]{24}$/.test(id)) return new Map([["$oid", id]]);
+  try {
+    return id.startsWith("{") && tagOf(parse(id)) ? parse(id) : null;
+  } catch (error) {
+    if (error instanceof JsonFault) return null;
+    throw error;
+  }
+}
+
+/**
+ * Return those of the ids that the collection has, as JSON. A user who may only write finds none.
+ *
+ * @param {import("./collection.js").Place} place
+ * @param {any[]} ids
+ * @param {AbortSignal} signal
+ * @returns {Promise<Set<string>>}
+ */
+async function existing(place, ids, signal) {
+  if (!ids.length) return new Set();
+  try {
+    const answer = await api.callExact("POST", api.collectionPath(place.database, place.name, "get-many"), { ids, projection: { _id: 1 } }, { signal });
+    return new Set(answer.get("documents").map((/** @type {Map<string, any>} */ document) => write(document.get("_id"))));
+  } catch (error) {
+    if (error instanceof api.Problem && [403, 404].includes(error.status)) return new Set();
+    throw error;
+  }
+}
