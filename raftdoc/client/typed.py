@@ -17,7 +17,6 @@ from typing import Any, Final
 
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 UUID_SUBTYPE: Final = "04"
-PLAIN_SUBTYPE: Final = "00"
 PATTERN_FLAGS: Final = {re.IGNORECASE: "i", re.MULTILINE: "m", re.DOTALL: "s", re.VERBOSE: "x"}
 
 
@@ -36,7 +35,8 @@ def tagged(value: object) -> dict[str, Any]:
             moment = value.astimezone(datetime.UTC)
         return {"$date": moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")}
     if isinstance(value, bytes | bytearray):
-        return _binary(value, PLAIN_SUBTYPE)
+        # The Binary of pymongo is bytes with a subtype. By default, pymongo returns a UUID as one.
+        return _binary(value, f"{getattr(value, 'subtype', 0):02x}")
     if isinstance(value, decimal.Decimal):
         if value.is_nan():
             raise TypeError(f"{value!r} is not a number")

@@ -42,6 +42,12 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.parametrize(("subtype", "written"), [(0, "00"), (4, "04"), (128, "80")])
+def test_binary_data_of_pymongo_keeps_its_subtype(subtype: int, written: str) -> None:
+    value = pytest.importorskip("bson").Binary(bytes(16), subtype)
+    assert orjson.loads(encode(value))["$binary"]["subType"] == written
+
+
 @given(VALUES)
 def test_what_is_sent_typed_is_read_as_it_was(value: Any) -> None:
     assert read_typed(orjson.loads(encode(value, typed=True))) == value
