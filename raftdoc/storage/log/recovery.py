@@ -203,14 +203,16 @@ class _SegmentScan:
         file_bytes = self._file.size()
         base, data = offset, self._file.read(offset, CHUNK_BYTES)
         while True:
-            start = offset - base
-            header = parse_header(data, start)
-            if header is None or start + HEADER_BYTES + header.body_bytes > len(data):
-                wanted = CHUNK_BYTES if header is None else max(CHUNK_BYTES, HEADER_BYTES + header.body_bytes)
-                base, start, data = offset, 0, self._file.read(offset, min(wanted, file_bytes - offset))
-                header = parse_header(data)
+            if offset + HEADER_BYTES > base + len(data):
+                base, data = offset, self._file.read(offset, CHUNK_BYTES)
+            header = parse_header(data, offset - base)
             if header is None or header.segment != self._sequence or header.offset != offset:
                 return
+            # Safety: only the header tells how much to read. A frame that is read in part would count as torn.
+            if header.stop > base + len(data):
+                wanted = max(CHUNK_BYTES, header.stop - offset)
+                base, data = offset, self._file.read(offset, min(wanted, file_bytes - offset))
+            start = offset - base
             stop = start + HEADER_BYTES + header.body_bytes
             frame = memoryview(data)[start:stop]
             if stop > len(data) or not is_intact(frame):

@@ -14,6 +14,7 @@ from raftdoc.raft import Configuration
 from raftdoc.raft.messages import HardState
 from raftdoc.storage.log.log import SharedLog, log_record
 from raftdoc.storage.log.memory_files import MemoryFiles
+from raftdoc.storage.log.recovery import CHUNK_BYTES
 
 from .damage import flip
 from .model import SEGMENT_BYTES, commit, entries, entry, observe, open_log, voted
@@ -48,6 +49,19 @@ def test_everything_of_a_group_comes_back(tmp_path: Path) -> None:
     assert (found.configuration, found.incarnation) == (configuration, Incarnation(9))
     assert (found.compacted_index, found.compacted_term) == (2, 1)
     assert (found.last_index, found.last_term, found.term_runs) == (5, 3, ((3, 2), (5, 3)))
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+@pytest.mark.parametrize("first_bytes", [1, CHUNK_BYTES - 160, CHUNK_BYTES - 120, CHUNK_BYTES - 80, CHUNK_BYTES])
+def test_a_frame_that_is_larger_than_one_read_comes_back(first_bytes: int, *, is_closed: bool) -> None:
+    """Its header may lie inside of the read before, across the end of it, or behind it."""
+    files = MemoryFiles()
+    log = open_log(files, segment_bytes=4 * CHUNK_BYTES)
+    for index, byte_count in enumerate((first_bytes, CHUNK_BYTES), 1):
+        commit(log, log_record(FIRST, entries=entries(index, index, 1, b"x" * byte_count)))
+    if is_closed:
+        log.close()
+    assert open_log(files, life=2, segment_bytes=4 * CHUNK_BYTES).groups[FIRST].last_index == 2
 
 
 def test_groups_share_segments_and_are_told_apart() -> None:
