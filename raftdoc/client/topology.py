@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import http
+from collections import defaultdict
 from collections.abc import Sequence
 from copy import copy
 
@@ -46,8 +47,8 @@ class Topology:
             self._add(node)
         self._leaders: dict[str, str] = {}
         self.cluster_id: str | None = None
-        self._stores: set[str] = set()
-        """Of all members that the cluster has named."""
+        self._stores = defaultdict[str, set[str]](set)
+        """Of all members that the cluster has named, under its id: `cluster_id` is settled only later."""
         self.level = 0
         """Of the cluster; see `ClusterView`."""
         self._learned_s = float("-inf")
@@ -176,7 +177,10 @@ class Topology:
 
     async def _question(self, node: NodeState) -> RaftdocError | None:
         try:
-            self._hear(node, await self._ask(node))
+            view = await self._ask(node)
+            if node in self._given and view.is_apart_from(self._stores[view.cluster_id]):
+                await self._follow_if_replaced(node, view)
+            self._hear(node, view)
         except RaftdocError as error:
             if node not in self._given and not node.has_answered:
                 # Behind a tunnel or a firewall it never will, and each rest would end with a call that waits for it.
@@ -185,6 +189,22 @@ class Topology:
         finally:
             del self._questions[node]
         return None
+
+    async def _follow_if_replaced(self, node: NodeState, view: ClusterView) -> None:
+        """Go on with a cluster that was set up anew at a given address, unless a node of the old one still answers."""
+        node.is_checked = False
+        answers = await asyncio.gather(*[self._is_ours(each) for each in self._nodes if each is not node])
+        if not any(answers) and view.is_apart_from(self._stores[view.cluster_id]):
+            self._stores[view.cluster_id] = set(view.stores)
+            for each in self._nodes:
+                self._forget(each)
+
+    async def _is_ours(self, node: NodeState) -> bool:
+        try:
+            view = await self._ask(node)
+        except RaftdocError:
+            return False
+        return not view.stores.isdisjoint(self._stores[view.cluster_id])
 
     async def _ask(self, node: NodeState) -> ClusterView:
         call = make_call("GET", "/v1/cluster", CallOptions(timeout_s=PROBE_TIMEOUT_S))
@@ -202,15 +222,14 @@ class Topology:
             # It may have been upgraded while it was away.
             node.takes_packed = True
         node.cluster_id, node.is_absent = view.cluster_id, False
-        # At an address that the caller has named, the cluster may have been set up anew.
-        if node not in self._given and view.is_apart_from(self._stores):
+        if view.is_apart_from(self._stores[view.cluster_id]):
             node.cluster_id += " (with other nodes)"
         self._compare()
         # Calls that are under way must not go to one of another cluster.
         node.is_checked = self._fault is None if self.cluster_id is None else node.cluster_id == self.cluster_id
         if self._fault is not None or not node.is_checked:
             return
-        self._stores |= view.stores
+        self._stores[view.cluster_id] |= view.stores
         self._leaders.update(view.leaders)
         self.level = max(self.level, view.level)
         if self._options.discover:

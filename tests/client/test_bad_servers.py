@@ -339,6 +339,40 @@ async def test_a_client_goes_on_with_a_cluster_that_was_set_up_anew_at_its_addre
     assert [request.id for request in server.received] == ["a", "b"]
 
 
+async def test_addresses_of_two_clusters_with_the_same_id_get_nothing() -> None:
+    one, other = (ScriptedServer(echo, members=[{"id": "n1", "store_id": store}]) for store in ("s1", "x1"))
+    async with running(one, other) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.WrongCluster, match="with other nodes"):
+            await client["d"]["c"].put("a", {})
+    assert one.received == other.received == []
+
+
+async def test_an_address_leads_to_a_new_cluster_with_the_same_id_only_when_the_old_one_is_gone() -> None:
+    given, told = ScriptedServer(echo), ScriptedServer(echo, node="n2")
+    async with running(given) as urls, AsyncClient(urls) as client:
+        async with running(told):
+            given.members = told.members = [{"id": "n2", "http": told.url, "store_id": "old"}]
+            await client.cluster()
+            given.members = [{"id": "n1", "store_id": "new"}]
+            await learn(client)
+            with pytest.raises(errors.WrongCluster):
+                await client["d"]["c"].put("a", {})
+        await client["d"]["c"].put("b", {})
+    assert [request.id for request in given.received + told.received] == ["b"]
+
+
+async def test_a_client_goes_on_with_a_cluster_that_was_set_up_anew_at_all_its_addresses() -> None:
+    members = [{"id": "n1", "store_id": "old"}]
+    servers = [ScriptedServer(echo, node=node, members=members) for node in ("n1", "n2", "n3")]
+    async with running(*servers) as urls, AsyncClient(urls, ClientOptions(balance="round_robin")) as client:
+        await client.cluster()
+        members[0]["store_id"] = "new"
+        await learn(client)
+        for id in "abc":
+            await client["d"]["c"].put(id, {})
+    assert [len(server.received) for server in servers] == [1, 1, 1]
+
+
 async def test_a_client_goes_with_the_nodes_that_the_cluster_tells_of() -> None:
     """They may all move while it runs, and others take their addresses."""
     first, second, moved = ScriptedServer(echo), ScriptedServer(echo, node="n2"), ScriptedServer(echo, node="n2")
