@@ -51,6 +51,7 @@ def set_backup(target: CatalogSlice, command: Command) -> Outcome:
             return Outcome("backup_not_found", time_ms=time_ms)
         target.remove_backup(name)
         return Outcome(OK, time_ms=time_ms)
+    settings = settings_after(known, place, settings)
     if known is not None and known.place == place:
         record = known._replace(settings_json=settings)
     else:
@@ -58,6 +59,19 @@ def set_backup(target: CatalogSlice, command: Command) -> Outcome:
     if record != known:
         target.set_backup(record)
     return Outcome(OK, created=known is None, time_ms=time_ms)
+
+
+def settings_after(known: BackupSchedule | None, place: str, settings_json: bytes) -> bytes:
+    """Return the settings of a schedule that is set. With `spares_earlier` they name no time to keep, so that stays.
+
+    Safety: a time that nobody has named for this place may be shorter than that of the backups in it.
+    """
+    settings = orjson.loads(settings_json)
+    if known is None or not settings.get("spares_earlier"):
+        return settings_json
+    staying = ("keep_ms", "spares_earlier") if known.place == place else ("keep_ms",)
+    before = orjson.loads(known.settings_json)
+    return encode_options(settings | {name: before[name] for name in staying if name in before})
 
 
 def note_backup(target: CatalogSlice, command: Command) -> Outcome:

@@ -872,7 +872,7 @@ def set_backup(
     database: str, place: str | None, settings: dict[str, Any] | None = None, *, idempotency: Idempotency | None = None
 ) -> bytes:
     """Have a database backed up to a place by schedule; None: no more. What has come of it stays known while the place
-    is the same.
+    is the same. For the time to keep, see `backup_schedules.settings_after`.
 
     Outcome: ok, created or not; database_not_found; backup_not_found: there was no schedule to delete.
     """

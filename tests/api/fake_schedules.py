@@ -7,7 +7,7 @@ from typing import Any
 from raftdoc.database.requests import Request
 from raftdoc.document import encode_json
 from raftdoc.errors import NotFound
-from raftdoc.statemachine.backup_schedules import BackupSchedule
+from raftdoc.statemachine.backup_schedules import BackupSchedule, settings_after
 
 
 class FakeSchedules:
@@ -26,7 +26,8 @@ class FakeSchedules:
         self, request: Request, database: str, place: str, settings: dict[str, Any]
     ) -> tuple[bool, BackupSchedule]:
         created = database not in self.written
-        self.written[database] = BackupSchedule(database, place, encode_json(settings), 0)
+        settings_json = settings_after(self.written.get(database), place, encode_json(settings))
+        self.written[database] = BackupSchedule(database, place, settings_json, 0)
         return created, self.written[database]
 
     async def drop(self, request: Request, database: str) -> None:

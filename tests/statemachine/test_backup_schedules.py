@@ -30,6 +30,15 @@ def test_a_schedule_is_set_changed_and_deleted() -> None:
     assert catalog.one(commands.set_backup("other", "s3://a")).code == "database_not_found"
 
 
+def test_a_keep_that_is_not_named_does_not_undo_one_that_was_named_a_moment_before() -> None:
+    catalog = _scheduled("s3://a")
+    catalog.run(
+        commands.set_backup("shop", "s3://a", {"keep_ms": 9, "spares_earlier": False}),
+        commands.set_backup("shop", "s3://a", {"every_ms": 1, "keep_ms": 5, "spares_earlier": True}),
+    )
+    assert catalog.machine.backups["shop"].settings_json == b'{"every_ms":1,"keep_ms":9,"spares_earlier":false}'
+
+
 def test_what_came_of_a_schedule_is_known_until_the_place_changes() -> None:
     catalog = _scheduled("s3://a")
     since_ms = catalog.machine.backups["shop"].since_ms

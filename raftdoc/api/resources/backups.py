@@ -14,7 +14,7 @@ from raftdoc.api.protocol.periods import parse_period, shown_period
 from raftdoc.api.resources.cluster import members_of
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.backup.schedule import DAY_MS, SECOND_MS, Schedule, check_place
-from raftdoc.errors import InvalidRequest, NotFound, shown
+from raftdoc.errors import InvalidRequest, shown
 from raftdoc.statemachine.backup_schedules import BackupSchedule
 
 PERIODS: Final = {
@@ -61,22 +61,9 @@ class Backups:
             f"{member}_ms": parse_period(value, f"/{member}", least_ms=PERIODS[member][0], most_ms=PERIODS[member][1])
             for member, value in body.items()
         }
-        kept = {} if "keep_ms" in given else await self._unnamed_keep(call, name, place)
-        settings = Schedule()._asdict() | given | kept
+        settings = Schedule(spares_earlier="keep_ms" not in given)._asdict() | given
         created, schedule = await self._schedules.set(call.request, name, place, settings)
         return json_response(_shown(schedule), 201 if created else 200)
-
-    async def _unnamed_keep(self, call: Call, name: str, place: str) -> dict[str, Any]:
-        """Return the settings that stand for a `keep` that is left out.
-
-        Safety: a time that nobody has named for this place may be shorter than that of the backups in it.
-        """
-        try:
-            before = await self._schedules.get(call.request, name)
-        except NotFound:
-            return {"spares_earlier": True}
-        known = Schedule(**orjson.loads(before.settings_json))
-        return {"keep_ms": known.keep_ms, "spares_earlier": known.spares_earlier or before.place != place}
 
     async def delete(self, call: Call) -> Response:
         await self._schedules.drop(call.request, checked_name(call.parameters[0]))
