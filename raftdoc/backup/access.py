@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import secrets
+from contextlib import suppress
 from typing import Any, Final
 
 from raftdoc.backup.manifest import ArchiveFault, Damaged, encode_checked, parse_checked, shown_time
@@ -83,6 +84,23 @@ def access_at(target: Target, time_ms: int | None) -> tuple[dict[str, Any], str]
         return read_access(target, names[-1]), before
     except Damaged as fault:
         raise Damaged(f"{fault}; {before}" if before else str(fault)) from None
+
+
+def later_schedules(target: Target, state: dict[str, Any]) -> dict[str, dict[str, Any]]:
+    """Return the schedules of a copy as later copies had them last in the same place, by database.
+
+    A copy that cannot be read is left out: it may be the reason why an earlier one is restored.
+    """
+    places = {each["database"]: each["to"] for each in state["schedules"]}
+    found: dict[str, dict[str, Any]] = {}
+    for name in reversed(_copies(target)):
+        if len(found) == len(places) or _time_of(name) <= state["time_ms"]:
+            break
+        with suppress(ArchiveFault):
+            for each in read_access(target, name)["schedules"]:
+                if places.get(each["database"]) == each["to"]:
+                    found.setdefault(each["database"], each)
+    return found
 
 
 def _time_of(name: str) -> int:

@@ -7,7 +7,7 @@ import time
 from typing import Any, Final
 
 from raftdoc.api.protocol.periods import period_of, shown_period
-from raftdoc.backup.access import access_at
+from raftdoc.backup.access import access_at, later_schedules
 from raftdoc.backup.manifest import ArchiveFault, shown_time
 from raftdoc.backup.target import Target
 from raftdoc.cli.commands import complain
@@ -30,6 +30,7 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
     """
     state, before = access_at(target, arguments.at)
     moment = shown_time(state["time_ms"])
+    later = later_schedules(target, state)
     refusals: list[Refused] = []
     async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
         me = (await client.whoami())["user"]
@@ -38,7 +39,7 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
         roles = [role for role in state["roles"] if await _put(client, "role", role, refusals)]
         users = [user for user in state["users"] if user["name"] != me and await _put(client, "user", user, refusals)]
         tokens = [token for token in state["tokens"] if await _has_token(client, token, refusals)]
-        schedules = [each for each in state["schedules"] if await _has_schedule(client, each, moment, refusals)]
+        schedules = [each for each in state["schedules"] if await _has_schedule(client, each, later, moment, refusals)]
         without = {user["name"] for user in users if "keys" not in user}
         if without:
             # A user who was there already keeps his password.
@@ -65,16 +66,29 @@ async def _has_token(client: AsyncClient, token: dict[str, Any], refusals: list[
     return await _put(client, "token", token | {"ttl_ms": ttl_ms}, refusals)
 
 
-async def _has_schedule(client: AsyncClient, schedule: dict[str, Any], moment: str, refusals: list[Refused]) -> bool:
-    """Schedule the backups of a database, and return whether the cluster took it. `moment` is that of the copy."""
-    database = schedule.pop("database")
+async def _has_schedule(
+    client: AsyncClient,
+    schedule: dict[str, Any],
+    later: dict[str, dict[str, Any]],
+    moment: str,
+    refusals: list[Refused],
+) -> bool:
+    """Schedule the backups of a database, and return whether the cluster took it.
+
+    `moment` is that of the copy, and `later` has what became of its schedules.
+    """
+    database, had_ms = schedule["database"], schedule.get("keep_ms", 0)
+    # Safety: the place has backups as old as its last schedule kept them.
+    longer = max(schedule, later.get(database, schedule), key=lambda each: each.get("keep_ms", 0))
+    keep_ms = longer.get("keep_ms", 0)
+    schedule = schedule | {"keep_ms": keep_ms}
     periods = {
         name.removesuffix("_ms"): f"{ms // 1000}s" for name, ms in schedule.items() if name.endswith("_ms") and ms
     }
-    keep_ms = schedule.get("keep_ms", 0)
-    is_shorter = any(each["database"] == database and _keep_ms(each) > keep_ms for each in await client.backups())
+    running = next((each for each in await client.backups() if each["database"] == database), None)
+    is_shorter = running is not None and _keep_ms(running) > keep_ms
     # Safety: backups would be deleted for good: by a shorter time, and by a named one those from before the schedule.
-    left_out = periods.pop("keep", None) if is_shorter or schedule.get("spares_earlier") else None
+    left_out = periods.pop("keep", None) if is_shorter or longer.get("spares_earlier") else None
     try:
         begun = await client.schedule_backup(database, schedule["to"], **periods)
     except NotFound:
@@ -85,8 +99,10 @@ async def _has_schedule(client: AsyncClient, schedule: dict[str, Any], moment: s
         complain(f"the schedule of {database} is not restored: {error.detail}")
         refusals.append(error)
         return False
-    if left_out and _keep_ms(begun) != keep_ms:
-        times = f"{begun['keep']}, not {shown_period(keep_ms)}"
+    if running is not None and running["to"] != schedule["to"]:
+        complain(f"the backups of {database} now go to {schedule['to']}, and no longer to {running['to']}")
+    if (left_out or keep_ms != had_ms) and _keep_ms(begun) != had_ms:
+        times = f"{begun['keep']}, not {shown_period(had_ms)}"
         complain(f"the schedule of {database} keeps its backups for {times}: to change that, set it with --keep")
     return True
 

@@ -127,6 +127,31 @@ async def test_a_restore_does_not_shorten_the_keep_of_a_schedule_that_runs(
         assert (f"keeps its backups for 365d, not {days}d" in capsys.readouterr().err) == (days == 7)
 
 
+async def test_a_restore_of_an_earlier_moment_does_not_shorten_the_keep_that_the_place_had_last(
+    ask: Ask, arguments: argparse.Namespace, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A new cluster has no schedule that could tell, and may have written a copy without one already."""
+    await ask("PUT", "/v1/dbs/shop", {}, by="ada")
+    for time_ms, days in enumerate(([7], [365], []), 5):
+        schedules = [{"database": "shop", "to": "s3://a", "keep_ms": each * DAY_MS} for each in days]
+        store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, time_ms)
+    arguments.at = 5
+    await restore_users(arguments, Folder(tmp_path))
+    assert (await ask("GET", "/v1/dbs/shop/backup", by="ada")).json()["keep"] == "365d"
+    assert "keeps its backups for 365d, not 7d" in capsys.readouterr().err
+
+
+async def test_a_restore_says_that_it_moves_a_schedule_back_to_an_earlier_place(
+    ask: Ask, arguments: argparse.Namespace, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await ask("PUT", "/v1/dbs/shop", {}, by="ada")
+    await ask("PUT", "/v1/dbs/shop/backup", {"to": "s3://new"}, by="ada")
+    schedules = [{"database": "shop", "to": "s3://old"}]
+    store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, 5)
+    await restore_users(arguments, Folder(tmp_path))
+    assert "the backups of shop now go to s3://old, and no longer to s3://new" in capsys.readouterr().err
+
+
 async def test_a_user_who_keeps_his_password_is_not_told_to_have_none(
     ask: Ask, arguments: argparse.Namespace, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
