@@ -127,11 +127,23 @@ def dispensable(
 def rivals(chains: Sequence[Chain]) -> list[str]:
     """Return what is wrong where several clusters write to one place: a moment would mean different documents."""
     names = {
-        tuple(sorted((one.cluster, other.cluster)))
-        for one, other in combinations(chains, 2)
-        if one.cluster != other.cluster and one.from_ms < other.until_ms and other.from_ms < one.until_ms
+        tuple(sorted((one.cluster, other.cluster))) for one, other in combinations(chains, 2) if _are_rivals(one, other)
     }
-    return [f"the clusters {one} and {other} write to one place: give each its own" for one, other in sorted(names)]
+    writers = [
+        f"two clusters with the id {one}" if one == other else f"the clusters {one} and {other}"
+        for one, other in sorted(names)
+    ]
+    return [f"{each} write to one place: give each its own" for each in writers]
+
+
+def _are_rivals(one: Chain, other: Chain) -> bool:
+    if one.from_ms >= other.until_ms or other.from_ms >= one.until_ms:
+        return False
+    if one.cluster != other.cluster:
+        return True
+    # Wrong clocks let a database overlap with its successor, too. But it does not go on behind the successor's rank.
+    earlier, later = sorted((one.end, other.end), key=lambda backup: backup.rank_ms)
+    return earlier.origin != later.origin and earlier.until_ms >= later.rank_ms
 
 
 class Moment(NamedTuple):

@@ -214,9 +214,10 @@ async def _bring_back(arguments: argparse.Namespace, archive: Archive, name: str
 
 def _put_back(arguments: argparse.Namespace, archive: Archive, moment: Moment) -> int:
     """Put single documents back into the living database."""
-    from raftdoc.cli.backup_restoring import newest_of, put_back
+    from raftdoc.cli.backup_restoring import newest_of, put_back, tell_of_rivals
     from raftdoc.client.client import AsyncClient
 
+    tell_of_rivals(archive.listing(), moment)
     found = newest_of(archive.records(moment.chain, moment), arguments.only)
     missing = [name for name, record in found.items() if record is None]
     if missing:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import orjson
 
-from raftdoc.backup.archive import Archive
+from raftdoc.backup.archive import Archive, Listing
 from raftdoc.backup.chains import Moment, rivals
 from raftdoc.backup.latest import Latest
 from raftdoc.backup.manifest import HOME, ArchiveFault, Manifest, StoredCollection, shown_time
@@ -101,7 +101,7 @@ async def restore(
                 f"the last backups of {archive.database} have {counted(moment.chain.document_count, 'document')}, and "
                 f"earlier ones {before.document_count}: to restore those, use --at {shown_time(before.until_ms)}"
             )
-        complain(*[f"{fault}. This is what {moment.chain.cluster} had" for fault in rivals(listing.chains)])
+        tell_of_rivals(listing, moment)
         backups = (*listing.backups, *moment.chain.backups)
         highest = max(max(backup.revision, *backup.positions.values()) for backup in backups)
         count = max(1, len(positions) - 1) if parts is None else parts
@@ -120,6 +120,12 @@ async def restore(
     await new.keep_changes(moment.chain.backups[-1].changes)
     await (new.give_up() if is_drill else new.publish())
     return Restored(sum(total.count for total in totals.values()), goal.time_ms)
+
+
+def tell_of_rivals(listing: Listing, moment: Moment) -> None:
+    """Say whose backups have a moment, if several clusters write to the place."""
+    whose = f"This is what {moment.chain.cluster} had, by the base {moment.chain.backups[0].name}"
+    complain(*[f"{fault}. {whose}" for fault in rivals(listing.chains)])
 
 
 def _without_later_expiry(collection: StoredCollection, moment: Moment) -> StoredCollection:

@@ -20,10 +20,14 @@ DATABASE: Final = "shop"
 class SmallArchive(Archive):
     """One document is written at each position, which is its id as well. `step_ms` lies between two."""
 
-    def __init__(self, target: Target, step_ms: int = 1, cluster: str = "x") -> None:
+    def __init__(
+        self, target: Target, step_ms: int = 1, cluster: str = "x", *, origin: str = "", rank_ms: int = 0
+    ) -> None:
         super().__init__(target, DATABASE)
         self._step_ms = step_ms
         self._cluster = cluster
+        self._origin = origin
+        self._rank_ms = rank_ms
 
     def add(
         self,
@@ -43,6 +47,8 @@ class SmallArchive(Archive):
             writer.add(self._line(position))
         return writer.finish(
             cluster=self._cluster,
+            origin=self._origin,
+            rank_ms=self._rank_ms,
             release="1",
             after=after,
             from_ms=until_ms if base is None else after * self._step_ms,

@@ -508,3 +508,15 @@ def test_the_advice_for_a_file_without_a_key_does_not_write_to_that_file(tmp_pat
     (tmp_path / "key").write_text("damaged")
     with pytest.raises(InvalidRequest, match="`raftdoc backup key NEW_FILE`"):
         read_key(tmp_path / "key")
+
+
+def test_two_clusters_with_the_same_id_in_one_place_are_a_fault(tmp_path: Path) -> None:
+    """Somebody rehearses the day of the disaster with the settings of production."""
+    production = SmallArchive(Folder(tmp_path), origin="1:1")
+    last = production.add(5, 8, base=production.add(0, 5))
+    rehearsal = SmallArchive(Folder(tmp_path), origin="1:6", rank_ms=last.until_ms + 1)
+    rehearsal.add(6, 11, base=rehearsal.add(0, 6))
+    # So far, production may have ended before, with clocks that were ahead.
+    assert production.listing().faults == []
+    production.add(8, 10, base=last)
+    assert production.listing().faults == ["shop: two clusters with the id x write to one place: give each its own"]
