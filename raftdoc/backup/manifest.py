@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
@@ -51,6 +52,14 @@ class StoredCollection(NamedTuple):
     document_count: int
     document_bytes: int
     digest: str
+
+
+def forms_of(collections: Iterable[StoredCollection]) -> list[bytes]:
+    """Return what collections have beside their documents, to compare it.
+
+    It is JSON, because Python takes true for 1, and ignores the order of the fields of an index.
+    """
+    return [orjson.dumps([each.name, each.id, each.options, each.indexes]) for each in collections]
 
 
 class Cut(NamedTuple):

@@ -14,7 +14,7 @@ import orjson
 import raftdoc
 from raftdoc.backup.archive import Archive, Listing
 from raftdoc.backup.chains import rank_of_base
-from raftdoc.backup.manifest import HOME, WHOLE, Cut, Manifest, StoredCollection
+from raftdoc.backup.manifest import HOME, WHOLE, Cut, Manifest, StoredCollection, forms_of
 from raftdoc.backup.records import Record, parse_record, without_token
 from raftdoc.backup.renames import Rename
 from raftdoc.backup.schedule import SECOND_MS
@@ -187,7 +187,12 @@ class Taking:
         with writer.or_nothing():
             terms = await self._read(writer, follows, end, earlier)
         settings = terms["collections"], terms["changes"]
-        is_news = writer.record_count > 0 or follows is None or settings != (follows.collections, follows.changes)
+        is_news = (
+            writer.record_count > 0
+            or follows is None
+            or settings != (follows.collections, follows.changes)
+            or forms_of(terms["collections"]) != forms_of(follows.collections)
+        )
         if is_lazy and not is_news:
             return None
         # Who is cancelled here gives nothing up: the thread goes on, and its manifest needs all files.
