@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Container, Iterable
-from statistics import median, median_low
+from statistics import median_low
 
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS, PEER_SILENCE_MS_MAX
@@ -31,6 +31,8 @@ class Staleness:
         self._pending: dict[GroupId, deque[tuple[Index, int]]] = {}
         self._wall_ahead_ms: dict[NodeId, int] = {}
         """How far each peer's wall clock is ahead of the clock of this node that is never set."""
+        self._lost_ahead_ms: dict[NodeId, int] = {}
+        """The same of the peers whose link broke, in the order in which that happened."""
         self._applied: dict[NodeId, dict[GroupId, Index]] = {}
         self._leads: dict[NodeId, frozenset[GroupId]] = {}
         self._answered_ns: dict[NodeId, int] = {}
@@ -65,6 +67,7 @@ class Staleness:
         if flight_ms <= PEER_SILENCE_MS_MAX:
             # The estimate may be wrong by half of the flight, and that is long if one of the two nodes hung.
             self._wall_ahead_ms[peer] = pong.wall_ms + flight_ms // 2 - now_ns // NS_PER_MS
+            self._lost_ahead_ms.pop(peer, None)
         self._answered_ns[peer] = now_ns
         self._leads[peer] = frozenset(group for group, _ in pong.commits)
         for group, commit_index in pong.commits:
@@ -72,7 +75,8 @@ class Staleness:
             pending.append((commit_index, pong.sent_ns))
 
     def forget(self, peer: NodeId) -> None:
-        self._wall_ahead_ms.pop(peer, None)
+        if peer in self._wall_ahead_ms:
+            self._lost_ahead_ms[peer] = self._wall_ahead_ms.pop(peer)
         self._applied.pop(peer, None)
         self._leads.pop(peer, None)
         self._answered_ns.pop(peer, None)
@@ -120,16 +124,27 @@ class Staleness:
 
         A clock that was set shows it at once. With fewer than two others there is no telling whose clock is wrong: 0.
         """
-        if len(self._wall_ahead_ms) < 2:
+        others_ms = self._others_ahead_ms()
+        if len(others_ms) < 2:
             return 0
         ahead_ms = wall_ms - now_ns // NS_PER_MS
-        middle_ms = int(median([ahead_ms, *self._wall_ahead_ms.values()]))
+        middle_ms = median_low([ahead_ms, *others_ms])
         return (ahead_ms if peer is None else self._wall_ahead_ms.get(peer, middle_ms)) - middle_ms
 
     def majority_wall_ms(self, now_ns: int, wall_ms: int) -> int:
         """Return the latest time that most of the known wall clocks have reached: of two clocks, the earlier one."""
         now_ms = now_ns // NS_PER_MS
-        return median_low([wall_ms, *(now_ms + ahead_ms for ahead_ms in self._wall_ahead_ms.values())])
+        return median_low([wall_ms, *(now_ms + ahead_ms for ahead_ms in self._others_ahead_ms())])
+
+    def _others_ahead_ms(self) -> list[int]:
+        """Return the other clocks that count. If the living ones could tie, the one that was lost last decides.
+
+        However old that knowledge is, it cannot move the median beyond the two living clocks in the middle.
+        """
+        others_ms = list(self._wall_ahead_ms.values())
+        if len(others_ms) % 2 and self._lost_ahead_ms:
+            others_ms.append(next(reversed(self._lost_ahead_ms.values())))
+        return others_ms
 
     def _settle(self, replica: Replica) -> None:
         pending = self._pending.get(replica.group)

@@ -107,3 +107,15 @@ async def test_a_quorum_with_wrong_clocks_keeps_a_leader_whose_log_time_is_not_a
         await put(world, wrong[0])
         await wait_for_calm(world, cores[wrong[0]])
         assert (await put(world, wrong[0])).time_ms <= clock.wall_ms() + WALL_CLOCK_SKEW_MS_MAX
+
+
+async def test_a_wrong_clock_stays_wrong_when_one_of_three_nodes_stops(skew_ms: int) -> None:
+    async with World(3) as world:
+        cores = await create(world)
+        right, wrong, leader = cores
+        await set_wrong(world, skew_ms, wrong)
+        await world.stop(leader)
+        await world.until("it is missed", lambda: not world.node(wrong).staleness.has_answered(leader))
+        assert not world.node(wrong).can_lead(wrong)
+        assert (await put(world, right)).time_ms <= world.node(right).clock.wall_ms() + WALL_CLOCK_SKEW_MS_MAX
+        await world.until("the node with the right clock leads", lambda: cores[right].leader == right)

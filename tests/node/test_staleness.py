@@ -96,3 +96,22 @@ def test_answers_that_waited_while_a_node_hung_say_nothing_of_the_wall_clocks() 
         for peer in (N2, N3):
             staleness.heard(peer, Pong(NOW_NS, right_ms, ()), now_ns)
     assert staleness.wall_skew_ms(woken_ns, right_ms + hung_ms) == 0
+
+
+def test_a_lost_clock_decides_a_tie_and_outvotes_nobody() -> None:
+    staleness, right_ms, wrong_ms = Staleness(), 1_000_000, 1_060_000
+    for peer in (N2, N3):
+        staleness.heard(peer, Pong(NOW_NS, right_ms, ()), NOW_NS)
+    staleness.forget(N3)
+    assert staleness.wall_skew_ms(NOW_NS, wrong_ms) == 60_000
+    staleness.heard(N2, Pong(NOW_NS, wrong_ms, ()), NOW_NS)
+    assert staleness.wall_skew_ms(NOW_NS, wrong_ms) == 0
+    staleness.forget(N2)
+    assert staleness.wall_skew_ms(NOW_NS, 0) == 0
+
+
+def test_two_of_four_clocks_do_not_move_the_time_ahead() -> None:
+    staleness, right_ms, wrong_ms = Staleness(), 1_000_000, 1_060_000
+    for peer, wall_ms in ((N2, right_ms), (N3, right_ms), (NodeId("n4"), wrong_ms)):
+        staleness.heard(peer, Pong(NOW_NS, wall_ms, ()), NOW_NS)
+    assert staleness.wall_skew_ms(NOW_NS, wrong_ms) == 60_000
