@@ -119,3 +119,19 @@ async def test_a_wrong_clock_stays_wrong_when_one_of_three_nodes_stops(skew_ms: 
         assert not world.node(wrong).can_lead(wrong)
         assert (await put(world, right)).time_ms <= world.node(right).clock.wall_ms() + WALL_CLOCK_SKEW_MS_MAX
         await world.until("the node with the right clock leads", lambda: cores[right].leader == right)
+
+
+async def test_of_two_clocks_the_earlier_one_says_what_has_expired(skew_ms: int) -> None:
+    async with World(2) as world:
+        follower, leader = await create(world)
+        node, database = world.node(leader), world.database(leader)
+        wrong = node if skew_ms > 0 else world.node(follower)
+        wrong.clock = WrongClock(wrong.clock, skew_ms)
+        await world.until("it knows the other clock", lambda: node.clock.wall_ms() - node.passed_time_ms() > 60_000)
+        for id, age_ms in ((1, 0), (2, HOUR_MS)):
+            document = b'{"_id":%d,"t":{"$date":{"$numberLong":"%d"}}}' % (id, node.passed_time_ms() - age_ms)
+            await database.create_document(world.request(), DB, "brief", id, document)
+        await database.create_index(world.request(), DB, "brief", {"fields": {"t": 1}, "expire_after_s": 1800})
+        machine = node.replicas[database.home_of(DB)].machine
+        await world.until("something has expired", lambda: machine.collection("brief").document_count < 2)
+        assert machine.collection("brief").document_count == 1

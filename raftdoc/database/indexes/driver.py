@@ -61,9 +61,13 @@ class IndexDriver:
                 self._busy.add(replica.group)
                 tasks.create_task(self._work(replica, machine))
 
+    def _passed_ms(self) -> int:
+        """Return the time by which documents expire. If two clocks disagree, late is better than early."""
+        return min(self._node.passed_time_ms(), self._node.clock.wall_ms())
+
     def _expired(self, replica: Replica, machine: DatabaseMachine) -> list[IndexRef]:
         """Return the indexes by which documents have to be deleted."""
-        found = machine.expired(self._node.clock.wall_ms())
+        found = machine.expired(self._passed_ms())
         # A restore or a copy has to hold what its source does, until it has its name.
         return found if found and self._directory.is_complete(self._directory.database_of(replica.group)) else []
 
@@ -118,7 +122,7 @@ class IndexDriver:
     async def _expire(self, replica: Replica, machine: DatabaseMachine, ref: IndexRef) -> None:
         """Have documents deleted until none has expired, or those that have are held by a transaction."""
         first = b""
-        while replica.is_leader and (first := machine.next_expired(ref, now_ms := self._node.clock.wall_ms(), first)):
+        while replica.is_leader and (first := machine.next_expired(ref, now_ms := self._passed_ms(), first)):
             bounds = (first, now_ms) if machine.feature_level >= EXPIRING_FROM_LEVEL else None
             if not (await self._start(replica, commands.expire(*ref, EXPIRE_DOCUMENTS_MAX, bounds))).data:
                 return
