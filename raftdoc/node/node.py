@@ -534,8 +534,9 @@ class Node:
 
         A core hands over only once, because it does not know who has room. It may have been elected again since then.
         If a quorum is full, this node goes on refusing writes: with the peer they would wait, and fill its log.
+        A peer with a wrong clock will do: it takes writes, and hands over to a better one if there is any.
         """
-        if not self.health.is_disk_full or not self.can_lead(peer):
+        if not self.health.is_disk_full or not self.loads.free_bytes(peer):
             return
         for group, replica in self.replicas.items():
             core = replica.core

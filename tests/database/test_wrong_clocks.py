@@ -135,3 +135,20 @@ async def test_of_two_clocks_the_earlier_one_says_what_has_expired(skew_ms: int)
         machine = node.replicas[database.home_of(DB)].machine
         await world.until("something has expired", lambda: machine.collection("brief").document_count < 2)
         assert machine.collection("brief").document_count == 1
+
+
+async def test_a_full_leader_hands_over_to_a_wrong_clock_if_there_is_no_other(skew_ms: int) -> None:
+    async with World(5) as world:
+        cores = await create(world)
+        *wrong, full = cores
+        await set_wrong(world, skew_ms, *wrong)
+        world.members[full].files.capacity_bytes = 0
+        await world.until("it has handed over", lambda: cores[full].leader in wrong)
+        # The full node wins the next election, because the others campaign late.
+        heir = cores[full].leader
+        await wait_for_calm(world, cores[heir])
+        await world.stop(heir)
+        await world.until("another one leads", lambda: cores[full].leader not in (heir, None))
+        node = (await world.start(heir)).node
+        node.clock = WrongClock(node.clock, skew_ms)
+        await world.until("it has handed over again", lambda: cores[full].leader in wrong)
