@@ -71,10 +71,12 @@ def next_step(
     followers: Collection[NodeId] = (),
     *,
     living: Collection[NodeId],
+    unfit: Collection[NodeId] = (),
 ) -> Step:
     """Return what is next. `wanted` shall vote and nobody else; `followers` shall get the log without a vote.
 
-    `living` are the nodes that may be handed leadership, and of which new sets of voters need a majority.
+    `living` are the nodes that may be handed leadership, and of which new sets of voters need a majority. The
+    `unfit` ones would hand leadership back.
     """
     if not group.is_settled:
         return Wait("the last change of its members is not done yet")
@@ -99,9 +101,11 @@ def next_step(
     if not _has_majority(wanted_voters, living):
         # Safety: such a change could be begun and never be committed, and nothing else after it.
         return Wait("most of the new voters are not connected")
-    if group.leader in wanted_voters:
+    staying = wanted_voters & group.voters & frozenset(living)
+    heirs = staying.difference(unfit)
+    if group.leader in wanted_voters or (staying and not heirs):
+        # A leader that loses its vote by this steps down when the change is committed.
         return _change(wanted_voters, wanted_learners)
-    heirs = wanted_voters & group.voters & frozenset(living)
     if heirs:
         return HandOver(max(heirs, key=lambda node: (group.matches.get(node, 0), node)))
     # None of the nodes that stay can lead yet: first they vote beside the nodes that leave.

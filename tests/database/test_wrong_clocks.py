@@ -152,3 +152,14 @@ async def test_a_full_leader_hands_over_to_a_wrong_clock_if_there_is_no_other(sk
         node = (await world.start(heir)).node
         node.clock = WrongClock(node.clock, skew_ms)
         await world.until("it has handed over again", lambda: cores[full].leader in wrong)
+
+
+@pytest.mark.parametrize("wrong_count", [1, 2])
+async def test_a_leader_is_drained_although_other_replicas_have_wrong_clocks(skew_ms: int, wrong_count: int) -> None:
+    async with World(5) as world:
+        cores = await create(world)
+        *others, leader = cores
+        await set_wrong(world, skew_ms, *others[-wrong_count:])
+        await world.database(leader).drain_member(world.request(), leader, undo=False)
+        await world.until("it has only the catalog", lambda: len(world.node(leader).replicas) == 1)
+        assert (await put(world, leader)).is_ok

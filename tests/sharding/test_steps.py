@@ -109,3 +109,9 @@ def test_no_change_of_voters_is_begun_that_could_not_be_committed() -> None:
 def test_a_voter_that_shall_follow_only_keeps_getting_the_log() -> None:
     step = next_step(group(["n1", "n2", "n3"]), nodes("n1", "n2"), nodes("n3"), living=NODES)
     assert step == Change(("n1", "n2"), ("n3",))  # type: ignore[arg-type]
+
+
+def test_a_leader_that_leaves_hands_over_to_no_node_that_would_hand_back() -> None:
+    now, wanted = group(["n1", "n2", "n3"]), nodes("n2", "n3")
+    assert next_step(now, wanted, living=NODES, unfit=nodes("n3")) == HandOver(NodeId("n2"))
+    assert next_step(now, wanted, living=NODES, unfit=wanted) == Change(tuple(wanted), ())

@@ -152,7 +152,7 @@ class Conductor:
         state = _state(await self._calls.look(CATALOG_GROUP, ()))
         founding = self._with_late_founders(view, state)
         voters = catalog_voters(founding, state.voters)
-        step = next_step(state, voters, list(founding.nodes), living=self._living(founding))
+        step = next_step(state, voters, list(founding.nodes), living=self._living(founding), unfit=_unfit(view))
         if isinstance(step, Change | HandOver):
             await self._carry_out(CATALOG_GROUP, step)
         for node in view.nodes.values():
@@ -245,7 +245,7 @@ class Conductor:
 
     async def _conduct(self, record: GroupRecord, state: GroupState, view: View) -> None:
         self._is_busy = True
-        step = next_step(state, record.wanted, living=self._living(view))
+        step = next_step(state, record.wanted, living=self._living(view), unfit=_unfit(view))
         if isinstance(step, Change | HandOver):
             await self._carry_out(record.group, step)
         elif isinstance(step, Done):
@@ -274,7 +274,7 @@ class Conductor:
         state = None if record is None else await self._look_at(record)
         if record is None or state is None or not self._is_open(record.group):
             return
-        step = next_step(state, record.placement, living=living)
+        step = next_step(state, record.placement, living=living, unfit=_unfit(view))
         if isinstance(step, Change | HandOver):
             # Safety: another node may lead the catalog by now, and have moved the group.
             deadline_ns = self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
@@ -337,6 +337,10 @@ class Conductor:
         outcome = await self._router.write(CATALOG_GROUP, command, deadline_ns, has_key=True)
         if not outcome.is_ok:
             log.debug("the catalog refused the change code=%s data=%s", outcome.code, outcome.data)
+
+
+def _unfit(view: View) -> list[NodeId]:
+    return [node.id for node in view.nodes.values() if not node.can_lead]
 
 
 def _state(answer: GroupAnswer) -> GroupState:
