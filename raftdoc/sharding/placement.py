@@ -102,7 +102,7 @@ def catalog_voters(view: View, current: Collection[NodeId]) -> tuple[NodeId, ...
     if count == CATALOG_VOTERS_MAX - 1:
         count -= 1
     kept = [node.id for node in members if node.id in current]
-    kept.sort(key=lambda id_: (not view.nodes[id_].is_alive, id_))
+    kept.sort(key=lambda id_: (not view.nodes[id_].is_alive, view.nodes[id_].is_full, id_))
     no_loads = dict.fromkeys(view.nodes, 0)
     wanted = _fill(view, kept[:count], count, no_loads)
     return tuple(sorted(_with_waiting(view, wanted, current, count) if wanted else current))

@@ -12,7 +12,7 @@ def at_risk(view: View, voters: Mapping[GroupId, Collection[NodeId]], leaving: N
     """Return the groups that may not lose a node: without it, no majority of what is left lives, or nothing is left.
 
     `voters` are the present voters of each group, the catalog's included. A node with a vote leaves by a vote of the
-    others, so a group without a living majority is also at risk.
+    others, so a group without a living majority is also at risk. A full node counts as dead.
     """
     return sorted(group for group, nodes in voters.items() if not _survives(view, set(nodes), leaving))
 
@@ -21,9 +21,9 @@ def _survives(view: View, nodes: set[NodeId], leaving: NodeId) -> bool:
     if leaving not in nodes:
         return True
     left = nodes - {leaving}
-    heirs = {node.id for node in view.members() if node.is_alive and node.id != leaving}
-    living_left = left & {node.id for node in view.nodes.values() if node.is_alive}
-    living = living_left | ({leaving} if leaving in view.nodes and view.nodes[leaving].is_alive else set())
+    working = {node.id for node in view.nodes.values() if node.is_alive and not node.is_full}
+    heirs = {node.id for node in view.members() if node.id in working and node.id != leaving}
+    living_left, living = left & working, nodes & working
     if 2 * len(living) <= len(nodes):
         return False
     if heirs - left:

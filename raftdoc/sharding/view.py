@@ -39,9 +39,14 @@ class NodeView(NamedTuple):
     can_lead: bool = True
     """Its clock is right, and its disk takes writes. Else it hands over every leadership that it gets."""
 
+    @property
+    def is_full(self) -> bool:
+        """Whether its disk takes no entries. Then it helps no group to commit."""
+        return self.free_bytes == 0
+
     def has_room(self, load: Load) -> bool:
         """Return whether another replica fits on the disk. While it is copied, and after that, others grow."""
-        return self.free_bytes is None or self.free_bytes >= ROOM * load.bytes
+        return self.free_bytes is None or (not self.is_full and self.free_bytes >= ROOM * load.bytes)
 
 
 class GroupView(NamedTuple):

@@ -9,7 +9,7 @@ from world import World
 
 from raftdoc.database.outcomes import applied
 from raftdoc.database.updates.plan import Wanted
-from raftdoc.errors import DiskFull, Unavailable
+from raftdoc.errors import DiskFull, QuorumAtRisk, Unavailable
 from raftdoc.ids import CATALOG_GROUP, NodeId
 
 
@@ -138,3 +138,14 @@ async def test_a_full_node_does_not_deny_an_update_that_it_knows_of(options: dic
         with pytest.raises(Unavailable) as caught:
             await full.change_documents(world.request(key="k"), "shop", "orders", wanted)
         assert caught.value.outcome == "unknown"
+
+
+async def test_no_node_leaves_if_the_majority_would_then_need_a_full_one() -> None:
+    async with World() as world:
+        leader = world.node("n1").replicas[CATALOG_GROUP].core.leader
+        full, other = (id for id in world.ids if id != leader)
+        await fill(world, full)
+        await world.until("the leader knows it", lambda: not world.node(leader).can_lead(full))
+        with pytest.raises(QuorumAtRisk, match=f"full disk do not count: {full}"):
+            await world.database(leader).remove_member(world.request(), other)
+        await world.remove(full, via=leader)

@@ -219,3 +219,10 @@ def test_the_groups_of_one_database_are_spread_with_their_leaders() -> None:
     assert max(leaders.values()) <= 2
     assert all(leader in nodes for nodes, leader in placed)
     assert choose_all(view_of(node(1, is_alive=False)), 3, 9) == []
+
+
+def test_full_nodes_are_the_last_to_get_a_new_group_and_to_keep_a_vote_in_the_catalog() -> None:
+    full = [node(number)._replace(free_bytes=0) for number in (1, 2)]
+    assert choose(view_of(*full, node(3), node(4), node(5)), 3) == ("n3", "n4", "n5")
+    view = view_of(*full, node(3), node(4), node(5, "draining"))
+    assert catalog_voters(view, list(view.nodes)) == ("n1", "n3", "n4")

@@ -329,7 +329,9 @@ class Conductor:
         return self._node.clock.now_ns() - self._seen_ns.get(node, 0) < ALIVE_GRACE_NS
 
     def _living(self, view: View) -> list[NodeId]:
-        return [node for node in view.nodes if node == self._node.node or self._node.answers(node)]
+        """Return the nodes that can help to commit a change."""
+        roomy = [node.id for node in view.nodes.values() if not node.is_full]
+        return [node for node in roomy if node == self._node.node or self._node.answers(node)]
 
     async def _write(self, command: bytes) -> None:
         # Every command here is idempotent, so it can be repeated if its outcome is unknown.

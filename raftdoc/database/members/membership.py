@@ -184,12 +184,16 @@ class Membership:
         records = [record for record in self._directory.catalog.groups.values() if node in record.replicas]
         groups = [(CATALOG_GROUP, tuple(self._directory.nodes())), *((r.group, r.replicas) for r in records)]
         voters = dict(await asyncio.gather(*(self._voters(group, hosts) for group, hosts in groups)))
-        endangered = at_risk(self._views.view(), voters, node)
+        view = self._views.view()
+        endangered = at_risk(view, voters, node)
         if endangered:
             names = ", ".join(
                 f"{group} ({self._directory.database_of(group) or 'the catalog'})" for group in endangered
             )
-            raise QuorumAtRisk(f"without node {node}, these groups would not have a living majority: {names}")
+            detail = f"without node {node}, these groups would not have a living majority: {names}"
+            if full := [each.id for each in view.nodes.values() if each.is_full]:
+                detail += f". Nodes with a full disk do not count: {', '.join(full)}"
+            raise QuorumAtRisk(detail)
 
     async def _voters(self, group: GroupId, hosts: Sequence[NodeId]) -> tuple[GroupId, tuple[NodeId, ...]]:
         try:
