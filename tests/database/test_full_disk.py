@@ -88,6 +88,7 @@ async def test_a_full_node_that_was_elected_again_hands_over_when_a_quorum_has_r
         cores = {id: world.node(id).replicas[CATALOG_GROUP].core for id in world.ids}
         full, other, last = sorted(world.ids, key=lambda id: cores[id].leader != id)
         had, term = world.members[other].files.capacity_bytes, cores[full].term
+        await world.until("all have the whole log", lambda: len({core.last_index for core in cores.values()}) == 1)
         for id in (other, last):
             await fill(world, id)
             # So it refuses to take over, and does not campaign: the leader steps down, and is elected again.
