@@ -10,11 +10,12 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftdoc.ids import NodeId
-from raftdoc.limits import NS_PER_MS, WALL_CLOCK_SKEW_MS_MAX
+from raftdoc.limits import NS_PER_MS, PEER_SILENCE_MS_MAX, WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.node.clock import Clock, ClockWatchdog
 from raftdoc.storage.log.log import SharedLog
 
 DISK_CHECK_INTERVAL_NS = 250 * NS_PER_MS
+DISK_HUNG_NS = PEER_SILENCE_MS_MAX * NS_PER_MS
 
 log = logging.getLogger("raftdoc.node")
 
@@ -45,6 +46,8 @@ class Health:
         self._stall_after_ns = election_timeout_ms * NS_PER_MS // 2
         self.is_wall_clock_skewed = False
         self.is_disk_stalled = False
+        self.is_disk_hung = False
+        """A write has taken so long that the other nodes should not count on this one."""
         self.is_disk_full = False
         self.is_state_full: Callable[[], bool] = lambda: False
         """Whether the state takes no writes for want of space, however much the disk seems to have. A leader would take
@@ -62,6 +65,7 @@ class Health:
         is_stalled = oldest_write_ns is not None and now_ns - oldest_write_ns > self._stall_after_ns
         stall_changed = is_stalled if is_stalled != self.is_disk_stalled else None
         self.is_disk_stalled = is_stalled
+        self.is_disk_hung = oldest_write_ns is not None and now_ns - oldest_write_ns > DISK_HUNG_NS
         return Verdict(self._watchdog.disagrees(), is_skewed, stall_changed, self._check_full(now_ns))
 
     def _check_full(self, now_ns: int) -> bool | None:

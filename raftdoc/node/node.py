@@ -425,7 +425,7 @@ class Node:
         """Measure what the replicas here take, and tell the peers."""
         replicas = [replica for replica in self.replicas.values() if replica.group != CATALOG_GROUP]
         # To others, a disk that takes no writes has no room at all.
-        free_bytes = 0 if self.health.is_disk_full else self._log.free_bytes
+        free_bytes = 0 if self.health.is_disk_full or self.health.is_disk_hung else self._log.free_bytes
         told = self.loads.measure(self.node, replicas, free_bytes, self._now_ns())
         if self.level >= TOLD_SINCE:
             for peer in peers:

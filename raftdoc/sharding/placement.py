@@ -1,6 +1,6 @@
 """Placement: few rules, in this order.
 
-1. Replicas leave nodes that are drained or are leaving, and nodes that did not take them before they died.
+1. Replicas leave nodes that are drained or are leaving, and nodes that did not take them before they died or filled.
 2. A group has as many replicas as it is to have, or as there are nodes. If only nodes that are down or joining could
    take a replica, it stays where it is, except on a node that is leaving.
 3. The replicas of a group are on different hosts if there are enough hosts.
@@ -112,7 +112,7 @@ def _may_stay(view: View, group: GroupView, node: NodeId) -> bool:
     known = view.nodes.get(node)
     if known is None or known.state != "member":
         return False
-    return known.is_alive or node in group.settled
+    return (known.is_alive and not known.is_full) or node in group.settled
 
 
 def _fill(

@@ -41,7 +41,7 @@ class NodeView(NamedTuple):
 
     @property
     def is_full(self) -> bool:
-        """Whether its disk takes no entries. Then it helps no group to commit."""
+        """Whether its disk takes no entries, because it has no space or hangs. Then it helps no group to commit."""
         return self.free_bytes == 0
 
     def has_room(self, load: Load) -> bool:

@@ -150,3 +150,15 @@ async def test_no_node_leaves_if_the_majority_would_then_need_a_full_one() -> No
         with pytest.raises(QuorumAtRisk, match=f"full disk do not count: {full}"):
             await world.database(leader).remove_member(world.request(), other)
         await world.remove(full, via=leader)
+
+
+async def test_no_node_leaves_if_the_majority_would_then_need_a_disk_that_hangs() -> None:
+    async with World() as world:
+        leader = world.node("n1").replicas[CATALOG_GROUP].core.leader
+        hung, other = (id for id in world.ids if id != leader)
+        world.processes[hung].persister.is_stuck = True
+        await world.database(leader).drain_member(world.request(), other, undo=True)
+        await world.until("the leader knows it", lambda: not world.node(leader).can_lead(hung))
+        with pytest.raises(QuorumAtRisk, match=f"do not count: {hung}"):
+            await world.database(leader).remove_member(world.request(), other)
+        world.processes[hung].persister.flow()

@@ -226,3 +226,10 @@ def test_full_nodes_are_the_last_to_get_a_new_group_and_to_keep_a_vote_in_the_ca
     assert choose(view_of(*full, node(3), node(4), node(5)), 3) == ("n3", "n4", "n5")
     view = view_of(*full, node(3), node(4), node(5, "draining"))
     assert catalog_voters(view, list(view.nodes)) == ("n1", "n3", "n4")
+
+
+def test_a_replica_on_its_way_to_a_full_node_goes_to_another_if_there_is_one() -> None:
+    moving = (group(1, 2, 3, 4)._replace(settled=group(1, 1, 2, 3).settled),)
+    nodes = (node(1, "leaving"), node(2), node(3), node(4)._replace(free_bytes=0))
+    assert plan(view_of(*nodes, groups=moving)) == []
+    assert plan(view_of(*nodes, node(5), groups=moving)) == [Move(GroupId(1), group(1, 2, 3, 5).replicas)]

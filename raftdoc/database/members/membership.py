@@ -192,7 +192,7 @@ class Membership:
             )
             detail = f"without node {node}, these groups would not have a living majority: {names}"
             if full := [each.id for each in view.nodes.values() if each.is_full]:
-                detail += f". Nodes with a full disk do not count: {', '.join(full)}"
+                detail += f". Nodes with a hung or full disk do not count: {', '.join(full)}"
             raise QuorumAtRisk(detail)
 
     async def _voters(self, group: GroupId, hosts: Sequence[NodeId]) -> tuple[GroupId, tuple[NodeId, ...]]:
