@@ -125,6 +125,13 @@ class Catalog:
         command = commands.open_database(record.name, record.group)
         await self._router.write(CATALOG_GROUP, command, deadline_ns, has_key=True)
 
+    async def probe(self, record: DatabaseRecord, deadline_ns: int) -> None:
+        """Write an entry that changes nothing, so that a node which does not hear the catalog falls behind."""
+        if record.state == "open":
+            command = commands.open_database(record.name, record.group)
+            await self._router.write(CATALOG_GROUP, command, deadline_ns, has_key=True)
+            await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
+
     async def rename(self, request: Request, name: str, to: str) -> tuple[Outcome, DatabaseInfo]:
         """Give a database another name.
 

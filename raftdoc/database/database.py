@@ -355,6 +355,7 @@ class Database:
         # Without a database of that name, this may be a retry. The catalog knows.
         with suppress(NotFound):
             record = await self._places.record(name, deadline_ns=request.deadline_ns, is_doubted=True)
+            await self._catalog.probe(record, request.deadline_ns)
             await self._status.require_informed_leaders(record, request.deadline_ns)
         outcome, info = await self._catalog.rename(request, name, to)
         # Until they know, leaders take writes under the old name, which may soon be that of another database.

@@ -171,7 +171,7 @@ async def test_no_node_takes_a_write_under_the_old_name_of_a_database() -> None:
 
 
 async def _with_a_node_that_misses_the_catalog(
-    monkeypatch: pytest.MonkeyPatch, world: World, *, leads: bool
+    monkeypatch: pytest.MonkeyPatch, world: World, *, leads: bool, is_quiet: bool = False
 ) -> tuple[NodeId, NodeId, GroupId]:
     """Return a node that hears all but the catalog, the leader of the catalog, and the group of `shop`."""
     monkeypatch.setattr(status, "HEARD_MS_MAX", 300)
@@ -185,13 +185,16 @@ async def _with_a_node_that_misses_the_catalog(
     await world.until(
         "all follow", lambda: {world.node(id).replicas[group].core.leader for id in world.ids} == {leader}
     )
+    catalogs = [process.directory.catalog for process in world.processes.values()]
+    await world.until("all know the same", lambda: len({catalog.applied_index for catalog in catalogs}) == 1)
     node, take = world.node(deaf), world.node(deaf)._take
 
     def take_all_but_entries(peer: NodeId, items: list[tuple[GroupId, object]], now_ns: int) -> None:
         take(peer, [item for item in items if item[0] != CATALOG_GROUP or not getattr(item[1], "entries", ())], now_ns)
 
     monkeypatch.setattr(node, "_take", take_all_but_entries)
-    await world.database(informed).create_database(world.request(), "missed", {})
+    if not is_quiet:
+        await world.database(informed).create_database(world.request(), "missed", {})
     return deaf, informed, group
 
 
@@ -216,9 +219,14 @@ async def test_a_node_that_has_missed_a_rename_neither_writes_nor_reads_nor_lead
         await world.database(deaf).create_document(world.request(), "old", "c", "2", b'{"_id":"2"}')
 
 
-async def test_a_database_is_not_renamed_while_its_leader_would_miss_that(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_quiet", [False, True])
+async def test_a_database_is_not_renamed_while_its_leader_would_miss_that(
+    monkeypatch: pytest.MonkeyPatch, is_quiet: bool
+) -> None:
     async with World(3) as world:
-        deaf, informed, group = await _with_a_node_that_misses_the_catalog(monkeypatch, world, leads=True)
+        deaf, informed, group = await _with_a_node_that_misses_the_catalog(
+            monkeypatch, world, leads=True, is_quiet=is_quiet
+        )
         with pytest.raises(NoLeader, match=f"{deaf} may lead shop"):
             await world.database(informed).rename_database(world.request(), "shop", "old")
         assert world.database(informed).home_of("shop") == group
