@@ -492,7 +492,8 @@ class NewDatabase:
                 {name: value for name, value in options.items() if name not in SPREADING}
                 for options in (collection.options, there)
             )
-            if ruling != known:
+            # As JSON, because Python takes true for 1.
+            if orjson.dumps(ruling) != orjson.dumps(known):
                 await self._send_call("PATCH", path, orjson.dumps({"schema": None} | ruling))
             left = {
                 # One that could not be built may be possible now.

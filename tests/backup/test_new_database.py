@@ -57,3 +57,18 @@ async def test_a_collection_that_is_spread_in_another_way_is_named(
     new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
     await new.complete([StoredCollection("lines", 1, wanted, [], 0, 0, "")], Progress("records"))
     assert ("lines has other options near and whole" in capsys.readouterr().err) == is_named
+
+
+@pytest.mark.parametrize(("value", "is_sent"), [(1, False), (True, True)])
+async def test_a_schema_for_true_is_not_that_for_1(value: int, *, is_sent: bool) -> None:
+    methods = []
+
+    class Cluster:
+        async def call(self, method: str, *_: Any, **__: Any) -> Answer:
+            methods.append(method)
+            return Answer(200, {}, b'{"options":{"schema":{"properties":{"paid":{"const":1}}}},"indexes":[]}')
+
+    options = {"schema": {"properties": {"paid": {"const": value}}}}
+    new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
+    await new.align([StoredCollection("orders", 1, options, [], 0, 0, "")])
+    assert ("PATCH" in methods) == is_sent
