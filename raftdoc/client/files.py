@@ -155,7 +155,7 @@ class Body:
         content = self._content
         if isinstance(content, AsyncIterable):
             async for piece in content:
-                yield piece
+                yield _bytes_of(piece)
             return
         pieces = self._pieces(content)
         # A disk may be slow, and so may whatever makes the pieces.
@@ -172,7 +172,7 @@ class Body:
         elif isinstance(content, Readable):
             yield from self._read(content)
         else:
-            yield from filter(None, content)
+            yield from filter(None, map(_bytes_of, content))
 
     def _read(self, file: Readable) -> Iterator[bytes]:
         """Yield as much as the node was told: a log grows meanwhile, and more would be taken for the next request.
@@ -197,7 +197,15 @@ class Body:
             piece = file.read(size)
         if piece is None:
             raise InvalidUse("a file to upload must be in blocking mode: this one has no bytes now, and has not ended")
-        return piece
+        return _bytes_of(piece)
+
+
+def _bytes_of(piece: bytes) -> bytes:
+    """Return what a piece has now: its owner may fill the same buffer again before it is sent."""
+    try:
+        return piece if type(piece) is bytes else memoryview(piece).tobytes()
+    except TypeError:
+        raise InvalidUse(f"the pieces of a file must be bytes, not {type(piece).__name__}") from None
 
 
 def _next(pieces: Iterator[bytes]) -> bytes:

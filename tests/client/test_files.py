@@ -87,6 +87,23 @@ async def test_a_pause_of_a_pipe_that_does_not_block_is_not_the_end_of_the_file(
             await anext(sent)
 
 
+@pytest.mark.parametrize(
+    "content", [array("B", [0, 0]), [b"a", None], io.StringIO("text")], ids=["zeros", "none", "text"]
+)
+async def test_pieces_that_are_not_bytes_are_refused_and_not_left_out(content: Any) -> None:
+    with pytest.raises(errors.InvalidUse, match="must be bytes"):
+        [piece async for piece in Body(content).open()]
+
+
+async def test_a_piece_is_sent_as_the_bytes_that_it_had_when_it_was_given() -> None:
+    def refilled() -> Iterator[Any]:
+        buffer = array("H", [0])
+        for buffer[0] in (0x0101, 0x0202):
+            yield memoryview(buffer)
+
+    assert [piece async for piece in Body(refilled()).open()] == [b"\1\1", b"\2\2"]
+
+
 async def test_an_asynchronous_file_is_sent_once_by_its_pieces() -> None:
     class File:
         """Has the methods of a file, but they must be awaited."""
