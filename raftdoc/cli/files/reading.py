@@ -139,7 +139,9 @@ def _files_in(folder: Path, notes: Notes) -> list[Path]:
     if own := [each.name for each in names if each.name.startswith("_") and format_of(each.name) is not None]:
         notes.guess(f"left out, as notes of the program that wrote the folder: {', '.join(own)}")
     if inner := next((each for each in found if each.is_dir()), None):
-        raise BadFile(f"{folder} has folders in it: import each for itself, such as {inner}")
+        column, is_partition, _ = inner.name.partition("=")
+        lacking = f". Its documents will lack {column}, unless the files have that column too" if is_partition else ""
+        raise BadFile(f"{folder} has folders in it: import each for itself, such as {inner}{lacking}")
     if not found:
         raise BadFile(f"the folder {folder} has no files")
     return found

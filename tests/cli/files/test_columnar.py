@@ -184,7 +184,7 @@ def test_a_folder_of_files_is_one_table(tmp_path: Path) -> None:
     with pytest.raises(BadFile, match=r"^part-3\.parquet: the Parquet file cannot be read"):
         read(folder)
     (folder / "year=2024").mkdir()
-    with pytest.raises(BadFile, match=r"has folders in it: import each for itself, such as .*year=2024"):
+    with pytest.raises(BadFile, match=r"has folders in it: import each for itself, such as .*year=2024.* lack year"):
         read(folder)
 
 
