@@ -21,6 +21,7 @@ from raftdoc.cli.files.column_types import NULL, Kind, merged
 from raftdoc.cli.files.columnar import check_installed, store, write_stored
 from raftdoc.cli.progress import Progress
 from raftdoc.client.blocking import Client, Cursor
+from raftdoc.client.errors import Conflict
 from raftdoc.client.options import CallOptions, ClientOptions
 
 RANGE_DOCUMENTS: Final = 100_000
@@ -45,6 +46,11 @@ class Selection:
     def open(self) -> Client:
         return Client(self.urls, self.options, self.call_options)
 
+    def created_ms(self, client: Client) -> int | None:
+        """Return when the collection that has the name now was created; None: there is none."""
+        infos = client[self.database].collections()
+        return next((info.created_ms for info in infos if info.name == self.collection), None)
+
     def find(self, client: Client, ids: dict[str, Any]) -> Cursor[dict[str, Any]]:
         """Return the documents whose `_id` meets a condition."""
         found = {"$and": [{"_id": ids}, self.filter]} if self.filter else {"_id": ids}
@@ -59,7 +65,7 @@ def export_folder(
     Raises:
         BadFile: the extra is not installed, or the documents have too many fields.
         OSError: a file cannot be written, or a process was killed.
-        RaftdocError: of the client.
+        RaftdocError: of the client; `Conflict` if another collection has got the name.
     """
     check_installed()
     pool = ProcessPoolExecutor(
@@ -67,8 +73,11 @@ def export_folder(
     )
     try:
         with selection.open() as client:
+            created_ms = selection.created_ms(client)
             stored = {
-                folder / f"{number}.stored": pool.submit(_store, selection, ids, folder / f"{number}.stored")
+                folder / f"{number}.stored": pool.submit(
+                    _store, selection, created_ms, ids, folder / f"{number}.stored"
+                )
                 for number, ids in enumerate(_ranges(selection, client, range_documents))
             }
         return _write_all(pool, stored, folder, progress)
@@ -133,9 +142,14 @@ def _end_with_parent() -> None:
     threading.Thread(target=wait, daemon=True).start()
 
 
-def _store(selection: Selection, ids: dict[str, Any], path: Path) -> tuple[int, Kind]:
+def _store(selection: Selection, created_ms: int | None, ids: dict[str, Any], path: Path) -> tuple[int, Kind]:
     with selection.open() as client, path.open("wb") as file:
-        return store(selection.find(client, ids), file)
+        stored = store(selection.find(client, ids), file)
+        # Safety: a cursor notices another collection only between its own pages, and each range has its own cursor.
+        if selection.created_ms(client) != created_ms:
+            name = f"{selection.collection} of {selection.database}"
+            raise Conflict(f"the collection {name} was replaced during the export: run the command again")
+        return stored
 
 
 def _write(stored: Path, kind: Kind, path: Path) -> None:

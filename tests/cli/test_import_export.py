@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -483,3 +484,32 @@ def test_a_file_without_documents_and_one_that_does_not_show_what_it_is_are_said
     assert (done.returncode, "none was not dropped" in done.stderr) == (1, True)
     (tmp_path / "words").write_text("some words")
     assert "use --format" in imported(raftdoc_cluster, "none", tmp_path / "words")[1]
+
+
+def test_a_folder_of_parquet_does_not_mix_databases_that_swap_their_names(
+    raftdoc_cluster: LocalCluster,
+    client: Client,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    pytest.importorskip("pyarrow")
+    url = raftdoc_cluster.urls[0]
+    for name in ("live", "next"):
+        client.create_database(name)["rows"].insert_many([{"_id": 1, "of": name}, {"_id": "a", "of": name}])
+
+    def ranges(*_: object) -> Iterator[dict[str, str]]:
+        yield {"$type": "number"}
+        first = tmp_path / "a.part" / "0.stored"
+        wait_until(lambda: first.exists() and first.stat().st_size > 0, "the first range is read")
+        for old, new in (("live", "old"), ("next", "live")):
+            body = json.dumps({"to": new}).encode()
+            urlopen(Request(f"{url}/v1/dbs/{old}/rename", body, {"Content-Type": "application/json"})).close()
+        yield {"$type": "string"}
+
+    monkeypatch.setattr("raftdoc.cli.export_folder._ranges", ranges)
+    code = main(["export", "--url", url, "live", "rows", f"{tmp_path}/a/"])
+    for name in ("live", "old"):
+        client.drop_database(name)
+    assert (code, list(tmp_path.iterdir())) == (1, [])
+    assert "was replaced during the export" in capsys.readouterr().err
