@@ -10,6 +10,8 @@ import secrets
 from contextlib import suppress
 from typing import Any, Final
 
+import orjson
+
 from raftdoc.backup.manifest import ArchiveFault, Damaged, encode_checked, parse_checked, shown_time
 from raftdoc.backup.target import Target
 from raftdoc.backup.writer import NAME as BACKUP_NAME
@@ -67,7 +69,9 @@ def _same(target: Target, name: str, state: dict[str, Any]) -> bool:
         known = read_access(target, name)
     except ArchiveFault:
         return False
-    return {member: known[member] for member in known.keys() - {"time_ms"}} == state
+    known.pop("time_ms", None)
+    # As JSON, because Python takes true for 1 in the filter of a grant, and ignores the order of members.
+    return orjson.dumps(known) == orjson.dumps(state)
 
 
 def access_at(target: Target, time_ms: int | None) -> tuple[dict[str, Any], str]:

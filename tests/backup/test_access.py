@@ -104,3 +104,14 @@ async def test_a_token_for_which_there_is_no_room_is_not_told_to_be_there(
     with pytest.raises(Conflict) as refused:
         await restore_users(arguments, target)
     assert refused.value.code == "limit_reached"
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, True), ({"a": 1, "b": 2}, {"b": 2, "a": 1})])
+def test_a_filter_is_written_again_although_python_sees_no_change(tmp_path: Path, before: Any, after: Any) -> None:
+    target = Folder(tmp_path)
+    for now_ms, value in enumerate([before, after, after]):
+        grant = {"database": "shop", "verbs": {"read": {"filter": {"public": value}}}}
+        roles = [{"name": "guest", "grants": [grant]}]
+        store_access(target, STATE | {"roles": roles}, now_ms)
+        assert orjson.dumps(access_at(target, None)[0]["roles"]) == orjson.dumps(roles)
+    assert len(target.files(FOLDER)) == 2
