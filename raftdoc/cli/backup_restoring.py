@@ -136,8 +136,10 @@ def _without_later_expiry(collection: StoredCollection, moment: Moment) -> Store
     *earlier, last = moment.chain.backups
     if not earlier or moment.until_ms is None or moment.until_ms >= last.until_ms:
         return collection
-    known = [index for each in earlier[-1].collections if each.id == collection.id for index in each.indexes]
-    later = [index for index in collection.indexes if "expire_after_s" in index and index not in known]
+    before = [index for each in earlier[-1].collections if each.id == collection.id for index in each.indexes]
+    # As JSON, because Python takes true for 1 in a partial filter.
+    known = set(map(orjson.dumps, before))
+    later = [index for index in collection.indexes if "expire_after_s" in index and orjson.dumps(index) not in known]
     for index in later:
         complain(
             f"the index {index['name']} of {collection.name} is left out: it deletes documents, and may have been "
