@@ -312,7 +312,8 @@ class Import:
     async def _has(self, documents: Mapping[Any, bytes]) -> bool:
         """Return whether the documents that were created earlier under these ids are the same."""
         found = await self._client.database(self._database).collection(self._collection).get_many(list(documents))
-        return all(orjson.loads(documents[document.pop("_id")]) == document for document in found)
+        # As JSON, because Python takes true for 1, and ignores the order of members.
+        return all(orjson.dumps(orjson.loads(documents[each.pop("_id")])) == orjson.dumps(each) for each in found)
 
     def _check_keeps(self, batch: Sequence[Record]) -> None:
         """Raise if other documents were sent in the place of these, and the caller has not said what is to be done.

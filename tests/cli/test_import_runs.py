@@ -214,3 +214,16 @@ async def test_all_batches_before_a_file_that_cannot_be_read_are_done_and_counte
     with pytest.raises(type(error)):
         await work.run(Reading(records(), lambda: None), "host:/orders", skip=0)
     assert tally.created == 2 * BATCH_DOCUMENTS
+
+
+@pytest.mark.parametrize(
+    ("text", "is_same"), [(b'{"a":1,"b":2.0}', True), (b'{"a":true,"b":2.0}', False), (b'{"b":2.0,"a":1}', False)]
+)
+async def test_an_import_that_goes_on_compares_earlier_documents_as_json(text: bytes, is_same: bool) -> None:
+    async def get_many(_: list[str]) -> list[dict[str, Any]]:
+        return [{"_id": "made", "a": 1, "b": 2.0}]
+
+    database = SimpleNamespace(collection=lambda _: SimpleNamespace(get_many=get_many))
+    work, _ = _importing(Policy.GO_ON)
+    work._client = cast(AsyncClient, SimpleNamespace(database=lambda _: database))
+    assert await work._has({"made": text}) is is_same
