@@ -26,6 +26,8 @@ _PLACE: Final = re.compile(r"line (\d+), column (\d+): ")
 _STRING_OR_NAN: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"|\bNaN\b', re.DOTALL)
 _COMMENT: Final = re.compile(r"(?://|#)[^\n]*(?=\n)|/\*.*?\*/", re.DOTALL)
 _LAST_COMMA: Final = re.compile(r",(?=\s*[\]}])")
+_CUT_NUMBER: Final = re.compile(r"(?:\.|[eE][+-]?)?\Z")
+"""What the decoder leaves of a text that ends within a number."""
 LINE_COMMENTS: Final = (b"//", b"#")
 
 
@@ -222,7 +224,7 @@ class _Values:
             try:
                 _, stop = self._decoder.raw_decode(self._text, self._at)
                 # A number may have been cut.
-                if stop < len(self._text) or self._text[stop - 1] in '}]"' or not self._more():
+                if self._text[stop - 1] in '}]"' or not _CUT_NUMBER.match(self._text, stop) or not self._more():
                     break
             except RecursionError:
                 raise BadFile(f"line {line}: an object with too many levels") from None
@@ -269,12 +271,14 @@ class _Values:
                 return "" if self._text.startswith(("//", "#"), self._at) else character
 
     def _more(self) -> bool:
-        """Read on; what is done with is let go of."""
+        """Read on; what is done with is let go of. At the end of the file, all places in the text stay valid."""
         data = self._file.read(READ_BYTES)
+        if not data:
+            return False
         self._here()
         self._text = self._text[self._at :] + self._decode(data)
         self._at = self._counted = 0
-        return bool(data)
+        return True
 
     def _here(self) -> int:
         """Return the line of the present place."""

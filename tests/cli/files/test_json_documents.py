@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.cli.files.bad_file import BadFile, Unclear
+from raftdoc.cli.files.json_documents import READ_BYTES
 from tests.cli.files.reading_files import read, written
 
 TWO = [{"a": 1}, {"a": 2.0, "b": "x\ny"}]
@@ -186,3 +187,15 @@ def test_comments_last_commas_and_fences_are_passed_over(tmp_path: Path, name: s
 def test_a_comment_may_be_cut_by_the_reading(tmp_path: Path) -> None:
     text = f'[{{"a": 1}}, // {"x" * 3_000_000}\n{{"a": /* {"y" * 3_000_000} */ 2}}]'
     assert read(written(tmp_path, "a.json", text)) == [{"a": 1}, {"a": 2}]
+
+
+@pytest.mark.parametrize("cut", range(1, 9))
+def test_a_read_may_end_anywhere_in_a_number_beside_the_documents(tmp_path: Path, cut: int) -> None:
+    text = '{"took":'.ljust(READ_BYTES - cut) + '-1.5e-10,"rows":[{"a":1}]}'
+    assert read(written(tmp_path, "a.json", text), member="rows") == [{"a": 1}]
+
+
+def test_a_fault_in_the_last_read_of_an_array_has_its_own_line(tmp_path: Path) -> None:
+    good = '{"a":1},\n' * 20
+    with pytest.raises(BadFile, match="line 22 is not JSON: Expecting value, at 'oops"):
+        read(written(tmp_path, "a.json", "[\n" + good + '{"a":oops},\n' + good * 2 + "]"))
