@@ -29,6 +29,8 @@ CHUNK_BYTES: Final = 256 * 1024
 PACKED_BYTES: Final = 4 * 1024
 """What is decompressed at once: it may become thousands of times as much, and all of that is in memory."""
 CONTEXT_CHARACTERS: Final = 20
+WORD_BYTES: Final = bytes(range(0x40, 0x100))
+"""Each other byte is a whole character, in all encodings that are guessed."""
 ZIP_MAGIC: Final = b"PK\x03\x04"
 """What .xlsx and .ods begin with."""
 PARQUET_MAGIC: Final = b"PAR1"
@@ -194,18 +196,19 @@ def encoding_of(name: str, notes: Notes) -> str | None:
 def _other_encoding(name: str, notes: Notes) -> str | None:
     """Return the encoding of a text that is not UTF-8; ask where there are several. None: reading it will say where the
     fault is."""
-    odd: dict[int, bytes] = {}
-    size = 0
+    odd: list[bytes] = []
+    size = first_line = 0
     with open_input(name) as source:
-        for number, line in enumerate(iter(lambda: source.file.readline(CHUNK_BYTES), b""), 1):
-            if not line.isascii():
-                odd[number] = line
-                size += len(line)
+        for number, piece in _pieces_of_lines(source.file):
+            if not piece.isascii():
+                odd.append(piece)
+                first_line = first_line or number
+                size += len(piece)
             if size > CHUNK_BYTES:
                 break
-    if any(map(_is_utf8, odd.values())):
+    if any(map(_is_utf8, odd)):
         return None
-    readings = readings_of(list(odd.values()))
+    readings = readings_of(odd)
     if not readings:
         return None
     words = example_of(readings)
@@ -214,8 +217,22 @@ def _other_encoding(name: str, notes: Notes) -> str | None:
         notes.guess(f"not UTF-8, so read as {encoding} ({NAMES[encoding]}): {words[0]!r}")
     else:
         ways = ", ".join(f"{word!r} in {reading.encoding}" for word, reading in zip(words, readings, strict=True))
-        notes.ask(f"line {min(odd)} is not UTF-8; a word may be {ways}", "--encoding", readings[0].encoding)
+        notes.ask(f"line {first_line} is not UTF-8; a word may be {ways}", "--encoding", readings[0].encoding)
     return readings[0].encoding
+
+
+def _pieces_of_lines(file: io.BufferedReader) -> Iterator[tuple[int, bytes]]:
+    """Yield lines with their numbers. A long line comes in pieces, and no piece ends within a character."""
+    number, rest = 1, bytearray()
+    while data := file.readline(CHUNK_BYTES):
+        # The last line may end in a word.
+        whole = data if len(data) < CHUNK_BYTES else data.rstrip(WORD_BYTES)
+        if whole:
+            yield number, bytes(rest) + whole
+            rest.clear()
+        rest += data[len(whole) :]
+        number += data.endswith(b"\n")
+    yield number, bytes(rest)
 
 
 def _is_utf8(line: bytes) -> bool:

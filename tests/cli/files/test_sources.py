@@ -15,7 +15,7 @@ import zstandard
 
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.outputs import open_output, write_documents
-from raftdoc.cli.files.sources import open_input
+from raftdoc.cli.files.sources import CHUNK_BYTES, open_input
 from raftdoc.limits import MIB
 from tests.cli.files.reading_files import read, written
 
@@ -144,3 +144,20 @@ def test_the_share_of_a_file_that_was_read_ends_at_one(tmp_path: Path, name: str
 def test_who_has_a_dump_of_mongodb_is_told_what_reads_it(tmp_path: Path, name: str) -> None:
     with pytest.raises(BadFile, match="make JSON of it with bsondump"):
         read(written(tmp_path, name, "\x16\x00\x00\x00\x07_id\x00, \n, \n"))
+
+
+def test_a_character_at_the_end_of_a_read_does_not_hide_the_encoding(tmp_path: Path) -> None:
+    text = '[{"city":'.ljust(CHUNK_BYTES - 2) + '"北京 上海 广州"}]'
+    assert read(written(tmp_path, "a.json", text.encode("gbk"))) == [{"city": "北京 上海 广州"}]
+
+
+def test_a_character_at_the_end_of_a_read_does_not_make_damaged_utf8_another_encoding(tmp_path: Path) -> None:
+    text = '{"city":'.ljust(CHUNK_BYTES - 3) + '"Zürich"}\n'
+    with pytest.raises(BadFile, match="line 2 is not UTF-8: byte 0xFC"):
+        read(written(tmp_path, "a.ndjson", text.encode() + b'{"city":"Z\xfcrich"}\n'))
+
+
+def test_a_line_of_several_reads_counts_once(tmp_path: Path) -> None:
+    text = "{}".ljust(2 * CHUNK_BYTES + 1) + '\n{"city":"서울"}'
+    with pytest.raises(BadFile, match="line 2 is not UTF-8; a word may be"):
+        read(written(tmp_path, "a.ndjson", text.encode("cp949")))
