@@ -10,6 +10,8 @@ from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.shapes import MARKS, shape_of
 
 LINES_LOOKED_AT: Final = 30
+FIELD_CHARACTERS_MAX: Final = 32 * 1024 * 1024
+"""Of one cell; a document is smaller."""
 SEPARATORS: Final = {";": "a semicolon", "\t": "a tab", ",": "a comma", "|": "a bar"}
 """The more certain ones first: texts and numbers have commas in them."""
 SPREADSHEET_HINT: Final = "sep="
@@ -38,6 +40,7 @@ def cell_text(cell: object) -> str:
 
 def rows_of(lines: Sequence[str], delimiter: str) -> list[Row]:
     """Return the rows of some lines that are not empty; the last may have been cut."""
+    csv.field_size_limit(FIELD_CHARACTERS_MAX)
     reader = csv.reader(lines, delimiter=delimiter)
     rows = []
     line = 1

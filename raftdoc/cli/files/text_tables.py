@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import csv
 import io
-import sys
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final
 
 from raftdoc.cli.files.bad_file import BadFile
-from raftdoc.cli.files.dialects import LINES_LOOKED_AT, SPREADSHEET_HINT, Dialect, Row, detect
+from raftdoc.cli.files.dialects import FIELD_CHARACTERS_MAX, LINES_LOOKED_AT, SPREADSHEET_HINT, Dialect, Row, detect
 from raftdoc.cli.files.notes import Notes
-
-FIELD_CHARACTERS_MAX: Final = 32 * 1024 * 1024
-"""Of one cell; a document is smaller."""
 
 
 def dialect_of(file: io.BufferedReader, delimiter: str | None, *, is_tabs: bool, notes: Notes) -> Dialect:
@@ -33,7 +28,7 @@ def text_rows(file: io.BufferedReader, dialect: Dialect) -> Iterator[Row]:
     Raises:
         BadFile: names the line.
     """
-    csv.field_size_limit(min(FIELD_CHARACTERS_MAX, sys.maxsize))
+    csv.field_size_limit(FIELD_CHARACTERS_MAX)
     text = io.TextIOWrapper(file, "utf-8", newline="")
     first = text.readline()
     lines = text if _hint_of(first) else _with_first(first, text)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 from pathlib import Path
 from typing import Any
 
@@ -227,3 +228,10 @@ def test_the_only_column_of_an_export_is_not_cut(tmp_path: Path, name: str, colu
     cells = [f"a{mark}b", f"c{mark}d", f"e{mark}f"]
     path = written(tmp_path, name, "\r\n".join([column, *cells, ""]))
     assert read(path) == [{column: cell} for cell in cells]
+
+
+def test_a_long_cell_does_not_hide_the_separator(tmp_path: Path) -> None:
+    # The limit of a new process: other tests have raised it.
+    csv.field_size_limit(128 * 1024)
+    path = written(tmp_path, "a.csv", f"ink;{'x' * 140_000}\npen;y\n")
+    assert [row["name"] for row in read(path, columns=("name", "text"))] == ["ink", "pen"]
