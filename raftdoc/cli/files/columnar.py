@@ -11,7 +11,7 @@ import io
 import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import chain
 from typing import IO, TYPE_CHECKING, Any, Final
 
 import orjson
@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     import pyarrow
 
 ROWS_OF_GROUP: Final = 50_000
+BYTES_OF_GROUP: Final = 64 * 1024 * 1024
+"""Of its documents as JSON. A group is in memory several times while it is written or read."""
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 NOT_INSTALLED: Final = "Parquet needs an extra: pip install 'raftdoc[parquet]'"
 
@@ -78,8 +80,21 @@ def store(documents: Iterable[dict[str, Any]], file: IO[bytes]) -> tuple[int, Ki
 
 def stored_documents(stored: IO[bytes]) -> Iterator[dict[str, Any]]:
     """Yield what `store` kept."""
-    lines = io.BufferedReader(zstandard.ZstdDecompressor().stream_reader(stored, closefd=False))
-    return map(orjson.loads, lines)
+    return map(orjson.loads, _stored_lines(stored))
+
+
+def _stored_lines(stored: IO[bytes]) -> Iterator[bytes]:
+    return io.BufferedReader(zstandard.ZstdDecompressor().stream_reader(stored, closefd=False))
+
+
+def _next_group(lines: Iterator[bytes]) -> Iterator[dict[str, Any]]:
+    """Yield the documents of the next group of rows."""
+    byte_count = 0
+    for count, line in enumerate(lines, 1):
+        yield orjson.loads(line)
+        byte_count += len(line)
+        if count >= ROWS_OF_GROUP or byte_count >= BYTES_OF_GROUP:
+            return
 
 
 def write_stored(stored: IO[bytes], kind: Kind, file: IO[bytes]) -> None:
@@ -97,9 +112,9 @@ def write_stored(stored: IO[bytes], kind: Kind, file: IO[bytes]) -> None:
     # Readers refuse a table without columns, and every document has an `_id`.
     members = kind.members or (("_id", Kind("text")),)
     schema = pyarrow.schema([(name, arrow_type(member)) for name, member in members])
-    documents = stored_documents(stored)
+    lines = _stored_lines(stored)
     with pyarrow.parquet.ParquetWriter(file, schema, compression="zstd", write_page_checksum=True) as writer:
-        while rows := [cell_of(document, kind) for document in islice(documents, ROWS_OF_GROUP)]:
+        while rows := [cell_of(document, kind) for document in _next_group(lines)]:
             writer.write_table(pyarrow.Table.from_pylist(rows, schema))
 
 
@@ -125,7 +140,9 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
             raise BadFile(f"the Parquet file has several columns with the name {twice[0]!r}, and a document has one")
         schema = pyarrow.schema([field.with_type(_for_python(field.type)) for field in table.schema_arrow])
         changed = {old.name: old.type for old, new in zip(table.schema_arrow, schema, strict=True) if old != new}
-        for batch in table.iter_batches(ROWS_OF_GROUP // 10):
+        # No batch goes beyond its group, which has few rows if they are large.
+        groups = (table.iter_batches(ROWS_OF_GROUP // 10, [group]) for group in range(table.num_row_groups))
+        for batch in chain.from_iterable(groups):
             for row in pyarrow.Table.from_batches([batch]).cast(schema, safe=False).to_pylist():
                 number += 1
                 row.update({name: _with_dates(row[name], kind) for name, kind in changed.items()})

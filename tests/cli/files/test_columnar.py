@@ -5,12 +5,14 @@ from __future__ import annotations
 import datetime
 import decimal
 import json
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
 import pytest
 from hypothesis import given
 
+from raftdoc.cli.files import columnar
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.outputs import open_output, write_documents
 from tests.cli.files.reading_files import read, written
@@ -203,3 +205,22 @@ def test_a_date_outside_of_the_years_1_to_9999_comes_back(tmp_path: Path, ms: in
     far, last = {"$date": {"$numberLong": str(ms)}}, {"$date": "9999-12-31T23:59:59.999Z"}
     documents = [{"at": far, "inner": {"all": [last, far, None]}}]
     assert read(wrote(tmp_path / "a.parquet", documents)) == documents
+
+
+def test_large_documents_are_not_all_in_memory_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import pyarrow.parquet
+
+    monkeypatch.setattr(columnar, "BYTES_OF_GROUP", 250_000, raising=False)
+    path = tmp_path / "a.parquet"
+    documents = [{"_id": number, "text": "x" * 100_000} for number in range(200)]
+    with path.open("wb") as file:
+        columnar.write_parquet(file, documents)
+    assert pyarrow.parquet.ParquetFile(path).num_row_groups == 67
+    assert read(path) == documents
+    tracemalloc.start()
+    try:
+        with path.open("rb") as source:
+            next(columnar.read_parquet(source, ignore_blanks=False))
+        assert tracemalloc.get_traced_memory()[1] < 10_000_000
+    finally:
+        tracemalloc.stop()
