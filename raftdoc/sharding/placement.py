@@ -59,7 +59,7 @@ def target(view: View, group: GroupView, loads: Mapping[NodeId, int]) -> tuple[N
     The same as now where nothing has to change, or where there is no node to go to.
     """
     kept = [node for node in group.replicas if _may_stay(view, group, node)]
-    wanted = _fill(view, kept, group.replica_count, loads, group.load)
+    wanted = _fill(view, kept, group.replica_count, loads, group.load, group.replicas)
     if not wanted:
         return tuple(sorted(group.replicas))
     return tuple(sorted(_with_waiting(view, wanted, group.settled, group.replica_count)))
@@ -116,15 +116,27 @@ def _may_stay(view: View, group: GroupView, node: NodeId) -> bool:
 
 
 def _fill(
-    view: View, kept: Iterable[NodeId], count: int, loads: Mapping[NodeId, int], load: Load = NO_LOAD
+    view: View,
+    kept: Iterable[NodeId],
+    count: int,
+    loads: Mapping[NodeId, int],
+    load: Load = NO_LOAD,
+    planned: Collection[NodeId] = (),
 ) -> list[NodeId]:
     """Return `kept` with living members added until they are `count`: those with room first, then on other hosts, then
-    the least loaded."""
+    the least loaded.
+
+    A full node that is `planned` already gives way only to one with room. Else two nodes without room would take turns.
+    """
+
+    def lack(node: NodeView) -> tuple[bool, bool, bool]:
+        return not node.has_room(load), node.id not in planned, node.is_full
+
     chosen = list(kept)
     candidates = [node for node in view.members() if node.is_alive and node.id not in chosen]
     while candidates and len(chosen) < count:
         hosts = {view.nodes[node].host for node in chosen}
-        best = min(candidates, key=lambda node: (not node.has_room(load), node.host in hosts, loads[node.id], node.id))
+        best = min(candidates, key=lambda node: (lack(node), node.host in hosts, loads[node.id], node.id))
         candidates.remove(best)
         chosen.append(best.id)
     return chosen

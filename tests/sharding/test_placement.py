@@ -233,3 +233,18 @@ def test_a_replica_on_its_way_to_a_full_node_goes_to_another_if_there_is_one() -
     nodes = (node(1, "leaving"), node(2), node(3), node(4)._replace(free_bytes=0))
     assert plan(view_of(*nodes, groups=moving)) == []
     assert plan(view_of(*nodes, node(5), groups=moving)) == [Move(GroupId(1), group(1, 2, 3, 5).replicas)]
+
+
+@pytest.mark.parametrize("free_bytes", [0, GIB])
+def test_a_replica_on_its_way_to_a_full_node_goes_to_no_other_that_lacks_room(free_bytes: int) -> None:
+    """The other one always has fewer replicas, so the group would be placed anew in every round."""
+    moving = group(1, 2, 3, 4)._replace(settled=group(1, 1, 2, 3).settled, load=Load(bytes=GIB))
+    tight = (node(4)._replace(free_bytes=0), node(5)._replace(free_bytes=free_bytes))
+    assert plan(view_of(node(1, "draining"), node(2), node(3), *tight, groups=(moving,))) == []
+
+
+def test_a_replica_that_has_to_move_prefers_little_room_to_a_full_disk() -> None:
+    large = group(1, 1, 2, 3)._replace(load=Load(bytes=GIB))
+    tight = (node(4)._replace(free_bytes=0), node(5)._replace(free_bytes=2 * GIB))
+    view = view_of(node(1, "draining"), node(2), node(3), *tight, groups=(large,))
+    assert plan(view) == [Move(GroupId(1), group(1, 2, 3, 5).replicas)]
