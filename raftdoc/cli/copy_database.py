@@ -246,12 +246,13 @@ async def _first_copy(
             count = max(1, len(end.positions) - 1) if parts is None else parts
             highest = max(end.positions.values())
             await new.create(highest >> REVISION_ORDINAL_BITS, state._asdict(), end.collections, count)
-        elif left.last:
-            # What was stored behind it may have been deleted since: the feed only tells what is there now.
-            await new.cut_back(*left.last)
         copy = Copy(client, left or state, new, progress, is_in_order=is_in_order)
         try:
+            # Safety: this ends an earlier attempt that still runs, so it comes before any document is deleted.
             async with new:
+                if left is not None and left.last:
+                    # What was stored behind it may have been deleted since: the feed only tells what is there now.
+                    await new.cut_back(*left.last)
                 await copy.make_equal()
             return copy
         except CannotFollow as error:

@@ -276,6 +276,26 @@ def test_a_copy_that_was_broken_off_goes_on(cluster: LocalCluster, client: Clien
     assert sum(new.count for new in counts) < COUNT * 1.2
 
 
+def test_a_copy_ends_the_earlier_attempt_before_it_deletes_documents(cluster: LocalCluster, client: Client) -> None:
+    """That attempt may have compared its documents since its note was read, and would give its name to the rest."""
+    _made(client, "contested")
+
+    async def work(client: AsyncClient) -> None:
+        first = Filled(client, "contested-copy", 450)
+
+        class Second(NewDatabase):
+            async def cut_back(self, collection: str, id: Any) -> None:
+                with pytest.raises(ArchiveFault, match="somebody else restores or copies"):
+                    await first.publish()
+                raise BrokenOff
+
+        for new in (first, Second(client, "contested-copy")):
+            with pytest.raises(BrokenOff):
+                await copy_database.fill(client, "contested", new, Progress("records"))
+
+    _run(cluster, work)
+
+
 def test_a_copy_with_parts_cannot_follow_a_rename_and_begins_anew(
     cluster: LocalCluster, client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
