@@ -32,7 +32,7 @@ from raftdoc.cli.files.written_numbers import (
 DATED_NAME: Final = re.compile(
     r"date|datum|fecha|(?:^|[_ ])(?:day|time|on|at|am)$|created|updated|modified", re.IGNORECASE
 )
-PADDED_FRACTION: Final = re.compile(r"\s*-?\d+\.\d+0\s*")
+PADDED_FRACTION: Final = re.compile(r"\s*-?\d+([.,])\d+0\s*")
 """As numbers, the ids 1.10 and 1.1 would be the same."""
 WORDS_OF_TEXT: Final = 1000
 """A column that begins with this many words and no number is text."""
@@ -52,12 +52,23 @@ class Place(NamedTuple):
 class Column:
     """What was seen of a column."""
 
-    __slots__ = ("has_other_words", "inner", "is_dated", "is_id", "is_text", "name", "range", "seen", "units", "words")
+    __slots__ = (
+        "has_other_words",
+        "id_marks",
+        "inner",
+        "is_dated",
+        "is_text",
+        "name",
+        "range",
+        "seen",
+        "units",
+        "words",
+    )
 
-    def __init__(self, name: str, *, is_id: bool) -> None:
+    def __init__(self, name: str, *, id_marks: str) -> None:
         self.name = name
-        self.is_id = is_id
-        """It has the ids, and the caller has not named their type."""
+        self.id_marks = id_marks
+        """If it has the ids, and the caller has not named their type: the decimal marks that they may have."""
         self.seen: dict[str, Place] = {}
         """By the shape: the first cell that has it."""
         self.inner: dict[str, Place] = {}
@@ -75,7 +86,8 @@ class Column:
     def add(self, cell: object, line: int) -> None:
         """Take note of a cell that is not empty."""
         shape = shape_of(cell) if isinstance(cell, str) else VALUE
-        if self.is_id and isinstance(cell, str) and PADDED_FRACTION.fullmatch(cell):
+        padded = PADDED_FRACTION.fullmatch(cell) if self.id_marks and isinstance(cell, str) else None
+        if padded and padded[1] in self.id_marks:
             shape = CODE
         if shape not in self.seen:
             self.seen[shape] = Place(line, cell_text(cell).strip())

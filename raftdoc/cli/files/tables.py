@@ -71,7 +71,7 @@ class TableSurvey:
 
     def __init__(self, options: TableOptions, notes: Notes, id_name: str = ID) -> None:
         self._options = options
-        self._untyped_id = None if id_name in options.types else id_name
+        self._id_marks = {} if id_name in options.types else {id_name: options.decimal or ".,"}
         self._notes = notes
         self._columns: dict[str, Column] = {}
         self._readers: dict[str, Reader | None] = {}
@@ -88,7 +88,9 @@ class TableSurvey:
         check_paths(names, header.where)
         if unknown := self._options.types.keys() - set(names):
             raise BadFile(f"{header.where} has no column {', '.join(sorted(unknown))}; it has {', '.join(names)}")
-        columns = [self._columns.setdefault(name, Column(name, is_id=name == self._untyped_id)) for name in names]
+        columns = [
+            self._columns.setdefault(name, Column(name, id_marks=self._id_marks.get(name, ""))) for name in names
+        ]
         id_at = names.index(ID) if ID in names else None
         last, is_after_gap = header.line, False
         strays: list[_Stray] = []
