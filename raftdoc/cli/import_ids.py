@@ -116,5 +116,7 @@ def _remedy(record: Record, other: DocumentId) -> str:
     """Return the advice of the option that reads the cell of an id as the other id, if there is one."""
     if record.id_cell == other:
         return ", or use --type _id:text"
+    if record.id_cell == record.id and type(other) in (int, float):
+        return ", or use --infer. If the ids stay texts with it, use --type _id:number"
     is_plain = isinstance(other, dict) and record.id_cell in other.values()
     return ", or use --infer" if record.id_cell == record.id and not is_plain else ""

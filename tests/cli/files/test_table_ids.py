@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from raftdoc.cli.files.json_documents import record_of
+from raftdoc.cli.import_ids import _remedy
 from tests.cli.files.reading_files import read, written
 
 
@@ -24,3 +26,8 @@ def test_a_last_zero_keeps_ids_as_text_only_behind_a_decimal_mark(
 ) -> None:
     path = written(tmp_path, "a.csv", "_id;name\n" + "".join(f"{cell};ink\n" for cell in cells))
     assert [each["_id"] for each in read(path, infer=True, decimal=decimal)] == ids
+
+
+def test_the_advice_for_an_id_that_is_stored_as_a_number_also_helps_if_infer_keeps_it_as_text() -> None:
+    record = record_of(b'{"_id":"1.50"}', 2)._replace(id_cell="1.50")
+    assert "--type _id:number" in _remedy(record, 1.5)
