@@ -112,7 +112,7 @@ def _may_stay(view: View, group: GroupView, node: NodeId) -> bool:
     known = view.nodes.get(node)
     if known is None or known.state != "member":
         return False
-    return (known.is_alive and not known.is_full) or node in group.settled
+    return (known.is_alive and (known.had_room or not known.is_full)) or node in group.settled
 
 
 def _fill(

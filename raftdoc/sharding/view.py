@@ -38,6 +38,8 @@ class NodeView(NamedTuple):
     """Of its disk. None: not known."""
     can_lead: bool = True
     """Its clock is right, and its disk takes writes. Else it hands over every leadership that it gets."""
+    had_room: bool = False
+    """Its disk has taken entries recently. If it does not now, that may be a short stall."""
 
     @property
     def is_full(self) -> bool:

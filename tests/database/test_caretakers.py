@@ -25,7 +25,7 @@ from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.raft import SnapshotVerdict
-from raftdoc.sharding import View
+from raftdoc.sharding import NodeView, View
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from tests.node.replicas import replica_of as replica_around
@@ -175,6 +175,20 @@ async def test_the_others_hand_no_leadership_to_a_node_whose_disk_is_full() -> N
         await world.until("there is room again", lambda: not n2.health.is_disk_full)
         n2.tell_loads([n1.node])
         await world.until("it may lead again", lambda: n1.can_lead(n2.node))
+
+
+async def test_the_conductor_gives_a_full_disk_some_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    seen: list[NodeView] = []
+    monkeypatch.setattr(conductor, "plan", lambda view: seen.extend(n for n in view.members() if n.is_full) or [])
+    async with World() as world:
+        full = max(id for id in world.ids if not world.node(id).replicas[CATALOG_GROUP].is_leader)
+        files = world.members[full].files
+        had, files.capacity_bytes = files.capacity_bytes, 0
+        await world.until("it is known to be full", lambda: seen)
+        assert seen[0].had_room
+        monkeypatch.setattr(conductor, "ROOM_GRACE_NS", 1)
+        await world.until("its time is over", lambda: not seen[-1].had_room)
+        files.capacity_bytes = had
 
 
 async def test_a_database_that_goes_while_others_are_swept_keeps_nobody_from_looking_after_the_rest() -> None:

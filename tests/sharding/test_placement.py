@@ -248,3 +248,9 @@ def test_a_replica_that_has_to_move_prefers_little_room_to_a_full_disk() -> None
     tight = (node(4)._replace(free_bytes=0), node(5)._replace(free_bytes=2 * GIB))
     view = view_of(node(1, "draining"), node(2), node(3), *tight, groups=(large,))
     assert plan(view) == [Move(GroupId(1), group(1, 2, 3, 5).replicas)]
+
+
+def test_a_short_stall_of_a_disk_does_not_send_a_replica_elsewhere() -> None:
+    moving = (group(1, 2, 3, 4)._replace(settled=group(1, 1, 2, 3).settled),)
+    stalled = node(4)._replace(free_bytes=0, had_room=True)
+    assert plan(view_of(node(1, "leaving"), node(2), node(3), stalled, node(5), groups=moving)) == []

@@ -55,6 +55,8 @@ MOVES_MAX: Final = 4
 """Maximum number of groups that move at the same time."""
 ALIVE_GRACE_NS: Final = 3 * NS_PER_S
 """How long a node still counts as alive after its link broke, or it fell silent."""
+ROOM_GRACE_NS: Final = 60 * NS_PER_S
+"""How long a move waits for a disk that is full or hangs. The copy itself can stall a disk, and would begin anew."""
 UNSEEN_RETRY_NS: Final = 5 * NS_PER_S
 """How long to wait before a group whose leader did not answer is asked again whether it can be moved."""
 RETRY_AFTER_NS: Final = 30 * NS_PER_S
@@ -83,6 +85,8 @@ class Conductor:
         self._calls = calls
         self._chores = chores
         self._seen_ns: dict[NodeId, int] = {}
+        self._room_ns: dict[NodeId, int] = {}
+        """When the disk of each node was last seen to take entries."""
         self._given_up_ns: dict[GroupId, int] = {}
         """Until when a group is not placed again."""
         self._failures: Counter[GroupId] = Counter()
@@ -103,6 +107,7 @@ class Conductor:
                     await self._round()
             else:
                 self._seen_ns.clear()
+                self._room_ns.clear()
             await asyncio.sleep(BUSY_INTERVAL_S if self._is_busy else IDLE_INTERVAL_S)
 
     async def _round(self) -> None:
@@ -111,6 +116,7 @@ class Conductor:
         states = dict(zip([record.group for record in moving], await self._look(moving), strict=True))
         known = {group: state.voters for group, state in states.items() if state is not None}
         view = self._views.view(settled=known, is_alive=self._is_alive, left=self._left(), chosen=self._chosen())
+        view = view._replace(nodes={id: self._note_room(node) for id, node in view.nodes.items()})
         await self._conduct_catalog(view)
         if self._pass.take_up(self._directory.catalog.rebalancing):
             # An operator asks for it now: nothing is put off any longer.
@@ -327,6 +333,13 @@ class Conductor:
 
     def _is_alive(self, node: NodeId) -> bool:
         return self._node.clock.now_ns() - self._seen_ns.get(node, 0) < ALIVE_GRACE_NS
+
+    def _note_room(self, node: NodeView) -> NodeView:
+        """Return a node with `had_room`. A node that this conductor has not checked yet has had room."""
+        now_ns = self._node.clock.now_ns()
+        if not node.is_full or node.id not in self._room_ns:
+            self._room_ns[node.id] = now_ns
+        return node._replace(had_room=now_ns - self._room_ns[node.id] < ROOM_GRACE_NS)
 
     def _living(self, view: View) -> list[NodeId]:
         """Return the nodes that can help to commit a change."""
