@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from contextlib import AsyncExitStack
@@ -197,8 +198,8 @@ async def test_a_database_that_goes_while_others_are_swept_keeps_nobody_from_loo
             await world.create(name)
             await put_many(world, name, count)
         machine, proposals = machine_of(world, "a"), replica_of(world, "a").proposals
-        for name in ("b", "a"):
-            await world.database("n1").drop_collection(world.request(), name, C)
+        # Together, because a round of the steward between the two would sweep only one of them.
+        await asyncio.gather(*(world.database("n1").drop_collection(world.request(), name, C) for name in ("a", "b")))
         known_count = proposals.added_count
         await world.until("it has begun", lambda: proposals.added_count > known_count)
         assert machine_of(world, "b").has_to_forget(0)
