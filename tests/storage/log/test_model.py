@@ -11,6 +11,7 @@ import pytest
 
 from raftdoc.ids import GroupId, Incarnation, Index, NodeId, Term
 from raftdoc.raft import Configuration
+from raftdoc.storage.log.frames import HEADER_BYTES
 from raftdoc.storage.log.log import LogRecord, PendingWrite, log_record
 from raftdoc.storage.log.memory_files import MemoryFiles
 
@@ -145,6 +146,18 @@ class SharedLogWorld:
 @pytest.mark.parametrize("seed", [*range(30), 1039, 1042, 1073, 1239])
 def test_the_log_holds_what_the_model_holds_through_crashes_and_releases(seed: int) -> None:
     world = SharedLogWorld(seed)
+    for _ in range(STEPS):
+        world.step()
+
+
+@pytest.mark.parametrize("read_bytes", [HEADER_BYTES, HEADER_BYTES + 1, 97, 211, 1009])
+@pytest.mark.parametrize("seed", range(4))
+def test_the_size_of_a_read_makes_no_difference(monkeypatch: pytest.MonkeyPatch, seed: int, read_bytes: int) -> None:
+    """With the real sizes, one read has a whole segment of these tests."""
+    monkeypatch.setattr("raftdoc.storage.log.recovery.CHUNK_BYTES", read_bytes)
+    monkeypatch.setattr("raftdoc.storage.log.reading.READ_AHEAD_BYTES", read_bytes)
+    monkeypatch.setattr("raftdoc.storage.log.reading.OPEN_SEGMENTS_MAX", 1)
+    world = SharedLogWorld(seed + read_bytes)
     for _ in range(STEPS):
         world.step()
 
