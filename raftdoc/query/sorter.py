@@ -1,8 +1,8 @@
 """Keeps the first rows of an order, with limited memory and without a long sort.
 
 Rows come as (key, row). Runs of some hundred rows are sorted when they are full. When there are twice as many rows as
-wanted, the runs are merged and the excess is dropped. Every step is a pause in which the executor may give the loop
-back.
+wanted, or sooner if memory gets short, the runs are merged and the excess is dropped. Every step is a pause in which
+the executor may give the loop back.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import SORT_BYTES_MAX
 
 RUN_ROWS: Final = 256
+EXCESS_SHARE: Final = 8
+"""If memory gets short, the excess is one part in this many of the wanted rows. A merge for each row takes too long."""
 
 _KEY = itemgetter(0)
 
@@ -61,7 +63,11 @@ class Sorter:
 
     def settle(self) -> Iterator[None]:
         """Drop rows that cannot be in the answer, in steps."""
-        if self._row_count is None or self._held < 2 * self._row_count + RUN_ROWS:
+        if self._row_count is None:
+            return
+        is_short = self._bytes > SORT_BYTES_MAX // 2
+        excess = self._row_count // EXCESS_SHARE + 1 if is_short else self._row_count + RUN_ROWS
+        if self._held < self._row_count + excess:
             return
         kept: list[tuple[bytes, Any]] = []
         share = self._row_count / self._held

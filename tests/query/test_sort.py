@@ -95,6 +95,15 @@ def test_sorter_gives_the_first_rows_in_order_and_keeps_no_more_than_it_must(wan
     assert [row for _, row in sorter.rows()] == sorted(numbers)[:wanted]
 
 
+@pytest.mark.parametrize(("wanted", "size"), [(1, 300_000), (2, 16_000_000), (101, 150_000), (10_001, 5000)])
+def test_sorter_does_not_run_out_of_bytes_for_rows_that_nobody_wants(wanted: int, size: int) -> None:
+    sorter = Sorter(wanted)
+    for number in reversed(range(3 * wanted + RUN_ROWS)):
+        sorter.add(encode_key(number), number, size)
+        list(sorter.settle())
+    assert [row for _, row in sorter.rows()] == list(range(wanted))
+
+
 def test_sorter_refuses_to_hold_more_than_its_bytes() -> None:
     sorter = Sorter(None)
     sorter.add(b"a", None, SORT_BYTES_MAX // 2)
