@@ -528,6 +528,26 @@ async def test_a_step_of_an_out_that_is_too_large_is_divided(world: World, monke
     assert await report(world) == [{"_id": "a", "n": 1}, *made[1:]]
 
 
+@pytest.mark.parametrize("is_done", [False, True])
+@pytest.mark.parametrize("at", range(1, 4))
+@pytest.mark.parametrize(
+    "limit",
+    [("database.writes.bulk.ATOMIC_BATCH_BYTES_MAX", 20), ("statemachine.atomic_limit.ATOMIC_KEYS_MAX", 1)],
+    ids=["before the log", "at apply"],
+)
+async def test_a_step_of_a_merge_that_is_too_large_is_divided_and_done_once(
+    world: World, monkeypatch: pytest.MonkeyPatch, limit: tuple[str, int], at: int, is_done: bool
+) -> None:
+    stage, made = {"$merge": {"into": "report", "whenMatched": ADD}}, [{"_id": id, "n": 1} for id in "abc"]
+    await write(world, {"$out": "report"}, made)
+    with monkeypatch.context() as patch:
+        patch.setattr(f"raftdoc.{limit[0]}", limit[1])
+        with pytest.raises(DeadlineExceeded):
+            await write(world, stage, made, key="k", store=Shaky(world.database("n1"), at, lose, is_done=is_done))
+    await write(world, stage, made, key="k")
+    assert await report(world) == [{"_id": id, "n": 2} for id in "abc"]
+
+
 @pytest.mark.parametrize(("at", "second"), [(0, "bcde"), (2, "abcd"), (1, "")])
 async def test_two_attempts_at_an_out_with_other_results_leave_one_of_them(
     world: World, monkeypatch: pytest.MonkeyPatch, second: str, at: int
@@ -553,3 +573,11 @@ async def test_two_attempts_at_an_out_with_other_results_leave_one_of_them(
     may_go_on.set()
     await first
     assert (await find(database, world.request(), "shop", "runs", {"sort": {"_id": 1}}))[0] in results
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_a_small_out_replaces_more_bytes_than_one_step_may_delete(world: World, key: str | None) -> None:
+    for number in range(40):
+        await put(world, {"_id": number, "text": "x" * 1_000_000})
+    await write(world, {"$out": "report"}, MADE[1:2], key=key)
+    assert await find(world.database("n1"), world.request(), "shop", "report", {}) == (MADE[1:2], False)

@@ -120,6 +120,13 @@ class Outputs:
                 continue
             try:
                 await progress.commit(writes, ALL if step[-1] is made[-1] else step[-1].place)
+            except TooLarge:
+                # The documents that are there count too, and so do the entries of indexes.
+                if len(step) == 1:
+                    raise
+                # Safety: not every refusal uses up its key, and other attempts look no further than a free one.
+                await progress.find_again()
+                count = len(step) // 2
             except (PreconditionFailed, NotFound, DuplicateKey) as error:
                 if not _is_overtaken(error, merging.index):
                     raise
@@ -142,6 +149,7 @@ class Outputs:
             byte_count += len(each.text)
         clears = False
         """Whether the old documents go first, also those that are written again."""
+        is_too_large = byte_count > ATOMIC_BATCH_BYTES_MAX
         # Safety: another attempt may have another result. So this one begins again if the other has done a step.
         while await progress.begin():
             gone, again, old = list[BulkItem](), list[BulkItem](), await self._ids(progress, output)
@@ -155,13 +163,17 @@ class Outputs:
                 await progress.end()
                 continue
             steps = [*gone, *(again if clears else ()), *put]
-            if len(steps) > ATOMIC_STEPS_MAX or byte_count > ATOMIC_BATCH_BYTES_MAX:
+            if len(steps) > ATOMIC_STEPS_MAX or is_too_large:
                 if output.is_fed_back:
                     await progress.note(BEGUN)
                 await self._replace_slowly(progress, output, put, gone, again, bytes_max)
                 continue
             try:
                 await progress.commit([TransactionWrite(output.collection, item) for item in steps], ALL)
+            except TooLarge:
+                # Only apply knows the sizes of the old documents, and the entries of indexes.
+                await progress.find_again()
+                is_too_large = True
             except NotFound as error:
                 if not _is_overtaken(error):
                     raise
