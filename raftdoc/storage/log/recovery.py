@@ -120,7 +120,8 @@ class _SegmentScan:
     def last(self, recovered: Recovered, spans: list[tuple[GroupId, Span]], *, read_only: bool) -> None:
         """Complete recovered with the last segment, given the places of the entries in those before it."""
         try:
-            header = recovered.last_header = self._read_header()
+            # Safety: a torn footer may have made the file longer. The next one has to end where the file does.
+            header = recovered.last_header = self._read_header()._replace(file_bytes=self._file.size())
             footer = self._read_footer()
             if footer is not None:
                 recovered.is_sealed = True

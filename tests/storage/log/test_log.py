@@ -64,6 +64,26 @@ def test_a_frame_that_is_larger_than_one_read_comes_back(first_bytes: int, *, is
     assert open_log(files, life=2, segment_bytes=4 * CHUNK_BYTES).groups[FIRST].last_index == 2
 
 
+def test_a_segment_that_a_torn_footer_has_made_longer_is_sealed_at_its_new_end() -> None:
+    """Many copies make the first footer longer than its reserve. They are gone when the second one is written."""
+    files = MemoryFiles(auto_settle=False)
+    log = open_log(files)
+    commit(log, log_record(FIRST, entries=entries(1, 120, 1, b"")))
+    commit(log, *[log_record(FIRST, relocated=True, entries=entries(at, at, 1, b"")) for at in range(1, 121, 2)])
+    commit(log, log_record(FIRST, entries=entries(121, 121, 1, b"x" * 976)))
+    files.settle()
+    too_long = log_record(FIRST, entries=entries(122, 122, 1, b"x" * 1000))
+    log.write([log.append([too_long])])
+    footer = files.unsettled[0]
+    assert footer.offset + footer.size > SEGMENT_BYTES
+    files.crash_after(0, lambda _: False)
+    log = open_log(files, life=2)
+    commit(log, log_record(FIRST, compacted=(Index(120), Term(1))))
+    commit(log, too_long)
+    assert log.segment_count == 2
+    assert open_log(files, life=3).groups[FIRST].last_index == 122
+
+
 def test_groups_share_segments_and_are_told_apart() -> None:
     files = MemoryFiles()
     log = open_log(files)
