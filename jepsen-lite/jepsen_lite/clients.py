@@ -65,7 +65,8 @@ class Client:
         node = node or self.pick_node()
         shared = self.shared
         port = self.ports[node]
-        answer = await send(port, node, request, shared.timeout_s, shared.credentials, listen_s=listen_s)
+        timeout_s = request.timeout_s or shared.timeout_s
+        answer = await send(port, node, request, timeout_s, shared.credentials, listen_s=listen_s)
         if answer.status in {0, 503, 507}:
             self._avoided_until_s[node] = time.monotonic() + AVOIDED_S
         return answer

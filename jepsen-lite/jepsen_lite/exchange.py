@@ -31,6 +31,8 @@ class Request:
     body: Any = None
     """JSON. Bytes are sent as they are."""
     headers: Mapping[str, str] = field(default_factory=dict)
+    timeout_s: float | None = None
+    """How long a client waits, if this request needs more than the usual time."""
 
     @property
     def is_read(self) -> bool:

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from jepsen_lite.faults.registry import FAULTS, WIDE
 from jepsen_lite.judge import Judgement, summary
 from jepsen_lite.options import Options
-from jepsen_lite.workloads.registry import WORKLOADS
+from jepsen_lite.workloads.registry import WORKLOAD_SETTINGS, WORKLOADS
 
 NODES: Final = 3
 RESULTS: Final = "grid.jsonl"
@@ -52,6 +52,9 @@ PAIRS: Final = (
     ("tickets", "kill,chores"),
     ("tickets", "partition-leader,latency"),
     ("counter", "upgrade,kill"),
+    ("large-writes", "kill"),
+    ("large-writes", "torn-tail"),
+    ("large-writes", "snapshot-storm"),
 )
 """Combinations that are known to find errors. Every fault occurs at least twice, here or alone."""
 OVER_PARTS: Final = (
@@ -63,6 +66,7 @@ OVER_PARTS: Final = (
     ("bank", "moves,transfer"),
     ("change-feed", "moves,kill"),
     ("availability", "pause"),
+    ("large-writes", "moves,kill"),
 )
 """The same in a database with parts. Mostly its groups move. Where they stay, some node lacks a replica of each."""
 PARTS: Final = 4
@@ -87,7 +91,8 @@ class Cell(NamedTuple):
 
 def cells() -> list[Cell]:
     """Return all cells: first every fault alone, with the workloads in turn, then the pairs."""
-    workloads = list(WORKLOADS)
+    # A workload with settings of its own meets only the faults that were chosen for it.
+    workloads = [name for name in WORKLOADS if name not in WORKLOAD_SETTINGS]
     alone = [Cell(workloads[at % len(workloads)], (name,)) for at, name in enumerate(FAULTS)]
     pairs = [Cell(workload, tuple(names.split(","))) for workload, names in PAIRS]
     return alone + pairs + [Cell(workload, tuple(names.split(",")), PARTS) for workload, names in OVER_PARTS]

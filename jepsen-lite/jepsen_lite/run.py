@@ -27,7 +27,7 @@ from jepsen_lite.observer import Observer
 from jepsen_lite.options import Options, write_test
 from jepsen_lite.probes import Prober, probes_of
 from jepsen_lite.quorum import QuorumWatch
-from jepsen_lite.workloads.registry import WORKLOADS
+from jepsen_lite.workloads.registry import WORKLOAD_SETTINGS, WORKLOADS
 from jepsen_lite.workloads.workload import NotSettled, Workload, insist
 from raftdoc.simulation.history import Recorder, write_history
 
@@ -57,6 +57,7 @@ class _Run:
         settings = {
             **SETTINGS,
             **replicas,
+            **{name: value for one in options.workloads for name, value in WORKLOAD_SETTINGS.get(one, {}).items()},
             **{name: value for one in self._faults for name, value in one.settings.items()},
         }
         self._cluster = Cluster(directory, options.nodes, self._links, settings)

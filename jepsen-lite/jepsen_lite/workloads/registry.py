@@ -11,6 +11,7 @@ from jepsen_lite.workloads.duplicates import DuplicatesWorkload
 from jepsen_lite.workloads.elements import CounterWorkload, SetWorkload, UniqueIdsWorkload
 from jepsen_lite.workloads.expiry import ExpiryWorkload
 from jepsen_lite.workloads.index_scan import IndexScanWorkload
+from jepsen_lite.workloads.large_writes import LARGE_LOG, LargeWritesWorkload
 from jepsen_lite.workloads.ordering import CausalReverseWorkload, LongForkWorkload
 from jepsen_lite.workloads.queries import QueriesWorkload
 from jepsen_lite.workloads.queue import QueueWorkload
@@ -41,4 +42,7 @@ WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     "change-feed": ChangeFeedWorkload,
     "tickets": TicketsWorkload,
     "expiry": ExpiryWorkload,
+    "large-writes": LargeWritesWorkload,
 }
+WORKLOAD_SETTINGS: Final = {"large-writes": LARGE_LOG}
+"""What a workload needs of the nodes. The settings of a fault replace these."""

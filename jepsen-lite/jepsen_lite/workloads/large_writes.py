@@ -1,0 +1,160 @@
+"""Atomic writes of several MiB. They are larger than the pieces in which nodes read, send and apply their logs."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+import zlib
+from collections.abc import Mapping, Sequence
+from random import Random
+from typing import Any, ClassVar
+
+from jepsen_lite.clients import Client
+from jepsen_lite.exchange import DATABASE, NDJSON, Answer, Request
+from jepsen_lite.workloads.transactions import SNAPSHOT
+from jepsen_lite.workloads.workload import Evidence, command, count_parts, insist, keyed
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, KIB, MIB
+from raftdoc.simulation.checkers.list_append import check_list_append
+from raftdoc.simulation.checkers.verdict import Report, report
+from raftdoc.simulation.history import Operation
+
+COLLECTION = "large"
+SHELVES = ("a", "b", "c")
+SHELF_DOCUMENTS = 10
+FILLING_BYTES_MAX = ATOMIC_BATCH_BYTES_MAX - 4 * KIB
+"""Of all documents of one write. The rest is for their ids and operators."""
+LAST_WRITES = 3
+LAST_BYTES = 5 * MIB
+WRITE_SHARE = 0.4
+WRITES_AT_ONCE_MAX = 2
+WHOLE_READ_SHARE = 0.1
+REST_S_MAX = 2.0
+READ_TIMEOUT_S = 4.0
+WRITE_TIMEOUT_S = 20.0
+LARGE_LOG = {"log-segment-bytes": "32MiB", "log-bytes-max": "128MiB"}
+"""A segment has to hold several writes. The budget bounds the log while a node is away."""
+
+
+class LargeWritesWorkload:
+    """A write gives all documents of a shelf new fillings, and appends its number to a list in each of them.
+
+    So the data do not grow, and a write that is lost still shows after later ones. The history has only the numbers.
+    """
+
+    ok_min: ClassVar[Mapping[str, int]] = {"fill": 1, "look": 4}
+    is_resolved: ClassVar[bool] = True
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._writing_count = 0
+        self._rest_until_s = 0.0
+        self._one_moment: Mapping[str, str] = {}
+
+    async def prepare(self, client: Client) -> None:
+        await insist(client, Request("PUT", command(COLLECTION, "").rstrip("/"), {}))
+        if await count_parts(client) > 1:
+            self._one_moment = SNAPSHOT
+
+    async def step(self, client: Client) -> None:
+        random = client.random
+        shelf = random.choice(SHELVES)
+        began_s = time.monotonic()
+        has_room = self._writing_count < WRITES_AT_ONCE_MAX and began_s >= self._rest_until_s
+        if random.random() < WRITE_SHARE and has_room:
+            self._writing_count += 1
+            await self._fill(client, shelf)
+            self._writing_count -= 1
+            # On a busy machine, writes would otherwise pile up until no request is answered in time.
+            ended_s = time.monotonic()
+            self._rest_until_s = ended_s + min(ended_s - began_s, REST_S_MAX)
+        else:
+            ids = _ids(shelf) if random.random() < WHOLE_READ_SHARE else [random.choice(_ids(shelf))]
+            await client.perform(
+                "look", shelf, None, self._read(ids), read=lambda one: describe(ids, one.body["documents"])
+            )
+        await asyncio.sleep(random.uniform(0, REST_S_MAX))
+
+    async def finish(self, client: Client) -> Any:
+        """Read every shelf, and end the log with large writes in a row. Return whether all that succeeded.
+
+        During faults, the small writes of the probes lie between most large ones. After the run, the end of each log is
+        read as at a start.
+        """
+        answers = [await self._look_last(client, shelf) for shelf in SHELVES]
+        answers += [await insist(client, _write(client, "last", at, LAST_BYTES)) for at in range(LAST_WRITES)]
+        return all(one.outcome == "ok" for one in answers)
+
+    @staticmethod
+    def check(evidence: Evidence) -> list[Report]:
+        looks = [one for one in evidence.operations if one.f == "look" and one.type == "ok"]
+        fills = [one for one in evidence.operations if one.f == "fill"]
+        illegal = [f"half done: {one}" for one in looks if len(one.result["lists"]) > 1]
+        illegal += [f"altered: {one}" for one in looks if one.result["altered"]]
+        unknown = [] if evidence.final else ["the last reads and writes were not done"]
+        transactions = [_as_transaction(one) for one in sorted(looks + fills, key=lambda one: one.start)]
+        return [report("large writes", illegal, unknown), check_list_append(transactions)]
+
+    async def _fill(self, client: Client, shelf: str) -> None:
+        self._count += 1
+        # Two writes in nine have the largest size.
+        byte_count = min(client.random.randint(MIB, 10 * MIB), FILLING_BYTES_MAX)
+        await client.perform("fill", shelf, self._count, _write(client, shelf, self._count, byte_count))
+
+    def _read(self, ids: Sequence[str]) -> Request:
+        headers = self._one_moment if len(ids) > 1 else {}
+        return Request("POST", command(COLLECTION, "get-many"), {"ids": ids}, headers, READ_TIMEOUT_S)
+
+    async def _look_last(self, client: Client, shelf: str) -> Answer:
+        async def act() -> Answer:
+            answer = await insist(client, self._read(_ids(shelf)))
+            if answer.outcome != "ok":
+                return answer
+            return answer._replace(body=describe(_ids(shelf), answer.body["documents"]))
+
+        return await client.perform_all("look", shelf, None, act)
+
+
+def checksum(id: str, number: int, filling: str) -> int:
+    """Return what ties a filling to its document and to its write."""
+    return zlib.crc32(f"{id} {number} {filling}".encode())
+
+
+def describe(ids: Sequence[str], documents: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the different lists of these documents, and the ids of those that lack the filling of their last write."""
+    numbers = {one["_id"]: tuple(one["numbers"]) for one in documents}
+    return {
+        "lists": [list(one) for one in sorted({numbers.get(id, ()) for id in ids})],
+        "altered": [
+            one["_id"] for one in documents if one["sum"] != checksum(one["_id"], one["numbers"][-1], one["filling"])
+        ],
+    }
+
+
+def _ids(shelf: str) -> list[str]:
+    return [f"{shelf}{at}" for at in range(SHELF_DOCUMENTS)]
+
+
+def _write(client: Client, shelf: str, number: int, byte_count: int) -> Request:
+    """Return a transaction or an atomic bulk."""
+    writes = [_update(id, number, byte_count // SHELF_DOCUMENTS, client.random) for id in _ids(shelf)]
+    if client.random.random() < 0.5:
+        body = {"writes": [{"collection": COLLECTION, **one} for one in writes]}
+        return Request("POST", f"{DATABASE}/txn", body, keyed(client), WRITE_TIMEOUT_S)
+    lines = "\n".join(json.dumps(one) for one in writes).encode()
+    headers = keyed(client, **{"Content-Type": NDJSON})
+    return Request("POST", command(COLLECTION, "bulk?atomic=true"), lines, headers, WRITE_TIMEOUT_S)
+
+
+def _update(id: str, number: int, byte_count: int, random: Random) -> dict[str, Any]:
+    filling = random.randbytes(byte_count // 2).hex()
+    update = {"$set": {"filling": filling, "sum": checksum(id, number, filling)}, "$push": {"numbers": number}}
+    return {"update": {"_id": id, "update": update, "upsert": True}}
+
+
+def _as_transaction(one: Operation) -> Operation:
+    """Return an operation as `check_list_append` takes it: a shelf is one list."""
+    if one.f == "fill":
+        steps = [["append", one.key, one.value]]
+        return one._replace(f="txn", value=steps, result=steps)
+    return one._replace(f="txn", value=[["r", one.key, None]], result=[["r", one.key, one.result["lists"][0]]])
