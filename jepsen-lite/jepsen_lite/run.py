@@ -281,5 +281,7 @@ class _Run:
 
 
 def forget_data(directory: Path) -> None:
-    """Delete the data directories of a successful run."""
+    """Delete the data directories of a successful run, and the bytes that were kept for a loss of power."""
     shutil.rmtree(directory / "data", ignore_errors=True)
+    for path in directory.glob("disks/*.undo"):
+        path.unlink()
