@@ -140,7 +140,11 @@ class DirectoryFile:
         raise OSError(EIO, "what was written again is not there")
 
     def read(self, offset: int, size: int) -> bytes:
-        return os.pread(self._fd, size, offset)
+        data = os.pread(self._fd, size, offset)
+        # Safety: a read also ends early before a page that the disk cannot read. Only the next one reports the error.
+        while len(data) < size and (more := os.pread(self._fd, size - len(data), offset + len(data))):
+            data += more
+        return data
 
     def size(self) -> int:
         return os.fstat(self._fd).st_size

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from threading import Lock
 
-from raftdoc.errors import LogCorrupt
+from raftdoc.errors import DiskFailed, LogCorrupt
 from raftdoc.ids import GroupId, Index
 from raftdoc.raft.messages import Entry
 from raftdoc.storage.log.files import LogFile, LogFiles
@@ -32,14 +32,14 @@ class FrameReader:
 
         Raises:
             LogCorrupt: the frame is not the one that was written there.
+            DiskFailed: it cannot be read.
         """
-        file = self._file(segment)
-        data = file.read(offset, READ_AHEAD_BYTES)
+        data = self._read(segment, offset, READ_AHEAD_BYTES)
         header = parse_header(data)
         if header is not None and header.segment == segment and header.offset == offset:
             frame_bytes = HEADER_BYTES + header.body_bytes
             if frame_bytes > len(data):
-                data += file.read(offset + len(data), frame_bytes - len(data))
+                data += self._read(segment, offset + len(data), frame_bytes - len(data))
             if len(data) >= frame_bytes and is_intact(memoryview(data)[:frame_bytes]):
                 return decode_records(memoryview(data)[HEADER_BYTES:frame_bytes])
         raise LogCorrupt(self.path(segment), offset, "a frame that was written here is damaged")
@@ -57,6 +57,13 @@ class FrameReader:
     def close(self) -> None:
         for segment in list(self._open):
             self.forget(segment)
+
+    def _read(self, segment: int, offset: int, size: int) -> bytes:
+        file = self._file(segment)
+        try:
+            return file.read(offset, size)
+        except OSError as error:
+            raise DiskFailed(f"reading {self.path(segment)} from offset {offset} failed: {error}") from error
 
     def _file(self, segment: int) -> LogFile:
         with self._lock:
@@ -85,6 +92,7 @@ class GroupReader:
 
         Raises:
             LogCorrupt: a frame is damaged, or does not contain the entries that were appended.
+            DiskFailed: a frame cannot be read.
         """
         assert first <= last, (first, last)
         entries: list[Entry] = []

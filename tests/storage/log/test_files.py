@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from raftdoc.errors import DiskFailed
 from raftdoc.ids import GroupId, Incarnation, Index, Term
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.storage.log.files import DirectoryFiles, LogFiles
@@ -149,6 +150,38 @@ def test_a_killed_writer_leaves_every_acknowledged_entry_and_goes_on(tmp_path: P
         read = log.reader(GROUP).read(Index(1), last, 1 << 30)
         assert [entry.payload for entry in read] == [b"%d" % index * 100 for index in range(1, last + 1)]
     assert log.segment_count > 1
+
+
+def test_a_short_read_is_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "a").write_bytes(b"0123456789")
+    pread = os.pread
+    monkeypatch.setattr(os, "pread", lambda fd, size, offset: pread(fd, min(size, 3), offset))
+    file = DirectoryFiles(tmp_path).open("a")
+    assert (file.read(1, 7), file.read(1, 100)) == (b"1234567", b"123456789")
+    file.close()
+
+
+def test_p10_a_page_that_cannot_be_read_is_not_the_end_of_the_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Linux returns the bytes before such a page. Only a read that begins in it fails."""
+    log = SharedLog.open(tmp_path, segment_bytes=256 * 1024, reserve_bytes=0)
+    for index in range(1, 20):
+        log.write([pending := log.append([log_record(GROUP, entries=entries(index))])])
+        log.durable(pending)
+    pread, page = os.pread, range(9 * 4096, 10 * 4096)
+
+    def read_up_to_the_page(fd: int, size: int, offset: int) -> bytes:
+        if offset in page:
+            raise OSError(EIO, "the page cannot be read")
+        return pread(fd, min(size, page.start - offset) if offset < page.start else size, offset)
+
+    monkeypatch.setattr(os, "pread", read_up_to_the_page)
+    with pytest.raises(DiskFailed, match=r"0001\.log .*the page cannot be read"):
+        log.reader(GROUP).read(Index(1), Index(19), 1 << 20)
+    log.close()
+    with pytest.raises(DiskFailed, match="the page cannot be read"):
+        SharedLog.open(tmp_path, segment_bytes=256 * 1024, reserve_bytes=0)
 
 
 class WatchedFiles(DirectoryFiles):
