@@ -256,7 +256,9 @@ def bury(groups: dict[GroupId, GroupLog], record: LogRecord) -> GroupLog | None:
 
 
 def _parts(spans: Iterable[Span], start: Index, stop: Index) -> list[Span]:
-    """Return the parts of the spans with start <= index < stop."""
+    """Return the parts of the spans with start <= index < stop. None of them is empty: it would pin its segment."""
+    if start >= stop:
+        return []
     return [_part(span, start, stop) for span in spans if span.first < stop and span.stop > start]
 
 

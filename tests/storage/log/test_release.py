@@ -276,6 +276,31 @@ def test_recovery_tells_positions_apart_while_older_entries_are_missing() -> Non
     assert observe(open_log(files, life=2)) == observe(log)
 
 
+@pytest.mark.parametrize(
+    "records",
+    [
+        [log_record(IDLE, compacted=(Index(3), Term(2)), incarnation=Incarnation(2))],
+        [
+            log_record(IDLE, truncate_from=Index(3), entries=entries(3, 3, 2)),
+            log_record(IDLE, compacted=(Index(3), Term(2))),
+        ],
+    ],
+    ids=["snapshot", "new leader"],
+)
+def test_an_idle_group_whose_log_was_once_longer_pins_nothing_after_a_start(records: list[LogRecord]) -> None:
+    """The first footer names entries on both sides of the point where the empty log of the group is."""
+    files = MemoryFiles()
+    log = open_log(files)
+    commit(log, log_record(IDLE, entries=entries(1, 5)))
+    fill(log, 2)
+    commit(log, *records)
+    last = fill(log, 4)
+    log = open_log(files, life=2, log_bytes_max=2 * SEGMENT_BYTES)
+    compact(log, BUSY, last)
+    assert log.relocate(1000) is None
+    assert len(log.release()) == 3
+
+
 def test_what_a_replica_promised_outlives_its_log_its_segments_and_restarts() -> None:
     files = MemoryFiles()
     log = open_log(files)
