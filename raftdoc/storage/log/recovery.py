@@ -93,6 +93,7 @@ def _check_gaps(files: LogFiles, sequences: list[int]) -> None:
 
 class _Footer(NamedTuple):
     offset: int
+    frames_stop: int
     groups: dict[GroupId, GroupLog]
     spans: list[tuple[GroupId, Span]]
 
@@ -123,7 +124,7 @@ class _SegmentScan:
             # Safety: a torn footer may have made the file longer. The next one has to end where the file does.
             header = recovered.last_header = self._read_header()._replace(file_bytes=self._file.size())
             footer = self._read_footer()
-            if footer is not None:
+            if footer is not None and not self._is_outdated(footer):
                 recovered.is_sealed = True
                 recovered.groups = footer.groups
                 self._place(recovered.groups, spans + footer.spans)
@@ -156,7 +157,16 @@ class _SegmentScan:
         if trailer is None or trailer.footer_offset < trailer.frames_stop:
             return None
         decoded = decode_footer(self._file.read(trailer.footer_offset, trailer.footer_bytes), trailer)
-        return None if decoded is None else _Footer(trailer.footer_offset, *decoded)
+        return None if decoded is None else _Footer(trailer.footer_offset, trailer.frames_stop, *decoded)
+
+    def _is_outdated(self, footer: _Footer) -> bool:
+        """Return whether a later process has appended frames that the footer does not know.
+
+        Safety: that process found the footer torn. Its own footer, torn as well, may have supplied the missing sectors.
+        """
+        for header, _ in self._frames(footer.frames_stop):
+            return bool(header.flags & FrameFlags.OPENING)
+        return False
 
     def _write_again(self, start: int, stop: int) -> None:
         """Make everything durable that was read from the last segment, because the node relies on it from now on.

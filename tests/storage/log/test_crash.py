@@ -13,7 +13,7 @@ from raftdoc.ids import GroupId, Index, Term
 from raftdoc.storage.log.log import LogRecord, log_record
 from raftdoc.storage.log.memory_files import MemoryFiles, Operation
 
-from .model import LogModel, entries, observe, open_log, voted
+from .model import LogModel, commit, entries, observe, open_log, voted
 
 FIRST, SECOND = GroupId(1), GroupId(2)
 SURVIVAL: dict[str, Callable[[int], bool]] = {
@@ -129,6 +129,26 @@ def test_what_a_killed_process_did_not_wait_for_is_durable_once_a_start_has_foun
     files.settle()
     files.crash_after(0, SURVIVAL["nothing"])
     assert observe(open_log(files, life=4)) == found
+
+
+@pytest.mark.parametrize("lost", range(4))
+def test_two_torn_footers_that_add_up_to_the_first_do_not_hide_the_frames_between_them(lost: int) -> None:
+    files = MemoryFiles(auto_settle=False)
+    log = open_log(files, segment_bytes=16384)
+    commit(log, *[log_record(GroupId(group), hard_state=voted(1, "n1")) for group in range(1, 71)])
+    too_long = log_record(FIRST, entries=entries(1, 1, 1, b"x" * 16384))
+    files.settle()
+    log.write([log.append([too_long])])
+    files.crash_after(0, lambda sector: sector != lost)
+    log = open_log(files, life=2, segment_bytes=16384)
+    commit(log, log_record(FIRST, hard_state=voted(2, "n2")))
+    files.settle()
+    log.write([log.append([too_long])])
+    files.crash_after(0, lambda sector: sector == lost)
+    log = open_log(files, life=3, segment_bytes=16384)
+    assert log.groups[FIRST].hard_state == voted(2, "n2")
+    commit(log, too_long)
+    assert observe(open_log(files, life=4)) == observe(log)
 
 
 def test_a_start_writes_again_only_what_may_be_unwritten() -> None:
