@@ -29,8 +29,11 @@ log = logging.getLogger("raftdoc.node")
 
 T = TypeVar("T")
 
-RELOCATE_BYTES = MIB
-"""Of live entries of lagging groups that are written again at the head, per flush."""
+RELOCATE_BYTES = 3 * MIB
+"""Of live entries of lagging groups that are written again at the head, per flush.
+
+They fill at most a quarter of their segments, so this frees 12 MiB. That has to exceed what the log grows by: the 8 MiB
+between two flushes, and the copies."""
 
 OVER_BUDGET_SHARE = 4
 """While the log is over its budget, the state is flushed this many times more often, because a flush shortens the
