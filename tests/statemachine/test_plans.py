@@ -411,3 +411,11 @@ def test_planning_does_not_grow_with_indexes_that_begin_alike() -> None:
     first, *others = [plan for plan in plans if plan.index is not None]
     assert (len(first.ranges), len(others)) == (2000, 19)
     assert all(plan.ranges is first.ranges for plan in others)
+
+
+@pytest.mark.parametrize("limit", [7, 30, 100])
+def test_a_sort_needs_no_memory_for_its_large_documents(monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
+    for module in ("sorter", "reads.find"):
+        monkeypatch.setattr(f"raftdoc.query.{module}.SORT_BYTES_MAX", 100_000)
+    documents = [{"a": number * 7 % 11, "text": "x" * (20_000 if number % 2 else 10)} for number in range(60)]
+    check(collection(documents, [{"fields": {"a": 1}}]), {}, {"a": -1}, limit)

@@ -16,7 +16,7 @@ from raftdoc.document.path import MISSING, Path, values_at
 from raftdoc.document.value import JsonValue, sort_key
 from raftdoc.errors import IndexRequired, InvalidCursor, QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
-from raftdoc.limits import DISTINCT_BYTES_MAX, LIST_BYTES_MAX
+from raftdoc.limits import DISTINCT_BYTES_MAX, LIST_BYTES_MAX, SCAN_SLICE_BYTES, SORT_BYTES_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.execute import PAUSE_ROWS, Counters, Document, Row, Rows, count_entries, run_plan
@@ -184,7 +184,7 @@ def ordered_rows(
     """
     check_origin(query.after, reader.life)
     run = Run(plans, query, reader, context, counters, sort=query.sort, row_count=query.limit + query.skip)
-    return run, _sorted_rows(run.rows(None), query) if run.plan.sort == "memory" else run.rows(query.after)
+    return run, _sorted_rows(run.rows(None), query, reader) if run.plan.sort == "memory" else run.rows(query.after)
 
 
 class Run:
@@ -282,12 +282,15 @@ def projected(row: Row, query: FindQuery, context: Context) -> bytes:
     return encode_result(projection.apply(row.decoded(), query.filter, context))
 
 
-def _sorted_rows(rows: Rows, query: FindQuery) -> Rows:
+def _sorted_rows(rows: Rows, query: FindQuery, reader: DocumentReader) -> Rows:
     """Yield the rows in the requested order, beginning after the cursor's position."""
     assert query.sort is not None
     after = None if query.after is None else (query.after.first, query.after.id_key)
     # One more row than the page holds tells whether there is another page.
-    sorter = Sorter(query.limit + 1 + (query.skip if after is None else 0))
+    row_count = query.limit + 1 + (query.skip if after is None else 0)
+    sorter = Sorter(row_count)
+    # A document above its share of the memory is read again: a page of large ones ends long before its limit.
+    body_bytes_max = SORT_BYTES_MAX // 2 // row_count
     for row in rows:
         if row is None:
             yield from sorter.settle()
@@ -299,12 +302,26 @@ def _sorted_rows(rows: Rows, query: FindQuery) -> Rows:
             if row.body is None:
                 # It was made from the entry of an index, and is small.
                 sorter.add(key + id_key, row._replace(position=position), ROW_BYTES)
+            elif len(row.body) > body_bytes_max:
+                sorter.add(key + id_key, position, ROW_BYTES)
             else:
                 sorter.add(key + id_key, row._replace(position=position, document=None), len(row.body) + ROW_BYTES)
+    yield from _kept_rows(sorter, reader)
 
-    for count, (_, row) in enumerate(sorter.rows(), 1):
-        yield row
-        if count % PAUSE_ROWS == 0:
+
+def _kept_rows(sorter: Sorter, reader: DocumentReader) -> Rows:
+    """Yield the rows of a sorter. Read those again of which it has only the position."""
+    byte_count = 0
+    for count, (_, kept) in enumerate(sorter.rows(), 1):
+        if isinstance(kept, Position):
+            body = reader.get(kept.id_key)
+            assert body is not None, kept
+            byte_count += len(body)
+            yield Row(kept, body, None)
+        else:
+            yield kept
+        if count % PAUSE_ROWS == 0 or byte_count >= SCAN_SLICE_BYTES:
+            byte_count = 0
             yield None
 
 
