@@ -11,7 +11,7 @@ import heapq
 from collections.abc import Iterator
 from itertools import islice
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
@@ -21,6 +21,8 @@ RUN_ROWS: Final = 256
 EXCESS_SHARE: Final = 8
 """If memory gets short, the excess is one part in this many of the wanted rows. A merge for each row takes too long."""
 
+_Entry: TypeAlias = tuple[bytes, Any, int]
+"""A key, its row, and the bytes of both."""
 _KEY = itemgetter(0)
 
 
@@ -31,8 +33,8 @@ class Sorter:
         """Keep the first row_count rows. None: all."""
         self._row_count = row_count
         self._pointer = pointer
-        self._open: list[tuple[bytes, Any]] = []
-        self._runs: list[list[tuple[bytes, Any]]] = []
+        self._open: list[_Entry] = []
+        self._runs: list[list[_Entry]] = []
         self._held = 0
         self._worst: bytes | None = None
         """The key of the last kept row, when there are as many as wanted."""
@@ -48,9 +50,10 @@ class Sorter:
         Raises:
             QueryOverBudget: the rows to keep are larger than SORT_BYTES_MAX.
         """
-        self._open.append((key, row))
+        size += len(key)
+        self._open.append((key, row, size))
         self._held += 1
-        self._bytes += size + len(key)
+        self._bytes += size
         if self._bytes > SORT_BYTES_MAX:
             raise QueryOverBudget(
                 f"the sort needs more than {SORT_BYTES_MAX} bytes of memory: use an index for the order, or ask for "
@@ -69,22 +72,22 @@ class Sorter:
         excess = self._row_count // EXCESS_SHARE + 1 if is_short else self._row_count + RUN_ROWS
         if self._held < self._row_count + excess:
             return
-        kept: list[tuple[bytes, Any]] = []
-        share = self._row_count / self._held
-        for row in islice(self._merged(), self._row_count):
-            kept.append(row)
+        kept: list[_Entry] = []
+        byte_count = 0
+        for entry in islice(self._merged(), self._row_count):
+            kept.append(entry)
+            byte_count += entry[2]
             if len(kept) % RUN_ROWS == 0:
                 yield
         self._runs, self._open, self._held = [kept], [], len(kept)
         self._worst = kept[-1][0]
-        # Rows of one collection have similar sizes, so the kept ones are assumed to have their share of the bytes.
-        self._bytes = int(self._bytes * share)
+        self._bytes = byte_count
 
     def rows(self) -> Iterator[tuple[bytes, Any]]:
         """Yield the rows in order, no more than wanted."""
-        return islice(self._merged(), self._row_count)
+        return map(itemgetter(0, 1), islice(self._merged(), self._row_count))
 
-    def _merged(self) -> Iterator[tuple[bytes, Any]]:
+    def _merged(self) -> Iterator[_Entry]:
         self._close_run()
         return heapq.merge(*self._runs, key=_KEY)
 

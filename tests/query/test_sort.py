@@ -104,6 +104,25 @@ def test_sorter_does_not_run_out_of_bytes_for_rows_that_nobody_wants(wanted: int
     assert [row for _, row in sorter.rows()] == list(range(wanted))
 
 
+def test_sorter_counts_the_large_rows_that_stay_when_it_drops_small_ones() -> None:
+    sorter, size = Sorter(100), SORT_BYTES_MAX // 10
+    for large in range(9):
+        sorter.add(encode_key(large), None, size)
+        for small in range(2 * RUN_ROWS):
+            sorter.add(encode_key(100 + small), None, 1)
+            list(sorter.settle())
+    with pytest.raises(QueryOverBudget):
+        sorter.add(encode_key(9), None, size)
+
+
+def test_sorter_does_not_count_the_large_rows_that_it_has_dropped() -> None:
+    sorter = Sorter(8)
+    for number in reversed(range(100)):
+        sorter.add(encode_key(number), number, SORT_BYTES_MAX * 4 // 5 if number % 10 == 9 else 1)
+        list(sorter.settle())
+    assert [row for _, row in sorter.rows()] == list(range(8))
+
+
 def test_sorter_refuses_to_hold_more_than_its_bytes() -> None:
     sorter = Sorter(None)
     sorter.add(b"a", None, SORT_BYTES_MAX // 2)
