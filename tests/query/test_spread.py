@@ -316,6 +316,17 @@ def test_what_the_parts_send_has_a_limit(monkeypatch: pytest.MonkeyPatch, number
     assert (caught.value.pointer, caught.value.mongo_code) == ("/pipeline/1", 292)
 
 
+def test_a_join_has_the_limit_of_what_parts_send_not_that_of_an_answer(
+    monkeypatch: pytest.MonkeyPatch, numbers: Pair
+) -> None:
+    body: Body = {"pipeline": [{"$match": {"_id": 3}}, {"$unionWith": "c"}, {"$count": "n"}]}
+    monkeypatch.setattr("raftdoc.query.reads.answers.LIST_BYTES_MAX", 1000)
+    assert numbers.check("aggregate", body) == ['{"n":801}']
+    monkeypatch.setattr("raftdoc.query.spread.rows.PIPELINE_BYTES_MAX", 20_000)
+    with pytest.raises(QueryOverBudget, match="would send more"):
+        ask(numbers.many, "aggregate", body)
+
+
 def test_a_pipeline_with_a_limit_reads_little_more_than_it_needs(numbers: Pair) -> None:
     pipeline = [{"$skip": 20}, {"$limit": 80}, {"$set": {"c": 1}}]
     assert len(numbers.check("aggregate", {"pipeline": pipeline})) == 80

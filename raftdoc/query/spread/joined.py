@@ -18,7 +18,7 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.spread.rows import merged, rows_of
+from raftdoc.query.spread.rows import check_memory, merged, rows_of
 from raftdoc.query.spread.share import Needed, ShareAnswer
 from raftdoc.query.stages.facet import Facet
 from raftdoc.query.stages.joins import Lookup, UnionWith, local_values
@@ -39,7 +39,12 @@ class Joined:
         self._collections: dict[str, Sequence[ShareAnswer]] = {}
 
     def put(self, collection: str, answers: Sequence[ShareAnswer]) -> None:
-        """Take in what the parts sent of a collection."""
+        """Take in what the parts sent of a collection.
+
+        Raises:
+            QueryOverBudget: they sent too much.
+        """
+        check_memory(answers, "/pipeline")
         self._collections[collection] = answers
 
     def documents(self, collection: str) -> Iterator[Document | None]:

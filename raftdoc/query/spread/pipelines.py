@@ -112,8 +112,13 @@ def split_aggregate(query: AggregateQuery, parts: Parts) -> Spread[FindAnswer]:
 # The half of a part -------------------------------------------------------------------------------
 
 
-def aggregate_share(query: AggregateQuery, place: int, form: str, row_count: int | None) -> ShareWork:
-    """Return the work of one part: `row_count` rows, or all. The row of a document has it as JSON."""
+def aggregate_share(
+    query: AggregateQuery, place: int, form: str, row_count: int | None, *, is_joined: bool = False
+) -> ShareWork:
+    """Return the work of one part: `row_count` rows, or all. The row of a document has it as JSON.
+
+    `is_joined`: the documents go to a join, so the limit of an answer does not hold for them.
+    """
     pipeline = query.pipeline
     before, rest = Pipeline(pipeline.stages[:place]).after_filter, pipeline.stages[place:]
 
@@ -137,7 +142,7 @@ def aggregate_share(query: AggregateQuery, place: int, form: str, row_count: int
                 continue
             packer.add(row)
             count += 1
-            if not rest:
+            if not rest and not is_joined:
                 byte_count += len(row[1])
                 check_size(byte_count, "/pipeline")
             if count == row_count:

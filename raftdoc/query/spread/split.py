@@ -47,6 +47,9 @@ WAYS: Final[Mapping[str, Way]] = MappingProxyType(
         "count": Way(requests.parse_count, totals.split_count, totals.count_share),
         "distinct": Way(requests.parse_distinct, totals.split_distinct, totals.distinct_share),
         "aggregate": Way(requests.parse_aggregate, pipelines.split_aggregate, pipelines.aggregate_share),
+        "join": Way(
+            requests.parse_aggregate, pipelines.split_aggregate, partial(pipelines.aggregate_share, is_joined=True)
+        ),
         "get_many": Way(requests.parse_get_many, lists.split_get_many, lists.get_many_share),
         "violations": Way(requests.parse_violations, lists.split_violations, lists.violations_share),
     }
@@ -82,7 +85,9 @@ class Shared:
     def may_read_all(self) -> bool:
         """Whether a part may have to read all of its documents. If not, it reads a page."""
         kind = self.value.kind
-        return kind in ("aggregate", "distinct") or (kind == "count" and not self._selection.filter.is_everything)
+        return kind in ("aggregate", "join", "distinct") or (
+            kind == "count" and not self._selection.filter.is_everything
+        )
 
     def reads_much(self, reader: DocumentReader) -> bool:
         """Return whether a part may read so much for its share that nodes should not do the shares of others."""
@@ -115,7 +120,7 @@ def share(kind: str, query: Any, body: Body, moment: Moment) -> Shared:
 def share_of_join(filter: JsonValue, moment: Moment) -> Shared:
     """Return what the parts are asked for the documents of a collection that is joined."""
     body: Body = {"pipeline": [{"$match": filter}]}
-    return share("aggregate", requests.parse_aggregate(body).query, body, moment)
+    return Shared(SharedValue("join", body, moment, False), requests.parse_aggregate(body).query)
 
 
 def read_shared(value: Sequence[Any]) -> Shared:
