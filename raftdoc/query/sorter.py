@@ -21,6 +21,9 @@ RUN_ROWS: Final = 256
 EXCESS_SHARE: Final = 8
 """If memory gets short, the excess is one part in this many of the wanted rows. A merge for each row takes too long."""
 
+_HELP_OF_FIND: Final = "use an index for the order, or ask for fewer rows"
+_HELP_OF_PIPELINE: Final = "a pipeline uses no index for its order, so use $match or $project before this stage"
+
 _Entry: TypeAlias = tuple[bytes, Any, int]
 """A key, its row, and the bytes of both."""
 _KEY = itemgetter(0)
@@ -55,9 +58,9 @@ class Sorter:
         self._held += 1
         self._bytes += size
         if self._bytes > SORT_BYTES_MAX:
+            help = _HELP_OF_PIPELINE if self._pointer.startswith("/pipeline") else _HELP_OF_FIND
             raise QueryOverBudget(
-                f"the sort needs more than {SORT_BYTES_MAX} bytes of memory: use an index for the order, or ask for "
-                "fewer rows",
+                f"the sort needs more than {SORT_BYTES_MAX} bytes of memory: {help}",
                 pointer=self._pointer,
                 mongo_code=NO_DISK_USE_ALLOWED,
             )
