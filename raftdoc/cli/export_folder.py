@@ -47,7 +47,7 @@ class Selection:
         return Client(self.urls, self.options, self.call_options)
 
     def created_ms(self, client: Client) -> int | None:
-        """Return when the collection that has the name now was created; None: there is none."""
+        """Return the creation time of the collection with this name, or None if it does not exist."""
         infos = client[self.database].collections()
         return next((info.created_ms for info in infos if info.name == self.collection), None)
 
