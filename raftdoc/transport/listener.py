@@ -19,7 +19,7 @@ from raftdoc.transport.handshake import NONCE_BYTES, TLS_FAILED, TOO_MANY, Diall
 from raftdoc.transport.links import InboundLink
 from raftdoc.transport.metrics import TransportMetrics
 from raftdoc.transport.settings import TcpSettings
-from raftdoc.transport.transport import Lane, Peer, Receiver, Refusal
+from raftdoc.transport.transport import REQUESTS, Lane, Peer, Receiver, Refusal
 from raftdoc.wire.codec import Item
 
 log = logging.getLogger("raftdoc.transport")
@@ -63,6 +63,8 @@ class Listener:
         self._strangers: dict[InboundLink, None] = {}
         """The connections that have not proved their identity, the oldest first."""
         self._admitted: dict[tuple[NodeId, Lane], InboundLink] = {}
+        self._askers: set[NodeId] = set()
+        """The peers that have sent requests since their last broken link."""
         self._gate = RepeatGate()
 
     @property
@@ -112,6 +114,13 @@ class Listener:
             if link is not None:
                 link.abort(reason)
 
+    def fail_requests(self, node: NodeId) -> None:
+        """End the link by which a node has asked, so that it does not wait for answers until their deadlines."""
+        link = self._admitted.get((node, Lane.BULK))
+        if node in self._askers and link is not None:
+            link.abort("answers to the peer may be lost")
+        self._askers.discard(node)
+
     # Called by the links ----------------------------------------------------------------------------
 
     def accepted(self, link: InboundLink) -> None:
@@ -133,6 +142,8 @@ class Listener:
             replaced.let_end(REPLACED)
         elif replaced is not None:
             replaced.abort(REPLACED)
+            if link.lane is Lane.BULK:
+                self._askers.discard(peer.node)
         self._admitted[peer.node, link.lane] = link
         self._owner.arrived(peer.node)
         return None
@@ -142,7 +153,10 @@ class Listener:
         counters = self._metrics.lanes[link.lane]
         counters.received_frames.value += 1
         counters.received_bytes.value += byte_count
-        self._receiver(link.peer.node, items)
+        node = link.peer.node
+        if link.lane is Lane.BULK and node not in self._askers and any(type(item[1]) in REQUESTS for item in items):
+            self._askers.add(node)
+        self._receiver(node, items)
 
     def refused(self, link: InboundLink, refusal: Refusal, *, is_ours: bool) -> None:
         self._strangers.pop(link, None)

@@ -23,18 +23,13 @@ from raftdoc.transport.links import OutboundLink
 from raftdoc.transport.metrics import TransportMetrics
 from raftdoc.transport.settings import TcpSettings
 from raftdoc.transport.tasks import spawn
-from raftdoc.transport.transport import Lane, Peer, Refusal, parse_address
+from raftdoc.transport.transport import ANSWERS, SENT_ONCE, Lane, Peer, Refusal, parse_address
 from raftdoc.wire.codec import Item, encode_messages, spoken_at
 from raftdoc.wire.frames import FrameKind, encode_frame
-from raftdoc.wire.messages import AnswerPiece, AnswerTaken, CallCancelled, DatabaseCall, Forward, Forwarded
 
 log = logging.getLogger("raftdoc.transport")
 
 REPLACED: Final = "a new link has taken its place"
-ANSWERS: Final[frozenset[type]] = frozenset({Forwarded, AnswerPiece})
-"""They may reach a later life of the peer: their request ids match nothing there."""
-SENT_ONCE: Final[frozenset[type]] = ANSWERS | {Forward, DatabaseCall, AnswerTaken, CallCancelled}
-"""Nobody sends these messages again. A client waits for them until its deadline, unless the link breaks."""
 
 
 class FrameQueue:
@@ -85,6 +80,9 @@ class SenderOwner(Protocol):
 
     def went_down(self, sender: Sender, reason: str, *, was_up: bool, is_change: bool) -> None:
         """Note that a link broke or a dial failed. `is_change`: this loses messages that were sent before."""
+
+    def lost_answers(self, peer: NodeId) -> None:
+        """Note that answers to the peer may have been dropped, with no link whose end would tell it."""
 
 
 class Sender:
@@ -146,7 +144,7 @@ class Sender:
     def send(self, items: list[Item]) -> None:
         """Send items as one frame, or as several if one would exceed the limit of a frame."""
         if self._is_down:
-            # The peer may have its own link already, and ask. It would not learn that the answer is lost.
+            # The peer may have its own link already, and ask.
             items = _only(ANSWERS, items, self._metrics.dropped_no_link)
             if not items:
                 return
@@ -211,7 +209,7 @@ class Sender:
         if self._replaced is not None:
             ending.append(self._replaced.lost)
         self._addresses.close()
-        self.queue.clear()
+        self._drop_queue(self._metrics.dropped_no_link)
         self._is_down = True
         return ending
 
@@ -240,9 +238,16 @@ class Sender:
             self._tell_loss("too many requests and answers wait for the peer to read them")
 
     def _tell_loss(self, reason: str) -> None:
-        """End the link, so that both nodes fail what waits for the other one now, and not at its deadline."""
+        """End a link, so that both nodes fail what waits for the other one now, and not at its deadline."""
         if self.is_up:
             self.abort(reason)
+        else:
+            self._owner.lost_answers(self.peer)
+
+    def _drop_queue(self, dropped: Counter) -> None:
+        if self.queue:
+            dropped.value += self.queue.clear()
+            self._owner.lost_answers(self.peer)
 
     def _drain(self) -> None:
         """Write the queued frames for as long as the link accepts them."""
@@ -355,12 +360,12 @@ class Sender:
         assert link.peer is not None
         if link.peer.wire_version != self._version:
             self._version = link.peer.wire_version
-            self._metrics.dropped_too_new.value += self.queue.clear()
+            self._drop_queue(self._metrics.dropped_too_new)
 
     def _go_down(self, reason: str, refusal: Refusal | None, *, was_up: bool) -> None:
         is_change = not self._is_down
         self._is_down = True
-        self._metrics.dropped_no_link.value += self.queue.clear()
+        self._drop_queue(self._metrics.dropped_no_link)
         self._link = None
         self.refusal = refusal
         self._owner.went_down(self, reason, was_up=was_up, is_change=is_change)

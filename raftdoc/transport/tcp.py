@@ -197,6 +197,10 @@ class TcpTransport:
         if is_change:
             self._report(sender.peer)
 
+    def lost_answers(self, peer: NodeId) -> None:
+        if self._listener is not None and not self._is_closed:
+            self._listener.fail_requests(peer)
+
     async def _renew(self, seconds: float) -> None:
         left = list(self._senders.values())
         while left:
@@ -267,6 +271,8 @@ class TcpTransport:
         assert self._on_unreachable is not None
         for node in sorted(broken):
             if not self._is_closed:
+                # The peer may have seen this break seconds ago, and have asked by a new link since.
+                self.lost_answers(node)
                 self._on_unreachable(node)
 
     def _queued_bytes(self) -> int:

@@ -4,12 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from enum import IntEnum
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from raftdoc.errors import InvalidSettings
 from raftdoc.ids import BootId, NodeId, StoreId
 from raftdoc.wire.codec import Item
-from raftdoc.wire.messages import WIRE_VERSION_MAX
+from raftdoc.wire.messages import (
+    WIRE_VERSION_MAX,
+    AnswerPiece,
+    AnswerTaken,
+    CallCancelled,
+    DatabaseCall,
+    Forward,
+    Forwarded,
+)
+
+REQUESTS: Final[frozenset[type]] = frozenset({Forward, DatabaseCall})
+ANSWERS: Final[frozenset[type]] = frozenset({Forwarded, AnswerPiece})
+"""They may reach a later life of the peer: their request ids match nothing there."""
+SENT_ONCE: Final[frozenset[type]] = REQUESTS | ANSWERS | {AnswerTaken, CallCancelled}
+"""Nobody sends these messages again. A client waits for them until its deadline, unless the link breaks."""
 
 
 class Lane(IntEnum):
@@ -55,6 +69,7 @@ class Transport(Protocol):
 
     Nobody sends forwarded commands, calls and their answers again. So they have a reserve in a full queue, and where
     that does not help, the link is ended. An answer also waits for the next dial, which may reach a later life.
+    Over TCP, a node that loses an answer or reports a peer also ends the link by which that peer has asked.
     """
 
     def send(self, peer: NodeId, lane: Lane, items: list[Item]) -> None:

@@ -7,7 +7,7 @@ import logging
 import os
 import resource
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from random import Random
@@ -224,6 +224,55 @@ async def test_an_answer_waits_for_the_next_dial(narrow: TcpWorld) -> None:
     # A message that is too large ends the link.
     a.transport.send(N2, Lane.BULK, [forwarded(1, 200_000)])
     assert await _drained(narrow, a, b) == answers
+
+
+async def _ask(asker: Endpoint, asked: Endpoint, request: Item) -> None:
+    asker.transport.send(asked.node, Lane.BULK, [request])
+    await until(lambda: (asker.node, [request]) in asked.frames)
+    asker.reports.clear()
+
+
+@BOTH_WAYS
+@pytest.mark.parametrize(("ask", "answer"), [(forward, forwarded), (call, piece)])
+async def test_the_peer_that_asked_learns_of_an_answer_that_a_failed_dial_has_lost(
+    world: TcpWorld, ask: Callable[[int, int], Item], answer: Callable[[int, int], Item]
+) -> None:
+    """A cut has just healed: the way there is up, and the dial of the way back began too early."""
+    a, b = await world.start(N1), await world.start(N2)
+    await connect([a, b])
+    world.cut_one_way(N2, N1)
+    await until(lambda: world.value(N2, "raftdoc_peer_dial_failures_total") >= 4)
+    await until(lambda: not a.transport._listener.is_linked(N2))
+    await _ask(a, b, ask(1, 1))
+    b.transport.send(N1, Lane.BULK, [answer(1, 1)])
+    await until(lambda: N2 in a.reports)
+    world.heal()
+    await connect([a, b])
+
+
+@BOTH_WAYS
+@pytest.mark.parametrize("lane", Lane)
+async def test_the_peer_that_asked_learns_of_a_break_that_only_the_other_side_sees(
+    world: TcpWorld, lane: Lane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The other side gives up the reads of a peer that it reports, and has perhaps answered on a dead link."""
+    a, b = await world.start(N1), await world.start(N2)
+    await connect([a, b])
+    await _ask(a, b, call(1, 1))
+    monkeypatch.setattr(a.transport, "left", lambda _: None)
+    b.transport._senders[N1, lane].abort()
+    await until(lambda: N2 in a.reports)
+    await connect([a, b])
+
+
+async def test_a_peer_that_has_asked_nothing_keeps_its_links_when_the_way_back_breaks(world: TcpWorld) -> None:
+    a, b = await world.start(N1), await world.start(N2)
+    await connect([a, b])
+    await _ask(a, b, bulk(1, 1)[0])
+    links = dict(b.transport._listener._admitted)
+    world.cut_one_way(N2, N1)
+    await until(lambda: world.value(N2, "raftdoc_peer_dial_failures_total") >= 4)
+    assert b.transport._listener._admitted == links
 
 
 async def test_a_full_bulk_lane_does_not_stop_heartbeats() -> None:
