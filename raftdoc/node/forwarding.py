@@ -2,7 +2,8 @@
 
 One hop, batched: all commands of one turn for one group travel in one message. The answer is matched by a
 request id that starts at a random number at each boot, so an answer to an earlier life matches nothing.
-When the link breaks, what was sent is unknown at once; nobody waits for the deadline.
+When the link breaks, or the leader hangs and has a successor, what was sent is unknown at once; nobody waits for the
+deadline.
 """
 
 from __future__ import annotations
@@ -93,6 +94,12 @@ class Forwarding:
         error = OutcomeUnknown(f"the link to {peer} broke after the write was sent")
         for request_id in [key for key, sent in self._sent.items() if sent.peer == peer]:
             self._forget(request_id, error)
+
+    def silent(self, peer: NodeId, has_other_leader: Callable[[GroupId, NodeId], bool]) -> None:
+        """Fail the commands that wait for a peer that hangs, where another node leads now and can take them."""
+        for request_id, sent in list(self._sent.items()):
+            if sent.peer == peer and has_other_leader(sent.group, peer):
+                self._forget(request_id, OutcomeUnknown(f"{peer} stopped answering after the write was sent"))
 
     def sweep(self, now_ns: int) -> None:
         """Fail the commands whose deadline has passed."""

@@ -205,6 +205,13 @@ class Node:
             return peer in self.staleness.silent()
         return not self._transport.connected(peer)
 
+    def has_other_leader(self, group: GroupId, peer: NodeId) -> bool:
+        """Return whether a group is known to go on under another leader than this peer."""
+        replica = self.replicas.get(group)
+        if replica is not None and replica.core.leader is not None:
+            return replica.core.leader != peer
+        return bool(self.staleness.leader(group, but=(peer,)) or self.loads.leader(group, but=(peer,)))
+
     def persisted(self, tickets: list[Ticket]) -> None:
         """Note what the log writer has made durable."""
         self._durable.extend(tickets)
@@ -438,6 +445,7 @@ class Node:
             self.send(peer, CATALOG_GROUP, self._promise)
             self.send(peer, CATALOG_GROUP, ping)
         for peer in sorted(self.staleness.silent()):
+            self._forwarding.silent(peer, self.has_other_leader)
             for companion in self._companions:
                 companion.silent(peer)
 

@@ -9,8 +9,8 @@ import pytest
 from world import World
 
 from raftdoc.database.members import conductor, status
-from raftdoc.errors import NoLeader, QuorumAtRisk
-from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.errors import NoLeader, OutcomeUnknown, QuorumAtRisk
+from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.proposals import Proposal
 from raftdoc.statemachine import commands
@@ -55,6 +55,47 @@ async def test_a_read_that_waits_for_it_goes_to_another_node_and_no_write_is_sen
         waiter = asyncio.get_running_loop().create_future()
         with pytest.raises(NoLeader, match="does not answer"):
             node.forward(hung, created.group, Proposal(commands.serve(None), waiter, world.request().deadline_ns))
+
+
+@pytest.mark.parametrize("has_replica", [True, False])
+@pytest.mark.parametrize("has_key", [True, False])
+async def test_a_write_stops_waiting_for_it_when_another_node_leads(
+    monkeypatch: pytest.MonkeyPatch, *, has_replica: bool, has_key: bool
+) -> None:
+    async with World(4) as world:
+        created = (await world.database("n1").create_database(world.request(), DB, {}))[-1]
+        for id in world.ids:
+            await world.database(id).checksums(world.request(), DB)
+        leader = next(id for id in created.replicas if world.node(id).replicas[created.group].is_leader)
+        asked = next(id for id in world.ids if id != leader and (id in created.replicas) == has_replica)
+        world.processes[asked].leaders.learn(created.group, leader)
+        monkeypatch.setattr(world.node(leader), "_inbox", deque(maxlen=0))
+        deadline_ns = world.request(timeout_ms=600_000).deadline_ns
+        write = asyncio.ensure_future(
+            world.router(asked).write(created.group, commands.serve(None), deadline_ns, has_key=has_key)
+        )
+        await world.until("the write waits", lambda: world.node(asked)._forwarding._sent)
+        hang(monkeypatch, world, leader)
+        await world.until("the write ends", write.done)
+        assert write.exception() is None if has_key else isinstance(write.exception(), OutcomeUnknown)
+
+
+async def test_a_call_that_writes_waits_for_it_only_while_no_other_node_leads(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World(4) as world:
+        created = (await world.database("n1").create_database(world.request(), DB, {}))[-1]
+        outsider, hung = max(set(world.ids) - set(created.replicas)), created.replicas[0]
+        monkeypatch.setattr(world.node(hung), "_inbox", deque(maxlen=0))
+        caller = world.database(outsider)._road._caller
+        deadline_ns = world.request(timeout_ms=600_000).deadline_ns
+        unled, led = (
+            asyncio.ensure_future(caller.ask(hung, group, b"", deadline_ns, is_write=True))
+            for group in (GroupId(created.group + 1), created.group)
+        )
+        hang(monkeypatch, world, hung)
+        await world.until("the write ends", led.done)
+        assert isinstance(led.exception(), OutcomeUnknown)
+        assert not unled.done()
+        unled.cancel()
 
 
 async def test_the_conductor_plans_no_move_to_it(monkeypatch: pytest.MonkeyPatch) -> None:

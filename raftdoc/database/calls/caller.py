@@ -84,7 +84,7 @@ class Caller:
         Raises:
             Cancelled: `cancellation` has ended a read.
             NoLeader: the link broke with a read on it, or the peer hangs.
-            OutcomeUnknown: the link broke with a write on it.
+            OutcomeUnknown: the link broke with a write on it, or the peer hangs and another node leads.
             DeadlineExceeded: no answer came in time.
             OverBudget: too many calls, or too long answers, are under way.
         """
@@ -129,10 +129,17 @@ class Caller:
                     waiting.fail(NoLeader(f"the link to {peer} broke before the read was answered"))
 
     def silent(self, peer: NodeId) -> None:
-        """Fail the reads that wait for a peer that hangs, so that they go to another. A write may still be answered."""
+        """Fail the reads that wait for a peer that hangs, so that they go to another.
+
+        A write may still be answered, so it waits for as long as no other node could do it.
+        """
         for waiting in self._waiting.values():
-            if waiting.peer == peer and not waiting.is_write:
+            if waiting.peer != peer:
+                continue
+            if not waiting.is_write:
                 waiting.fail(NoLeader(f"{peer} does not answer"))
+            elif self._node.has_other_leader(waiting.group, peer):
+                waiting.fail(OutcomeUnknown(f"{peer} stopped answering after the write was sent"))
 
     def close(self) -> None:
         for waiting in self._waiting.values():
