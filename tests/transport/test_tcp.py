@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import os
 import resource
@@ -263,6 +264,56 @@ async def test_the_peer_that_asked_learns_of_a_break_that_only_the_other_side_se
     b.transport._senders[N1, lane].abort()
     await until(lambda: N2 in a.reports)
     await connect([a, b])
+
+
+class Asker:
+    """A node that answers every request, and waits for its own ones until they are answered or a link breaks."""
+
+    def __init__(self, end: Endpoint, peer: NodeId) -> None:
+        self.transport, self.peer = end.transport, peer
+        self.waiting: set[int] = set()
+        self.answered_since_break = 0
+        self._numbers = itertools.count()
+        end.transport.set_receiver(self._receive, self._give_up)
+        end.transport._listener._receiver = self._receive
+
+    def ask(self) -> None:
+        if self.transport.connected(self.peer):
+            self.waiting.add(number := next(self._numbers))
+            self.transport.send(self.peer, Lane.BULK, [forward(number, 1)])
+
+    def _receive(self, peer: NodeId, items: list[Item]) -> None:
+        for _, message in items:
+            if type(message) is Forward:
+                self.transport.send(peer, Lane.BULK, [forwarded(message.request_id, 1)])
+            else:
+                self.waiting.discard(message.request_id)
+                self.answered_since_break += 1
+
+    def _give_up(self, _: NodeId) -> None:
+        self.waiting.clear()
+        self.answered_since_break = 0
+
+
+@BOTH_WAYS
+async def test_two_nodes_that_ask_each_other_stop_ending_links_after_a_cut_and_wait_for_nothing(
+    world: TcpWorld,
+) -> None:
+    a, b = await world.start(N1), await world.start(N2)
+    await connect([a, b])
+    askers = [Asker(a, N2), Asker(b, N1)]
+
+    def ask_and_count() -> int:
+        for asker in askers:
+            asker.ask()
+        return min(asker.answered_since_break for asker in askers)
+
+    await until(ask_and_count)
+    world.cut_one_way(N2, N1)
+    await until(lambda: not ask_and_count() and world.value(N2, "raftdoc_peer_dial_failures_total") >= 6)
+    world.heal()
+    await until(lambda: ask_and_count() > 300)
+    await until(lambda: not any(asker.waiting for asker in askers))
 
 
 async def test_a_peer_that_has_asked_nothing_keeps_its_links_when_the_way_back_breaks(world: TcpWorld) -> None:
