@@ -153,9 +153,13 @@ class Deviation:
 
     def merge(self, partial: Value) -> None:
         count, mean, squares = partial
-        total = self._count + count
-        if not total:
+        if not count:
             return
+        if not self._count:
+            # The formula would round the mean, or overflow by its distance from 0.
+            self._count, self._mean, self._squares = count, mean, squares
+            return
+        total = self._count + count
         delta = mean - self._mean
         self._squares += squares + delta * delta * self._count * count / total
         self._mean += delta * count / total
