@@ -318,7 +318,7 @@ class Connection(asyncio.Protocol):
         is_last = self._is_last(call) or ends_with_connection
         if ends_with_connection and self._transport is not None:
             # Safety: only a reset tells a client of HTTP/1.0, such as nginx, that the answer is incomplete. That holds
-            # until the system has the last byte, so each piece is waited for.
+            # until the system has the last byte, so each piece is waited for. Below TLS, nginx overlooks the reset.
             end_with_reset(self._transport)
             self._transport.set_write_buffer_limits(high=1)
         if length is not None:
