@@ -210,3 +210,66 @@ def test_the_numbers_of_a_percentile_are_measured(monkeypatch: pytest.MonkeyPatc
     with pytest.raises(QueryOverBudget) as caught:
         grouped(items, fields, id=None)
     assert caught.value.mongo_code == 292
+
+
+def keeping_few(operand: str) -> list[dict[str, object]]:
+    ranked = {"sortBy": {"n": 1}, "output": operand}
+    return [
+        *({name: operand} for name in ("$first", "$last", "$min", "$max")),
+        *({name: ranked} for name in ("$top", "$bottom")),
+        *({name: {**ranked, "n": 3}} for name in ("$topN", "$bottomN")),
+    ]
+
+
+@pytest.fixture
+def little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.query.stages.stage.PIPELINE_BYTES_MAX", 100_000)
+
+
+@pytest.mark.usefixtures("little_memory")
+@pytest.mark.parametrize(
+    "field", [*keeping_few("$$ROOT"), *keeping_few("$v"), {"$top": {"sortBy": {"v": 1}, "output": 1}}], ids=str
+)
+def test_the_large_values_that_groups_keep_are_measured(field: dict[str, object]) -> None:
+    items = [{"g": n, "n": n, "v": "x" * 10_000} for n in range(11)]
+    assert len(grouped(items[:9], {"kept": field})) == 9
+    with pytest.raises(QueryOverBudget):
+        grouped(items, {"kept": field})
+    stage = stage_of({"kept": field})
+    with pytest.raises(QueryOverBudget):
+        _folded(stage, items[:6]).merge(_folded(stage, items[6:]).partials())
+
+
+@pytest.mark.usefixtures("little_memory")
+@pytest.mark.parametrize("direction", [1, -1])
+@pytest.mark.parametrize("field", keeping_few("$$ROOT"), ids=str)
+def test_the_values_that_groups_drop_do_not_count(field: dict[str, object], direction: int) -> None:
+    items = [{"g": n % 2, "n": n * direction, "v": "x" * 10_000} for n in range(300)]
+    assert len(grouped(items, {"kept": field})) == 2
+
+
+@pytest.mark.usefixtures("little_memory")
+@pytest.mark.parametrize("small", [1, "a"])
+@pytest.mark.parametrize("name", ["$last", "$min"])
+def test_a_small_value_frees_the_room_of_the_large_one_that_it_replaces(name: str, small: object) -> None:
+    items = [{"g": n, "v": v} for n in range(30) for v in ("x" * 10_000, small)]
+    assert grouped(items, {"v": {name: "$v"}}) == [{"_id": n, "v": small} for n in range(30)]
+
+
+@pytest.mark.usefixtures("little_memory")
+@pytest.mark.parametrize(("name", "direction"), [("$topN", -1), ("$bottomN", 1)])
+def test_the_values_that_a_long_ranking_drops_do_not_count(name: str, direction: int) -> None:
+    items = [item for n in range(30_000) for item in ({"n": n, "v": n // 7 * direction}, None)]
+    (group,) = filter(None, grouped(items, {"kept": {name: {"n": 2000, "sortBy": {"v": 1}, "output": "$n"}}}))
+    ordered = sorted(range(30_000), key=lambda n: n // 7 * direction)
+    assert group["kept"] == (ordered[:2000] if name == "$topN" else ordered[-2000:])
+
+
+@given(st.lists(st.integers(0, 4), min_size=1, max_size=80), st.integers(1, 20))
+def test_top_and_bottom_are_the_ends_of_a_stable_sort(ranks: list[int], count: int) -> None:
+    operand = {"n": count, "sortBy": {"v": 1}, "output": "$n"}
+    items = [{"n": n, "v": v} for n, v in enumerate(ranks)]
+    ordered = sorted(range(len(ranks)), key=ranks.__getitem__)
+    assert grouped(items, {"top": {"$topN": operand}, "bottom": {"$bottomN": operand}}) == [
+        {"_id": None, "top": ordered[:count], "bottom": ordered[-count:]}
+    ]

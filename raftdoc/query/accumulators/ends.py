@@ -2,58 +2,72 @@
 
 from __future__ import annotations
 
+from bisect import insort
 from collections.abc import Hashable, Iterator
 from operator import itemgetter
 from typing import Any
 
 from raftdoc.document.path import MISSING
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
-from raftdoc.query.accumulators.accumulator import Value
+from raftdoc.query.accumulators.accumulator import Room, Value
 from raftdoc.query.accumulators.in_steps import RUN_VALUES, sorted_in_steps
 from raftdoc.query.expressions.objects import merge_objects
 from raftdoc.query.expressions.scope import fault
+from raftdoc.query.values.extent import size_in_memory
 from raftdoc.query.values.order import identity_key, order_key
 from raftdoc.query.values.type_names import type_name
 
 _KEEP_FACTOR = 4
 """The list grows to this multiple of the wanted number before the excess values are dropped."""
+_EXCESS_SHARE = 8
+"""A long ranking grows by one part in this many before it is sorted."""
+_SIZED = frozenset({str, list, dict})
+"""Values of other types are small."""
 _KEY = itemgetter(0)
 
 
 class First:
-    __slots__ = ("_value",)
+    __slots__ = ("_room", "_value")
 
-    def __init__(self) -> None:
+    def __init__(self, room: Room) -> None:
+        self._room = room
         self._value: list[Value] = []
 
     def add(self, value: Value) -> None:
         if not self._value:
+            self._room.exchange(0, value)
             self._value.append(None if value is MISSING else value)
 
     def partial(self) -> Value:
         return self._value
 
     def merge(self, partial: Value) -> None:
-        self._value = self._value or partial
+        for value in partial:
+            self.add(value)
 
     def result(self) -> Value:
         return self._value[0] if self._value else None
 
 
 class Last:
-    __slots__ = ("_value",)
+    __slots__ = ("_room", "_size", "_value")
 
-    def __init__(self) -> None:
+    def __init__(self, room: Room) -> None:
+        self._room = room
+        self._size = 0
         self._value: list[Value] = []
 
     def add(self, value: Value) -> None:
+        if self._size or type(value) in _SIZED:
+            self._size = self._room.exchange(self._size, value)
         self._value = [None if value is MISSING else value]
 
     def partial(self) -> Value:
         return self._value
 
     def merge(self, partial: Value) -> None:
-        self._value = partial or self._value
+        for value in partial:
+            self.add(value)
 
     def result(self) -> Value:
         return self._value[0] if self._value else None
@@ -62,9 +76,12 @@ class Last:
 class Extreme:
     """The least or greatest value; null and missing values are ignored."""
 
-    __slots__ = ("_is_greatest", "_key", "_value")
+    __slots__ = ("_is_greatest", "_key", "_room", "_size", "_value")
 
-    def __init__(self, *, is_greatest: bool) -> None:
+    def __init__(self, room: Room | None = None, *, is_greatest: bool) -> None:
+        """An expression needs no `room`: it keeps nothing beyond its document."""
+        self._room = room
+        self._size = 0
         self._is_greatest = is_greatest
         self._value: Value = None
         self._key: tuple[Any, ...] | None = None
@@ -74,6 +91,8 @@ class Extreme:
             return
         key = order_key(value)
         if self._key is None or (key > self._key if self._is_greatest else key < self._key):
+            if (self._size or type(value) in _SIZED) and self._room is not None:
+                self._size = self._room.exchange(self._size, value)
             self._value, self._key = value, key
 
     def partial(self) -> Value:
@@ -285,44 +304,63 @@ class Ranked:
     A value is a pair of the sort key, as bytes, and the output.
     """
 
-    __slots__ = ("_count", "_full", "_is_bottom", "_is_single", "_ranked")
+    __slots__ = ("_count", "_edge", "_is_bottom", "_is_single", "_ranked", "_room")
 
-    def __init__(self, count: int, *, is_bottom: bool, is_single: bool) -> None:
+    def __init__(self, count: int, room: Room, *, is_bottom: bool, is_single: bool) -> None:
         self._count = count
-        self._full = _KEEP_FACTOR * count + 100
+        self._room = room
         self._is_bottom = is_bottom
         self._is_single = is_single
-        self._ranked: list[tuple[bytes, Value]] = []
+        self._ranked: list[tuple[bytes, Value, int]] = []
+        """Keys, outputs, and the bytes of both. They are always in order if at most RUN_VALUES are wanted."""
+        self._edge: bytes | None = None
+        """The key of the worst kept value, when one was dropped."""
 
     def add(self, value: Value) -> bool | None:
         key, output = value
-        self._ranked.append((key, None if output is MISSING else output))
-        if len(self._ranked) != self._full:
+        # Of equal keys, the top keeps the earlier ones, and the bottom the later ones.
+        if self._edge is not None and (key < self._edge if self._is_bottom else key >= self._edge):
             return None
-        if self._full > RUN_VALUES:
-            return True
-        self._ranked = self._kept()
+        ranked, size = self._ranked, len(key) + size_in_memory(output)
+        entry = key, None if output is MISSING else output, size
+        if self._count > RUN_VALUES:
+            self._room.hold_bytes(size)
+            ranked.append(entry)
+            return len(ranked) == self._count + self._count // _EXCESS_SHARE
+        insort(ranked, entry, key=_KEY)
+        if len(ranked) > self._count:
+            worst = 0 if self._is_bottom else -1
+            size -= ranked.pop(worst)[2]
+            self._edge = ranked[worst][0]
+        if size:
+            self._room.hold_bytes(size)
         return None
 
     def settle(self) -> Iterator[None]:
         """Prepare `result` in steps, if it takes long."""
-        if len(self._ranked) > RUN_VALUES:
-            self._ranked = self._ends((yield from sorted_in_steps(self._ranked, _KEY)))
+        if len(self._ranked) <= RUN_VALUES:
+            return
+        ranked = yield from sorted_in_steps(self._ranked, _KEY)
+        self._ranked = self._ends(ranked)
+        if dropped := ranked[: -self._count] if self._is_bottom else ranked[self._count :]:
+            self._room.hold_bytes(-sum([size for _, _, size in dropped]))
+            self._edge = self._ranked[0 if self._is_bottom else -1][0]
 
-    def _kept(self) -> list[tuple[bytes, Value]]:
+    def _kept(self) -> list[tuple[bytes, Value, int]]:
         return self._ends(sorted(self._ranked, key=_KEY))
 
-    def _ends(self, ranked: list[tuple[bytes, Value]]) -> list[tuple[bytes, Value]]:
+    def _ends(self, ranked: list[tuple[bytes, Value, int]]) -> list[tuple[bytes, Value, int]]:
         return ranked[-self._count :] if self._is_bottom else ranked[: self._count]
 
     def partial(self) -> Value:
-        return [[key.hex(), output] for key, output in self._kept()]
+        return [[key.hex(), output] for key, output, _ in self._kept()]
 
     def merge(self, partial: Value) -> None:
-        self._ranked += [(bytes.fromhex(key), output) for key, output in partial]
+        for key, output in partial:
+            self.add((bytes.fromhex(key), output))
 
     def result(self) -> Value:
-        outputs = [output for _, output in self._kept()]
+        outputs = [output for _, output, _ in self._kept()]
         if self._is_single:
             return outputs[0] if outputs else None
         return outputs

@@ -25,7 +25,7 @@ from raftdoc.query.spread.places import Passing
 from raftdoc.query.spread.rows import PAUSE_ROWS, Row
 from raftdoc.query.stages.accumulators import Field
 from raftdoc.query.stages.group import Bucket, Folder, Group, GroupStage
-from raftdoc.query.stages.stage import Items, frame_of
+from raftdoc.query.stages.stage import Items, Meter, frame_of
 
 Grouping: TypeAlias = GroupStage | Bucket
 GROUPING: Final = (GroupStage, Bucket)
@@ -93,10 +93,10 @@ def _placed(stage: Grouping, passing: Passing, context: Context) -> Grouping:
 
 
 def _placed_field(field: Field, passing: Passing, context: Context) -> Field:
-    state = field.make(None, context)
+    state = field.make(None, context, Meter(""))
     if isinstance(state, Extreme | First | Last):
         make = field.make
-        return field._replace(make=lambda id, context: _ByPlace(make(id, context), passing))
+        return field._replace(make=lambda id, context, room: _ByPlace(make(id, context, room), passing))
     if isinstance(state, Ranked):
         run = field.expression.run
 

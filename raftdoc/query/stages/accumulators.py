@@ -9,7 +9,7 @@ from raftdoc.document.path import is_object
 from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.limits import INTEGER_MAX
-from raftdoc.query.accumulators.accumulator import Accumulator, Value
+from raftdoc.query.accumulators.accumulator import Accumulator, Room, Value
 from raftdoc.query.accumulators.ends import (
     AddToSet,
     Concat,
@@ -35,7 +35,7 @@ from raftdoc.query.sort import parse_sort
 from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.type_names import type_name
 
-Make: TypeAlias = Callable[[Value, Context], Accumulator]
+Make: TypeAlias = Callable[[Value, Context, Room], Accumulator]
 """Makes the accumulator of a group, given the group's `_id`."""
 
 
@@ -51,15 +51,13 @@ class Field(NamedTuple):
     """Whether it only keeps a number of each value."""
     keeps_all: bool = False
     """Whether it keeps each value until the end."""
+    measures_itself: bool = False
+    """Whether it grows, but counts what it keeps: its inputs are not measured."""
 
 
 _SIMPLE: Final[Mapping[str, tuple[Callable[[str], Accumulator], bool]]] = {
     "$sum": (Total, False),
     "$avg": (Average, False),
-    "$min": (lambda _: Extreme(is_greatest=False), False),
-    "$max": (lambda _: Extreme(is_greatest=True), False),
-    "$first": (lambda _: First(), False),
-    "$last": (lambda _: Last(), False),
     "$push": (lambda _: Push(), True),
     "$addToSet": (lambda _: AddToSet(), True),
     "$concatArrays": (Concat, True),
@@ -69,6 +67,14 @@ _SIMPLE: Final[Mapping[str, tuple[Callable[[str], Accumulator], bool]]] = {
     "$stdDevSamp": (lambda pointer: Deviation(pointer, is_sample=True), False),
 }
 """Accumulators with one operand: the function that makes one for a pointer, and whether it grows."""
+
+_SINGLE: Final[Mapping[str, Make]] = {
+    "$min": lambda _, __, room: Extreme(room, is_greatest=False),
+    "$max": lambda _, __, room: Extreme(room, is_greatest=True),
+    "$first": lambda _, __, room: First(room),
+    "$last": lambda _, __, room: Last(room),
+}
+"""Accumulators that keep one value of their operand, and count its size."""
 
 _COUNTED: Final[Mapping[str, Callable[[int], Accumulator]]] = {
     "$firstN": FirstN,
@@ -85,7 +91,7 @@ _RANKED: Final[Mapping[str, bool]] = {"$top": False, "$topN": False, "$bottom": 
 WRONG_COUNT: Final = 7548606
 SORTING: Final = (ExtremeN, Ranked, Percentile)
 """Accumulators with `settle`. Call it before `result`, and whenever `add` returns True."""
-ACCUMULATORS: Final = frozenset({*_SIMPLE, *_COUNTED, *_RANKED, "$count", "$median", "$percentile"})
+ACCUMULATORS: Final = frozenset({*_SIMPLE, *_SINGLE, *_COUNTED, *_RANKED, "$count", "$median", "$percentile"})
 
 
 def parse_field(
@@ -114,8 +120,10 @@ def parse_field(
     if operator in _SIMPLE:
         make, grows = _SIMPLE[operator]
         return Field(
-            name, compile_in(scope, operand, below), lambda _, __: make(below), grows, keeps_all=operator == "$push"
+            name, compile_in(scope, operand, below), lambda *_: make(below), grows, keeps_all=operator == "$push"
         )
+    if operator in _SINGLE:
+        return Field(name, compile_in(scope, operand, below), _SINGLE[operator], grows=False)
     if operator == "$count":
         return _parse_count(name, operand, scope, below)
     if operator in _COUNTED:
@@ -130,7 +138,7 @@ def _parse_count(name: str, operand: Value, scope: Scope, pointer: str) -> Field
         raise fault(f"$count needs an empty object, not {type_name(operand)}", pointer, TYPE_MISMATCH)
     if operand:
         raise fault("$count needs an empty object: it has no operands", pointer, 4842501)
-    return Field(name, compile_in(scope, None, pointer), lambda _, __: Count(), grows=False)
+    return Field(name, compile_in(scope, None, pointer), lambda *_: Count(), grows=False)
 
 
 def _parse_counted(name: str, operator: str, operand: Value, scope: Scope, pointer: str) -> Field:
@@ -140,7 +148,7 @@ def _parse_counted(name: str, operator: str, operand: Value, scope: Scope, point
     count_of = _count_of(operand["n"], scope, f"{pointer}/n")
     expression = compile_in(scope, operand["input"], f"{pointer}/input")
     make = _COUNTED[operator]
-    return Field(name, expression, lambda group, context: make(count_of(group, context)), grows=True)
+    return Field(name, expression, lambda group, context, _: make(count_of(group, context)), grows=True)
 
 
 def _count_of(spec: Value, scope: Scope, pointer: str) -> Callable[[Value, Context], int]:
@@ -188,10 +196,10 @@ def _parse_ranked(name: str, operator: str, operand: Value, scope: Scope, pointe
     count_of = _count_of(1 if is_single else operand["n"], scope, f"{pointer}/n")
     is_bottom = _RANKED[operator]
 
-    def make(group: Value, context: Context) -> Accumulator:
-        return Ranked(count_of(group, context), is_bottom=is_bottom, is_single=is_single)
+    def make(group: Value, context: Context, room: Room) -> Accumulator:
+        return Ranked(count_of(group, context), room, is_bottom=is_bottom, is_single=is_single)
 
-    return Field(name, output._replace(run=run, constant=VARIES), make, grows=not is_single)
+    return Field(name, output._replace(run=run, constant=VARIES), make, grows=not is_single, measures_itself=True)
 
 
 def _parse_percentile(name: str, operator: str, operand: Value, scope: Scope, pointer: str) -> Field:
@@ -202,7 +210,7 @@ def _parse_percentile(name: str, operator: str, operand: Value, scope: Scope, po
     method = check_method(operand["method"], f"{pointer}/method")
     shares = [0.5] if is_single else check_shares(_fixed(operand["p"], scope, f"{pointer}/p"), f"{pointer}/p")
 
-    def make(_group: Value, _context: Context) -> Accumulator:
+    def make(_group: Value, _context: Context, _room: Room) -> Accumulator:
         return Percentile(shares, method, pointer, is_single=is_single)
 
     return Field(name, expression, make, grows=True, holds_numbers=True)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial as bound
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -23,6 +22,7 @@ from raftdoc.query.expressions.scope import Value, fault
 from raftdoc.query.sorter import Sorter
 from raftdoc.query.stages.accumulators import SORTING, Field, parse_field
 from raftdoc.query.stages.stage import (
+    FIELD_BYTES,
     PAUSE_DOCUMENTS,
     Document,
     Items,
@@ -38,8 +38,6 @@ from raftdoc.query.values.type_names import type_name
 
 _GROUP_BYTES: Final = 100
 """The size that is counted for a group besides its `_id`."""
-_FIELD_BYTES: Final = 50
-"""The size that is counted for each of its fields."""
 
 
 class Group(NamedTuple):
@@ -89,13 +87,13 @@ class Folder:
                 self._full.append(state)
 
     def _hold_of(self, field: Field) -> Callable[[Value], None] | None:
-        """Return a function that measures the values of a field. None: they are not kept."""
-        if not field.grows:
+        """Return a function that measures the values of a field. None: it keeps none, or counts them itself."""
+        if not field.grows or field.measures_itself:
             return None
         if field.holds_numbers:
             return self._meter.hold_number
         # Not by a method of its own: in a circle, all that the groups hold would wait for the garbage collector.
-        return self._meter.keep if field.keeps_all else bound(_hold, self._meter)
+        return self._meter.keep if field.keeps_all else self._meter.hold
 
     def settle(self) -> Iterator[None]:
         """Yield pauses while accumulators with many values sort them. Call this now and then."""
@@ -109,8 +107,8 @@ class Folder:
             InvalidQuery: the groups hold too much.
         """
         self._meter.hold(id)
-        self._meter.hold_bytes(_GROUP_BYTES + _FIELD_BYTES * len(self._fields))
-        states = [field.make(id, self._context) for field in self._fields]
+        self._meter.hold_bytes(_GROUP_BYTES + FIELD_BYTES * len(self._fields))
+        states = [field.make(id, self._context, self._meter) for field in self._fields]
         group = Group(id, states, [state.add for state in states])
         self._groups[identity_key(id)] = group
         if self._context.held is not None:
@@ -145,11 +143,6 @@ class Folder:
                     yield from _settled(state)
                 document[name] = state.result()
             yield document
-
-
-def _hold(meter: Meter, value: Value) -> None:
-    # A ranked value is a pair of a key, as bytes, and the kept value.
-    meter.hold(value[1] if type(value) is tuple else value)
 
 
 def _settled(state: Accumulator) -> Iterator[None]:

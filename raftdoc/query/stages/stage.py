@@ -14,7 +14,7 @@ from raftdoc.query.expressions.expression import compile_in, new_scope
 from raftdoc.query.expressions.parsed import Expression
 from raftdoc.query.expressions.scope import Frame, Reading, Value, fault
 from raftdoc.query.filters.filter import Filter
-from raftdoc.query.values.extent import encode_result
+from raftdoc.query.values.extent import encode_result, size_in_memory
 
 Document: TypeAlias = dict[str, Any]
 Items: TypeAlias = Iterator[Document | None]
@@ -25,6 +25,8 @@ PAUSE_VALUES: Final = 1000
 """A document with more members and elements than this waits for a pause now and then between stages."""
 _HOLDING: Final = frozenset({dict, list})
 _NUMBER_BYTES: Final = 8
+FIELD_BYTES: Final = 50
+"""The size that is counted for each field of a group. It includes a small value."""
 LESS_INPUT: Final = "use $match or $limit before it"
 WRONG_STAGE_FORM: Final = 40323
 
@@ -196,6 +198,19 @@ class Meter:
         self._left -= _NUMBER_BYTES
         if self._left < 0:
             self._refuse()
+
+    def exchange(self, size: int, value: Value) -> int:
+        """Count the only value of a field instead of one that counted `size` bytes. Return what it counts.
+
+        Raises:
+            QueryOverBudget: the stage holds more than allowed.
+        """
+        excess = size_in_memory(value) - FIELD_BYTES
+        counted = excess if excess > 0 else 0
+        self._left += size - counted
+        if self._left < 0:
+            self._refuse()
+        return counted
 
     def release(self, value: Value) -> None:
         """Subtract the size of a dropped value."""

@@ -13,13 +13,14 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.document.json_writer import encode_to_keep
+from raftdoc.document.json_writer import encode_json, encode_to_keep
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import OVERFLOW
 
 VALUES_MAX: Final = 1_000_000
 """The maximal number of members and elements. Shared parts count each time that they would be written."""
 DEPTH_MAX: Final = 200
+SCALAR_BYTES: Final = 8
 
 TOO_LARGE: Final = 10334
 
@@ -56,6 +57,24 @@ def encode_result(value: Any) -> bytes:
         if not _is_deep(value):
             raise
     raise InvalidQuery(f"a value can have at most {DEPTH_MAX} levels", pointer="", mongo_code=OVERFLOW)
+
+
+def size_in_memory(value: Any) -> int:
+    """Return the approximate bytes of a value as JSON. Only arrays and objects are written for that.
+
+    Raises:
+        InvalidQuery: it has more levels than can be written.
+    """
+    kind = type(value)
+    if kind is str:
+        return len(value)
+    if kind is not dict and kind is not list:
+        return SCALAR_BYTES
+    try:
+        # `$last` asks for each document, and `encode_result` takes twice as long.
+        return len(encode_json(value))
+    except orjson.JSONEncodeError:
+        return len(encode_result(value))
 
 
 def _is_deep(value: Any) -> bool:
