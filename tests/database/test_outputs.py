@@ -33,7 +33,7 @@ from raftdoc.errors import (
     UpdateRefused,
 )
 from raftdoc.ids import NodeId
-from raftdoc.limits import MIB
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX
 
@@ -581,3 +581,34 @@ async def test_a_small_out_replaces_more_bytes_than_one_step_may_delete(world: W
         await put(world, {"_id": number, "text": "x" * 1_000_000})
     await write(world, {"$out": "report"}, MADE[1:2], key=key)
     assert await find(world.database("n1"), world.request(), "shop", "report", {}) == (MADE[1:2], False)
+
+
+class Weighing:
+    """A database that notes how many bytes each commit has, and how many documents are read."""
+
+    def __init__(self, database: Any) -> None:
+        self._database = database
+        self.byte_counts: list[int] = []
+        self.read_count = 0
+
+    def __getattr__(self, name: str) -> Any:
+        self.read_count += name == "get_document"
+        return getattr(self._database, name)
+
+    async def commit_transaction(self, *arguments: Any, **options: Any) -> Any:
+        self.byte_counts.append(sum(write.item.byte_count for write in arguments[3]))
+        return await self._database.commit_transaction(*arguments, **options)
+
+
+async def test_a_merge_into_large_documents_builds_no_more_than_a_step_can_write(world: World) -> None:
+    made = [{"_id": number, "n": 1} for number in range(40)]
+    for document in made:
+        await put(world, {**document, "text": "x" * 1_000_000})
+    stage, store = {"$merge": {"into": "report", "whenMatched": ADD}}, Weighing(world.database("n1"))
+    with pytest.raises(DeadlineExceeded):
+        await write(world, stage, made, key="k", store=Shaky(store, 1, lose))
+    await write(world, stage, made, key="k", store=store)
+    assert max(store.byte_counts) <= ATOMIC_BATCH_BYTES_MAX
+    assert len(made) <= store.read_count <= 2 * len(made)
+    body = {"filter": {"n": 2}, "projection": {"_id": 1}}
+    assert len((await find(world.database("n1"), world.request(), "shop", "report", body))[0]) == len(made)

@@ -19,6 +19,7 @@ from raftdoc.document import DocumentId, JsonValue, check_id, document_of, encod
 from raftdoc.document.path import MISSING, Path, values_at
 from raftdoc.errors import DuplicateKey, InvalidQuery, NotFound, UpdateRefused
 from raftdoc.errors.mongo_codes import IMMUTABLE_FIELD
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.expressions.expression import evaluate
@@ -29,6 +30,8 @@ from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.outcome import StoredDocument
 
 READ_AT_ONCE: Final = 64
+READ_BYTES_AT_ONCE: Final = MIB
+"""Fewer documents are read at once if those before them were so large."""
 NOT_THERE: Final = 13113
 """The dialect's number for a document that $merge was to find."""
 NO_VALUE: Final = 51132
@@ -88,6 +91,8 @@ class Merging:
         self._now = tagged_date(store.wall_ms(), "")
         self._seeds = Context(seed=store.now_ns())
         """Draws a seed of `$rand` for each document."""
+        self._read_count = 1
+        """The number of documents to read next. It doubles while they are small."""
         self.index: str | None = None
         """The unique index by which documents are found; None: they are found by their ids."""
 
@@ -119,19 +124,28 @@ class Merging:
         )
         raise InvalidQuery(detail, pointer=f"{output.pointer}/on", mongo_code=NOT_UNIQUE)
 
-    async def writes(self, made: Sequence[Made]) -> list[TransactionWrite]:
-        """Return what is to be written for some documents, none of which finds the same as another.
+    async def step(self, made: Sequence[Made]) -> tuple[Sequence[Made], list[TransactionWrite]]:
+        """Return the first documents, as many as fit into one transaction, and what is to be written for them.
+
+        None of the documents may find the same as another.
 
         Raises:
             DuplicateKey, UpdateRefused: a document is there, or is missing, against what the stage says.
         """
         writes: list[TransactionWrite] = []
-        for start in range(0, len(made), READ_AT_ONCE):
-            some = made[start : start + READ_AT_ONCE]
+        count = byte_count = 0
+        while some := made[count : count + self._read_count]:
             present = await self._present(some)
-            items = map(self._item, some, present)
-            writes += [TransactionWrite(self._output.collection, item) for item in items if item is not None]
-        return writes
+            largest = max([len(stored.body) for stored in present if stored is not None], default=1)
+            self._read_count = max(1, min(2 * self._read_count, READ_AT_ONCE, READ_BYTES_AT_ONCE // largest))
+            for item in map(self._item, some, present):
+                if item is not None:
+                    byte_count += item.byte_count
+                    if writes and byte_count > ATOMIC_BATCH_BYTES_MAX:
+                        return made[:count], writes
+                    writes.append(TransactionWrite(self._output.collection, item))
+                count += 1
+        return made, writes
 
     async def _present(self, made: Sequence[Made]) -> list[StoredDocument | None]:
         """Return the document that each one meets."""

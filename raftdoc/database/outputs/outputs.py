@@ -113,8 +113,7 @@ class Outputs:
         places = [each.place for each in made]
         count, refused = MERGED_AT_ONCE, b""
         while (start := bisect_right(places, progress.place)) < len(made):
-            step = _step(made[start : start + count])
-            writes = await merging.writes(step)
+            step, writes = await merging.step(_step(made[start : start + count]))
             if not writes:
                 progress.place = step[-1].place
                 continue
