@@ -319,6 +319,42 @@ async def test_a_commit_that_meets_a_closed_collection_in_home_is_done_by_no_lat
     assert [home.apply(command).code for command in late] == [ABORTED]
 
 
+@pytest.mark.parametrize("is_committed", [False, True])
+async def test_a_large_share_is_not_proposed_again_while_it_waits_for_a_lock(is_committed: bool) -> None:
+    world = World(1)
+    world.loop.close()
+    begun: list[Coroutine[Any, Any, None]] = []
+    sizes: list[int] = []
+    holder = commands.transaction_id(world.wall_ms() + TRANSACTION_MS, bytes(7), 0)
+    small, large = with_id(b"{}", "s"), with_id(b'{"text":"%b"}' % (b"x" * 500_000), "s")
+
+    def part(text: bytes) -> Part:
+        return Part([], [("slots", update_steps.replace(id_key("s"), text, upsert=True))], numbers=([], [0]))
+
+    async def ask(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        sizes.append(len(command))
+        if len(sizes) == 12:
+            world.groups[A].apply(commands.finish(holder, is_committed=is_committed))
+        return world.groups[group].apply(command)
+
+    assert world.groups[A].apply(commands.prepare(holder, part(small))).is_ok
+    coordinator = Coordinator(ask, begun.append, lambda: 0, world.wall_ms, Random(1))
+    work = Work(HOME, Part(), {A: part(large)}, [None], MIB, Idempotency("t", bytes(16)), ask)
+    assert (await coordinator.commit(work, PATIENCE_NS)).outcome.is_ok
+    for left in begun:
+        await left
+    # The attempt that does not wait, and the other one before and after its wait.
+    assert sum(size > len(large) for size in sizes) == 3
+    assert world.groups[A].machine.get("slots", id_key("s")).body == large
+    assert not world.groups[A].machine.has_locks
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_transactions_that_wait_as_large_ones_do_keep_all_promises(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(f"{Coordinator.__module__}.REPEATED_BYTES_MAX", 0)
+    assert World(seed).run() is None
+
+
 def calls_of(name: str, tree: ast.AST) -> list[ast.Call]:
     return [node for node in ast.walk(tree) if isinstance(node, ast.Call) and ast.unparse(node.func) == name]
 

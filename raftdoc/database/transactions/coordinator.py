@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raftdoc.database.together import check_answers, together
 from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, RaftdocError
 from raftdoc.ids import GroupId
-from raftdoc.limits import NS_PER_MS, NS_PER_S, TRANSACTION_MS
+from raftdoc.limits import KIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS
 from raftdoc.pauses import doubled
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Part
@@ -49,6 +49,8 @@ SLOW_COUNT_MAX: Final = 4
 """With that, an attempt may take half of TRANSACTION_MS."""
 WAIT_S_MIN: Final = 0.002
 WAIT_S_MAX: Final = 0.05
+REPEATED_BYTES_MAX: Final = 64 * KIB
+"""Each try is an entry of the log. So a larger PREPARE is only tried again when the lock that it met is gone."""
 
 
 class Work(NamedTuple):
@@ -189,7 +191,18 @@ class Coordinator:
         while (vote := await work.ask(group, command, deadline_ns)).code == LOCKED:
             await self._rest(attempt, deadline_ns, "a document is locked by another transaction")
             attempt += 1
+            if len(command) > REPEATED_BYTES_MAX and vote.data is not None:
+                await self._wait_for_end(group, vote.data["transaction"], deadline_ns)
         return vote
+
+    async def _wait_for_end(self, group: GroupId, holder: bytes, deadline_ns: int) -> None:
+        """Wait while a group says that another transaction is still prepared there."""
+        # Safety: this changes nothing, like any late copy of a PREPARE. The group has prepared the holder, so it
+        # repeats the vote until the holder is finished, and answers ABORTED from then on.
+        question, attempt = commands.prepare(holder, Part()), 0
+        while (await self._ask(group, question, deadline_ns)).is_ok:
+            await self._rest(attempt, deadline_ns, "a document is locked by another transaction")
+            attempt += 1
 
     async def _decide(
         self, id: bytes, work: Work, votes: Mapping[GroupId, Outcome], refused: Outcome | None, deadline_ns: int
