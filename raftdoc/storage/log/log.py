@@ -45,7 +45,9 @@ class SharedLog:
         """Private: use `open`."""
         self._files = files
         self._space = space
-        self._segment_bytes = segment_bytes
+        # Segments differ in size: the setting may have changed, and a large frame or footer makes a file longer.
+        # Safety: `release` removes items in another thread, so the loop only iterates over copies.
+        self._sizes = recovered.sizes
         self._log_bytes_max = log_bytes_max
         self._groups = recovered.groups
         # Groups whose tombstone is not durable yet. A crash now would bring them back, with their entries.
@@ -123,6 +125,10 @@ class SharedLog:
             The argument for `write`, which needs them in the order of the appends.
         """
         pending = self._tail.place(encode_records(records), FrameFlags.NONE, self._durable)
+        if (roll := pending.roll) is not None:
+            if roll.footer is not None:
+                self._sizes[roll.sequence - 1] = roll.footer_offset + len(roll.footer)
+            self._sizes[roll.sequence] = roll.file_bytes
         for record in records:
             self._apply(record, pending)
         return pending
@@ -155,9 +161,9 @@ class SharedLog:
 
         The other groups hold little of the excess segments. `relocate` takes care of them.
         """
-        stop = self._surplus_stop()
+        stop, surplus_bytes = self._surplus()
         held = {log.group: log.payload_bytes_before(stop) for log in self._groups.values()}
-        rest, share = sum(held.values()), (stop - self._first_segment) * self._segment_bytes // RELOCATED_SHARE_MAX
+        rest, share = sum(held.values()), surplus_bytes // RELOCATED_SHARE_MAX
         over: set[GroupId] = set()
         for group in sorted(held, key=lambda group: held[group], reverse=True):
             if rest <= share:
@@ -175,9 +181,9 @@ class SharedLog:
         Returns:
             The argument for `write`, in its order among the appends. None: there is nothing to do.
         """
-        stop = self._surplus_stop()
+        stop, surplus_bytes = self._surplus()
         held = [(log.group, span) for log in self._groups.values() for span in log.spans if span.segment < stop]
-        share = (stop - self._first_segment) * self._segment_bytes // RELOCATED_SHARE_MAX
+        share = surplus_bytes // RELOCATED_SHARE_MAX
         if not held or sum(span.payload_bytes for _, span in held) > share:
             return None
         records = []
@@ -188,10 +194,15 @@ class SharedLog:
                 bytes_max -= sum(len(entry.payload) for entry in copied)
         return self.append(records)
 
-    def _surplus_stop(self) -> int:
-        """Return the first segment that fits into the budget. Those before it exceed it."""
-        surplus = -(-(self.bytes_total - self._log_bytes_max) // self._segment_bytes)
-        return max(self._first_segment, min(self._first_segment + surplus, self._durable[0]))
+    def _surplus(self) -> tuple[int, int]:
+        """Return the first segment that fits into the budget, and the bytes of those before it."""
+        sizes = self._sizes.copy()
+        excess_bytes = sum(sizes.values()) - self._log_bytes_max
+        stop, byte_count = min(sizes, default=self._first_segment), 0
+        while byte_count < excess_bytes and stop < self._durable[0]:
+            byte_count += sizes[stop]
+            stop += 1
+        return stop, byte_count
 
     def release(self) -> list[Path]:
         """Release the segments without live records, and prepare a spare. Blocks: call it in a thread.
@@ -231,8 +242,8 @@ class SharedLog:
 
     @property
     def bytes_total(self) -> int:
-        """Return the approximate size of the log on disk, without spares."""
-        return self.segment_count * self._segment_bytes
+        """Return the size of the log on disk, without spares."""
+        return sum(self._sizes.copy().values())
 
     @property
     def fsync_count(self) -> int:
@@ -301,4 +312,5 @@ class SharedLog:
         file_bytes = file.size()
         file.close()
         self._space.give_back(name, file_bytes)
+        del self._sizes[sequence]
         self._first_segment = sequence + 1

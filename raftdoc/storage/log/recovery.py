@@ -45,6 +45,8 @@ class Recovered:
     groups: dict[GroupId, GroupLog] = field(default_factory=dict)
     first_segment: int = 1
     last_segment: int = 0
+    sizes: dict[int, int] = field(default_factory=dict)
+    """The bytes of the file of each segment."""
     last_header: SegmentHeader | None = None
     stop: int = 0
     """The offset in the last segment for the next frame."""
@@ -79,9 +81,13 @@ def recover(files: LogFiles, *, read_only: bool = False) -> Recovered:
         files.sync_names()
     recovered.first_segment, recovered.last_segment = sequences[0], sequences[-1]
     spans: list[tuple[GroupId, Span]] = []
-    for sequence in sequences[:-1]:
-        spans += _SegmentScan(files, sequence).sealed()
-    _SegmentScan(files, sequences[-1]).last(recovered, spans, read_only=read_only)
+    for sequence in sequences:
+        scan = _SegmentScan(files, sequence)
+        recovered.sizes[sequence] = scan.size()
+        if sequence < recovered.last_segment:
+            spans += scan.sealed()
+        else:
+            scan.last(recovered, spans, read_only=read_only)
     return recovered
 
 
@@ -106,6 +112,9 @@ class _SegmentScan:
         self._path = str(files.path(segment_name(sequence)))
         self._sequence = sequence
         self._file: LogFile = files.open(segment_name(sequence))
+
+    def size(self) -> int:
+        return self._file.size()
 
     def sealed(self) -> list[tuple[GroupId, Span]]:
         """Return the places of the entries in a segment that is not the last."""

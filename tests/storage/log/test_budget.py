@@ -36,3 +36,38 @@ def test_the_copies_keep_up_with_the_writes_whatever_share_a_lagging_group_has(l
                 log.write([pending])
                 log.durable(pending)
             log.release()
+
+
+def segment_bytes_of(files: MemoryFiles) -> int:
+    return sum(files.open(name).size() for name in files.names() if name.endswith(".log"))
+
+
+@pytest.mark.parametrize(
+    ("sizes", "payload_bytes"),
+    [((4096, 32768), 1000), ((32768, 4096), 1000), ((4096, 4096), 20_000)],
+    ids=["larger segments", "smaller segments", "frames above a segment"],
+)
+def test_each_segment_counts_with_its_own_size(sizes: tuple[int, int], payload_bytes: int) -> None:
+    files, index = MemoryFiles(), 0
+    for life, segment_bytes in enumerate(sizes, 1):
+        log = open_log(files, life=life, segment_bytes=segment_bytes)
+        for _ in range(100):
+            index += 1
+            commit(log, log_record(BUSY, entries=entries(index, index, 1, bytes(payload_bytes))))
+            assert log.bytes_total == segment_bytes_of(files)
+        commit(log, log_record(BUSY, compacted=(Index(index - 60), Term(1))))
+        assert log.release()
+        assert log.bytes_total == segment_bytes_of(files)
+        log.close()
+
+
+@pytest.mark.parametrize("segment_bytes", [4096, 65536])
+@pytest.mark.parametrize("excess_bytes", [0, 1])
+def test_another_size_of_segments_does_not_change_who_is_over_budget(segment_bytes: int, excess_bytes: int) -> None:
+    files = MemoryFiles()
+    log = open_log(files, segment_bytes=16384)
+    for index in range(1, 100):
+        commit(log, log_record(BUSY, entries=entries(index, index, 1, bytes(1000))))
+    log.close()
+    log = open_log(files, life=2, segment_bytes=segment_bytes, log_bytes_max=segment_bytes_of(files) - excess_bytes)
+    assert log.groups_over_budget() == ({BUSY} if excess_bytes else set())
