@@ -94,7 +94,8 @@ def test_a_stage_that_holds_documents_pauses_while_it_works_on_them(stages: list
 def test_accumulators_that_sort_pause_between_runs(accumulator: str, count: int) -> None:
     operand = {
         "$topN": {"output": "$x", "sortBy": {"x": -1}, "n": count},
-        "$bottomN": {"output": "$x", "sortBy": {"x": -1}, "n": count},
+        # In this order, each value displaces another. In the other one, most are dropped without a sort.
+        "$bottomN": {"output": "$x", "sortBy": {"x": 1}, "n": count},
         "$median": {"input": "$x", "method": "discrete"},
         "$percentile": {"input": "$x", "p": [0.1, 0.9], "method": "discrete"},
     }.get(accumulator, {"input": "$x", "n": count})

@@ -19,8 +19,10 @@ from raftdoc.query.values.type_names import type_name
 
 _KEEP_FACTOR = 4
 """The list grows to this multiple of the wanted number before the excess values are dropped."""
+_SHORT_COUNT_MAX = 256
+"""A ranking of up to this many values puts each one into its place at once."""
 _EXCESS_SHARE = 8
-"""A long ranking grows by one part in this many before it is sorted."""
+"""A longer ranking grows by one part in this many before it is sorted."""
 _SIZED = frozenset({str, list, dict})
 """Values of other types are small."""
 _KEY = itemgetter(0)
@@ -312,7 +314,7 @@ class Ranked:
         self._is_bottom = is_bottom
         self._is_single = is_single
         self._ranked: list[tuple[bytes, Value, int]] = []
-        """Keys, outputs, and the bytes of both. They are always in order if at most RUN_VALUES are wanted."""
+        """Keys, outputs, and the bytes of both. Those of a short ranking are always in order."""
         self._edge: bytes | None = None
         """The key of the worst kept value, when one was dropped."""
 
@@ -323,7 +325,7 @@ class Ranked:
             return None
         ranked, size = self._ranked, len(key) + size_in_memory(output)
         entry = key, None if output is MISSING else output, size
-        if self._count > RUN_VALUES:
+        if self._count > _SHORT_COUNT_MAX:
             self._room.hold_bytes(size)
             ranked.append(entry)
             return len(ranked) == self._count + self._count // _EXCESS_SHARE
@@ -338,7 +340,7 @@ class Ranked:
 
     def settle(self) -> Iterator[None]:
         """Prepare `result` in steps, if it takes long."""
-        if len(self._ranked) <= RUN_VALUES:
+        if len(self._ranked) <= min(self._count, RUN_VALUES):
             return
         ranked = yield from sorted_in_steps(self._ranked, _KEY)
         self._ranked = self._ends(ranked)
