@@ -32,6 +32,7 @@ from raftdoc.api.protocol.parsing import settle
 from raftdoc.api.protocol.pretty import NAME, prettified, take_pretty
 from raftdoc.api.protocol.refusals import RefusalLog
 from raftdoc.api.protocol.request_fields import AcceptedCoding, accepted_coding, accepted_media, media_type
+from raftdoc.api.protocol.restores import read_attempt
 from raftdoc.api.protocol.rights import check_rights
 from raftdoc.api.protocol.sessions import PAGE, take_session
 from raftdoc.api.protocol.targets import read_query, split_target
@@ -402,13 +403,13 @@ class Dispatcher:
             # A node that is new, or behind, does not know the level of its cluster yet.
             missing = self._readiness()
             raise NotReady(tuple(missing)) if missing else UpgradeUnfinished(route.level, self._level())
+        restore = call.fields.get(b"raftdoc-restore")
+        if restore is not None:
+            call.request.attempt = read_attempt(restore, route.id)
         if not route.has_database:
             return route.handler(call)
-        restore = call.fields.get(b"raftdoc-restore")
         if restore is None:
             self._refuse_unfinished(call.parameters[0])
-        elif restore != b"yes":
-            raise InvalidRequest(f"Raftdoc-Restore must be yes, not {restore[:60].decode('latin-1')}")
         return self._forwarding.hand_on(call) or route.handler(call)
 
     async def _receive(self, call: Call, route: Route, limit: int, room: int) -> Reply:

@@ -2,7 +2,7 @@
 
 It has its name only when it holds all that it has to. Until then it is called NAME.restoring, nobody else uses it,
 and nothing expires in it. The cluster has a note of how far it has come, so that another attempt goes on there.
-The note also names the attempt that fills it: an earlier one that still runs must end.
+The note also names the attempt that fills it: the cluster refuses the writes of any other one.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from raftdoc.document import check_id, id_key
 from raftdoc.errors import TooLarge
 from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.query.rules.rules import SPREADING
+from raftdoc.statemachine.catalog_records import ATTEMPT, NO_ATTEMPT, attempt_of
 from raftdoc.statemachine.checksum import Checksum
 
 if TYPE_CHECKING:
@@ -42,14 +43,13 @@ CALL_TIMEOUT_S: Final = 120.0
 BATCHES_IN_FLIGHT: Final = 4
 CREATED_AT_ONCE: Final = 1000
 SUFFIX: Final = ".restoring"
-ATTEMPT: Final = "attempt"
-"""The member of a note that names the attempt that wrote it."""
 PAUSE_S: Final = 0.5
 DUPLICATE: Final = "duplicate_key"
 VIOLATION: Final = "schema_violation"
 PASSING: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT})
 """Of a line of a bulk that has met a change of the leader, or a busy node: nothing is wrong with its document."""
 ONE_PART_ONLY: Final = "one_part_only"
+NO_DATABASE: Final = "database_not_found"
 
 
 class CannotFollow(ArchiveFault):
@@ -96,8 +96,8 @@ class NewDatabase:
         self._created_ms: int | None = None
         """Known when it was created, or found."""
         self._attempt = secrets.token_hex(8)
-        self._has_noted = False
-        """The note names this attempt, unless another one has come since."""
+        self._holder: str | None = None
+        """The attempt that had the database when this one last heard of it. Each write names it. None: not known."""
         self._note_left: dict[str, Any] | None = None
         """What `left` has found."""
         self._under_way: set[asyncio.Task[None]] = set()
@@ -111,7 +111,7 @@ class NewDatabase:
         """A schema or an index was taken away since the last `align`."""
 
     async def __aenter__(self) -> Self:
-        if self._note_left is not None and not self._has_noted:
+        if self._note_left is not None and self._holder != self._attempt:
             # The attempt that wrote this note may still run: this ends it.
             await self.note(self._note_left)
         return self
@@ -136,6 +136,7 @@ class NewDatabase:
         with suppress(NotFound):
             await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
             raise Conflict(f"there is a database {self.name}: choose another name for the new one")
+        self._holder = NO_ATTEMPT
         with suppress(NotFound):
             answer = await self._client.call("GET", self._path, self._options)
             info = answer.object()
@@ -146,6 +147,7 @@ class NewDatabase:
                 detail = f"there is a database {self.stored_name} with documents, which would be deleted: rename it"
                 raise Conflict(detail, code="conflict")
             if note is not None:
+                self._holder = attempt_of(note)
                 note.pop(ATTEMPT, None)
             self._note_left = note
             return note
@@ -173,8 +175,10 @@ class NewDatabase:
 
         with suppress(NotFound):
             await self._send_call("DELETE", "")
-        self._created_ms, self._has_noted = None, False
+        # Safety: what this command has sent to the deleted database is of another attempt too.
+        self._attempt, self._holder = secrets.token_hex(8), None
         created_ms = orjson.loads(await self._send_call("PUT", "", orjson.dumps({"parts": parts})))["created_ms"]
+        self._holder = NO_ATTEMPT
         # No attempt goes on from an empty note: its documents would create the missing collections without options.
         await self._send_note({}, above=str(index + 1))
         self._created_ms = created_ms
@@ -213,16 +217,14 @@ class NewDatabase:
 
     async def _send_note(self, note: Mapping[str, Any], **more: str) -> None:
         await self._send_call("PUT", "/restore", orjson.dumps({"note": {**note, ATTEMPT: self._attempt}, **more}))
-        self._has_noted = True
+        self._holder = self._attempt
 
-    async def _check_own(self) -> None:
-        """Raise ArchiveFault if another attempt has replaced the database, or goes on with it."""
-        if self._created_ms is None:
-            return
-        info = (await self._client.call("GET", self._path, self._options)).object()
-        attempt = info["options"].get("restoring", {}).get(ATTEMPT)
-        if info["created_ms"] != self._created_ms or (self._has_noted and attempt != self._attempt):
-            self._give_way()
+    async def _explain(self, code: str) -> None:
+        """Raise ArchiveFault if a write was refused with this code because another attempt has the database."""
+        if code == NO_DATABASE and self._holder is not None:
+            options = (await self._client.call("GET", self._path, self._options)).member("options", dict)
+            if attempt_of(options.get("restoring")) != self._holder:
+                self._give_way()
 
     def _give_way(self) -> NoReturn:
         raise ArchiveFault(f"somebody else restores or copies a database as {self.name}: this command ends")
@@ -270,6 +272,7 @@ class NewDatabase:
             if b'"error":' not in text or "error" not in (line := orjson.loads(text)):
                 continue
             if line["error"]["code"] != DUPLICATE and line["status"] not in PASSING:
+                await self._explain(line["error"]["code"])
                 raise Refused([record], line["error"])
             there.append(record)
         if there:
@@ -357,6 +360,7 @@ class NewDatabase:
                 if has_time and line["status"] in PASSING:
                     records.append(record)
                 else:
+                    await self._explain(line["error"]["code"])
                     refused.append((record._replace(collection=collection), line["error"]))
             if not records:
                 return refused
@@ -389,8 +393,11 @@ class NewDatabase:
         is_more = collection in names
         while is_more:
             body = orjson.dumps({"sort": {"_id": -1}, "projection": {"_id": 1}, "limit": CREATED_AT_ONCE})
-            answer = await self._send_call("POST", f"/collections/{collection}/query", body)
-            last = [document["_id"] for document in orjson.loads(answer)["documents"]]
+            path = f"{self._path}/collections/{collection}/query"
+            answer = await self._client.call(
+                "POST", path, self._options, body=body, database=self.stored_name, conditions=[RESTORING]
+            )
+            last = [document["_id"] for document in answer.member("documents", list)]
             behind = [b'{"delete":{"_id":%b}}\n' % orjson.dumps(each) for each in last if id_key(check_id(each)) > key]
             if behind:
                 await self._send_call("POST", f"/collections/{collection}/bulk", b"".join(behind), media=NDJSON)
@@ -539,18 +546,23 @@ class NewDatabase:
         If the outcome of an attempt is unknown, the refusal of a later one is raised as it is: the callers know what it
         means that something is gone.
         """
-        from raftdoc.client.errors import OutcomeUnknown, error_of_problem
+        from raftdoc.client.errors import NotFound, OutcomeUnknown, error_of_problem
 
         # Safety: the name may stand for the database of another attempt by now, which has compared its documents.
-        await self._check_own()
-        terms: dict[str, Any] = {"is_write": True, "key": None, "is_repeatable": True, "conditions": [RESTORING]}
+        fence = RESTORING if self._holder is None else (RESTORING[0], self._holder)
+        terms: dict[str, Any] = {"is_write": True, "key": None, "is_repeatable": True, "conditions": [fence]}
         terms["database"] = self.stored_name
         try:
             answer = await self._client.call(method, self._path + path, self._options, body=body, media=media, **terms)
+        except NotFound as error:
+            await self._explain(error.code)
+            raise
         except OutcomeUnknown as error:
             if error.status is None or error.problem is None or error.problem.get("outcome") != "not_applied":
                 raise
-            raise error_of_problem(error.status, error.problem) from None
+            refusal = error_of_problem(error.status, error.problem)
+            await self._explain(refusal.code)
+            raise refusal from None
         return answer.body
 
 

@@ -138,21 +138,23 @@ class Catalog:
         Raises:
             Conflict: there is one of the new name.
         """
-        command = commands.rename_database(name, to, idempotency=request.idempotency)
+        command = commands.rename_database(name, to, attempt=request.attempt, idempotency=request.idempotency)
         outcome = await self._write(request, command, name, to=to)
         with applied():
             await self._router.catalog_barrier(request)
             return outcome, self._info(self._record(to))
 
-    async def note_restore(self, request: Request, name: str, note: dict[str, object]) -> None:
+    async def note_restore(self, request: Request, name: str, note: dict[str, object]) -> Outcome:
         """Say that a database is being restored, and how far that has come."""
-        await self._write(request, commands.note_restore(name, note), name)
+        outcome = await self._write(request, commands.note_restore(name, note, attempt=request.attempt), name)
         with applied():
             await self._router.catalog_barrier(request)
+        return outcome
 
     async def drop(self, request: Request, name: str) -> Outcome:
         """Close a database to every write, then remove it. If this fails after the closing, other nodes finish it."""
-        outcome = await self._write(request, commands.drop_database(name, idempotency=request.idempotency), name)
+        command = commands.drop_database(name, attempt=request.attempt, idempotency=request.idempotency)
+        outcome = await self._write(request, command, name)
         with applied():
             await self._router.catalog_barrier(request)
             record = self._directory.catalog.databases.get(name)

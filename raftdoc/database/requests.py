@@ -81,6 +81,8 @@ class Request:
     """In a database with parts, the one group in which all of this is done; None: that is not decided yet."""
     bound_to: DatabaseRecord | None = None
     """The only database that it may write, even if another one gets the name. None: any."""
+    attempt: str | None = None
+    """The attempt at a restore that must have the database, or nothing is written: see `statemachine.fences`."""
     cut: Cut | None = None
     """The moment as of which this is read. None: the state as it is now."""
     asks_once: bool = False

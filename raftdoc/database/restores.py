@@ -15,6 +15,7 @@ from raftdoc.database.writes.writes import Writes
 from raftdoc.ids import Index
 from raftdoc.query.context import Budget
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_records import NO_ATTEMPT, attempt_of
 from raftdoc.statemachine.checksum import added
 
 
@@ -34,17 +35,25 @@ class Restores:
         """Say how far the restore of a database has come; nobody else may use it until it is renamed.
 
         With `above`, an empty database is prepared for the documents of an earlier one: see `commands.begin_restore`.
+        A note that names another attempt than the request gives it the database: see `statemachine.fences`.
 
         Raises:
             Conflict: it is not empty.
         """
-        await self._catalog.note_restore(request, database, note)
-        if above is None:
-            return
+        noted = await self._catalog.note_restore(request, database, note)
+        attempt = attempt_of(note)
+        if attempt not in (NO_ATTEMPT, request.attempt):
+            request.attempt = None
+            await self._tell_groups(request, database, commands.set_fence(attempt, noted.time_ms, noted.entry_index))
+            request.attempt = attempt
+        if above is not None:
+            await self._tell_groups(request, database, commands.begin_restore(above))
+
+    async def _tell_groups(self, request: Request, database: str, command: bytes) -> None:
         record = await self._places.record(database, deadline_ns=request.deadline_ns)
         for group in (record.group, *record.parts):
             asked = request.in_part(group) if record.parts else request
-            await self._writes.write(asked, database, commands.begin_restore(above))
+            await self._writes.write(asked, database, command)
 
     async def _checksums_here(self, request: Request, database: str) -> dict[str, str]:
         if request.cut is None:

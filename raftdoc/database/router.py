@@ -37,6 +37,7 @@ from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal, Waiter
 from raftdoc.node.replica import Replica
 from raftdoc.pauses import doubled
+from raftdoc.statemachine.commands import fenced
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 BACKOFF_S_MIN = 0.01
@@ -347,6 +348,8 @@ class Router:
             bound = request.bound_to
             if bound is not None and group != bound.group and group not in bound.parts:
                 raise NotFound("database", bound.name)
+            if request.attempt is not None and group != CATALOG_GROUP:
+                command = fenced(command, request.attempt)
         proposal = Proposal(command, waiter, deadline_ns)
         replica = self._node.replicas.get(group)
         if replica is None:

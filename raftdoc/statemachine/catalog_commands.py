@@ -29,6 +29,7 @@ from raftdoc.statemachine.catalog_records import (
     GroupRecord,
     PartRecord,
     RebalancingRecord,
+    attempt_of,
 )
 from raftdoc.statemachine.catalog_slice import CatalogSlice
 from raftdoc.statemachine.commands import Op, encode_options
@@ -115,11 +116,16 @@ def open_database(target: CatalogSlice, command: Command) -> Outcome:
     return Outcome("conflict" if known.state == "closing" else OK, time_ms=time_ms)
 
 
+def _is_of_another(known: DatabaseRecord, attempts: Sequence[str]) -> bool:
+    """Return whether a command names attempts at a restore, and none of them has the database: see `fences`."""
+    return bool(attempts) and attempt_of(known.options.get(RESTORING)) not in attempts
+
+
 def drop_database(target: CatalogSlice, command: Command) -> Outcome:
-    _, _, _, name = command
+    _, _, _, name, *attempts = command
     time_ms = target.staged.time_ms
     known = target.databases.get(name)
-    if known is None:
+    if known is None or (known.state != "closing" and _is_of_another(known, attempts)):
         return Outcome("database_not_found", time_ms=time_ms)
     if known.state != "closing":
         target.set_database(known._replace(state="closing"))
@@ -127,10 +133,10 @@ def drop_database(target: CatalogSlice, command: Command) -> Outcome:
 
 
 def rename_database(target: CatalogSlice, command: Command) -> Outcome:
-    _, _, _, name, new_name = command
+    _, _, _, name, new_name, *attempts = command
     time_ms = target.staged.time_ms
     known = target.databases.get(name)
-    if known is None or known.state != "open":
+    if known is None or known.state != "open" or _is_of_another(known, attempts):
         return Outcome("database_not_found", time_ms=time_ms)
     if new_name in target.databases:
         return Outcome("conflict", time_ms=time_ms)
@@ -147,12 +153,15 @@ def rename_database(target: CatalogSlice, command: Command) -> Outcome:
 
 
 def note_restore(target: CatalogSlice, command: Command) -> Outcome:
-    _, _, _, name, note = command
-    time_ms = target.staged.time_ms
+    _, _, _, name, text, *attempts = command
+    time_ms, note = target.staged.time_ms, orjson.loads(text)
     known = target.databases.get(name)
-    if known is None or known.state != "open":
+    if attempts:
+        # A note that takes the database over may be sent twice.
+        attempts.append(attempt_of(note))
+    if known is None or known.state != "open" or _is_of_another(known, attempts):
         return Outcome("database_not_found", time_ms=time_ms)
-    options = known.options | {RESTORING: orjson.loads(note)}
+    options = known.options | {RESTORING: note}
     target.set_database(known._replace(options_json=encode_options(options)))
     return Outcome(OK, time_ms=time_ms)
 

@@ -38,6 +38,10 @@ FIRST_GROUP: Final = GroupId(1)
 
 RESTORING: Final = "restoring"
 """The option of a database that is being restored: a note of who restores it. It has not all its documents yet."""
+ATTEMPT: Final = "attempt"
+"""The member of that note that names the attempt that has the database: see `fences`."""
+NO_ATTEMPT: Final = "none"
+"""Stands for the attempt of a database whose note names none, or that has no note."""
 
 DatabaseState = Literal["opening", "open", "closing"]
 """Only a database with parts is `opening`: its groups are told what they serve."""
@@ -204,3 +208,9 @@ def _decode(keys: GroupKeys, name: str, stored: bytes) -> Any:
         return msgpack.unpackb(stored, use_list=False)
     except ValueError as error:
         raise StateCorrupt(f"group {keys.group}: the record META {name} is damaged: {error}") from error
+
+
+def attempt_of(note: dict[str, Any] | None) -> str:
+    """Return the attempt that the note of a restore names."""
+    attempt = (note or {}).get(ATTEMPT)
+    return attempt if isinstance(attempt, str) else NO_ATTEMPT

@@ -43,11 +43,13 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
     48  CLOSE_DATABASE      1    name
     49  RENAME_COLLECTION   2    name, new name, drops a collection that has it
     50  BEGIN_LIFE          2    how many entries may have been lost
+    51  SET_FENCE           2    attempt, log time in ms and index of its note in the catalog
+    52  FENCED              2    attempt, an encoded command of 1-63: see `fences`
     64  INITIALISE          1    cluster id, cursor key
     65  REGISTER_NODE       1    id, store id, http, peer, host
     66  CREATE_DATABASE     1    name, options (JSON, sorted names), replicas, preferred leader, replica count. From
                                  level 2 on, one with parts adds [[replicas, preferred leader] of each part]
-    67  DROP_DATABASE       1    name
+    67  DROP_DATABASE       1    name; from level 2 on, an attempt may follow: see `fences`
     68  FORGET_DATABASE     1    name, group
     69  ADD_NODE            1    cluster id, id, store id, http, peer, host
     70  SET_NODE_STATE      1    id, state
@@ -60,11 +62,11 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
     77  SET_ROLE            2    name, grants (JSON), must be new
     78  ADD_TOKEN           2    name, user, hash, roles or nil, time of its end in ms or nil
     79  DROP_ACCESS         2    kind, name
-    80  RENAME_DATABASE     2    name, new name
+    80  RENAME_DATABASE     2    name, new name; an attempt may follow
     81  OPEN_DATABASE       2    name, group
     82  SET_BACKUP          2    database, place or nil, other settings (JSON, sorted names)
     83  NOTE_BACKUP         2    database, time of its schedule in ms, status (JSON)
-    84  NOTE_RESTORE        2    database, note (JSON, sorted names)
+    84  NOTE_RESTORE        2    database, note (JSON, sorted names); an attempt may follow
     85  KEEP_LEADER         2    group, node or nil
 
 Ops 1-31 write documents. 32-63 change the parts of a database, and its life. 64-95 belong to the catalog. With an
@@ -159,6 +161,8 @@ class Op(IntEnum):
     CLOSE_DATABASE = 48
     RENAME_COLLECTION = 49
     BEGIN_LIFE = 50
+    SET_FENCE = 51
+    FENCED = 52
     INITIALISE = 64
     REGISTER_NODE = 65
     CREATE_DATABASE = 66
@@ -509,8 +513,33 @@ def guarded(command: bytes, guard: Callable[[str], bytes | None]) -> bytes:
     return encoded
 
 
+def fenced(command: bytes, attempt: str) -> bytes:
+    """Return a command that a group does only while this attempt at a restore has its database.
+
+    The outcome is that of the command, or database_not_found.
+    """
+    if op_of(command) in (Op.DECIDE, Op.FINISH, Op.RESOLVE):
+        # Safety: what was prepared before the fence must end in the same way in all groups.
+        return command
+    _, level, request, *_ = msgpack.unpackb(command, use_list=False)
+    encoded: bytes = msgpack.packb((int(Op.FENCED), max(level, 2), request, attempt, command))
+    return encoded
+
+
+def unfenced(command: bytes) -> bytes:
+    """Return the command inside a fenced one, or else the command itself."""
+    inner: bytes = msgpack.unpackb(command)[4] if command[1] == Op.FENCED else command
+    return inner
+
+
+def set_fence(attempt: str, time_ms: int, index: int) -> bytes:
+    """Tell a group which attempt at a restore has its database since an entry of the catalog. Outcome: ok."""
+    return _encode(Op.SET_FENCE, None, attempt, time_ms, index, needs=2)
+
+
 def op_of(command: bytes) -> int:
-    """Return the op of a command; of one that is guarded, that of the inner command."""
+    """Return the op of a command; of one that is guarded or fenced, that of the inner command."""
+    command = unfenced(command)
     if command[1] != Op.GUARDED:
         return command[1]
     parts = msgpack.Unpacker(max_buffer_size=len(command))
@@ -863,9 +892,14 @@ def open_database(name: str, group: GroupId) -> bytes:
     return _encode(Op.OPEN_DATABASE, None, name, group, needs=2)
 
 
-def rename_database(name: str, to: str, *, idempotency: Idempotency | None = None) -> bytes:
+def _of_attempt(attempt: str | None) -> tuple[str, ...]:
+    """Return the last field of a command that the catalog does only while this attempt has the database."""
+    return () if attempt is None else (attempt,)
+
+
+def rename_database(name: str, to: str, *, attempt: str | None = None, idempotency: Idempotency | None = None) -> bytes:
     """Give a database another name. Outcome: ok; database_not_found; conflict: there is a database of the new name."""
-    return _encode(Op.RENAME_DATABASE, idempotency, name, to, needs=2)
+    return _encode(Op.RENAME_DATABASE, idempotency, name, to, *_of_attempt(attempt), needs=2)
 
 
 def set_backup(
@@ -887,20 +921,22 @@ def note_backup(database: str, since_ms: int, status: dict[str, Any]) -> bytes:
     return _encode(Op.NOTE_BACKUP, None, database, since_ms, encode_options(status), needs=2)
 
 
-def note_restore(database: str, note: dict[str, Any]) -> bytes:
+def note_restore(database: str, note: dict[str, Any], *, attempt: str | None = None) -> bytes:
     """Say that a database is being restored, and how far that has come. RENAME_DATABASE ends it.
 
     Outcome: ok; database_not_found.
     """
-    return _encode(Op.NOTE_RESTORE, None, database, encode_options(note), needs=2)
+    return _encode(Op.NOTE_RESTORE, None, database, encode_options(note), *_of_attempt(attempt), needs=2)
 
 
-def drop_database(name: str, *, idempotency: Idempotency | None = None) -> bytes:
+def drop_database(name: str, *, attempt: str | None = None, idempotency: Idempotency | None = None) -> bytes:
     """Mark a database as closing. After that, its own group is closed, and then the database is forgotten.
 
     Outcome: ok, data = group, also if it is closing already; database_not_found.
     """
-    return _encode(Op.DROP_DATABASE, idempotency, name)
+    return _encode(
+        Op.DROP_DATABASE, idempotency, name, *_of_attempt(attempt), needs=LEVEL_MIN if attempt is None else 2
+    )
 
 
 def forget_database(name: str, group: GroupId) -> bytes:

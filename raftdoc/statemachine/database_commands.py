@@ -17,6 +17,7 @@ from raftdoc.statemachine.database_slice import ANEW_NAME, CLOSED_NAME, REVISION
 from raftdoc.statemachine.decide_commands import decide, resolve
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.document_commands import DOCUMENT_HANDLERS
+from raftdoc.statemachine.fences import do_fenced, set_fence
 from raftdoc.statemachine.guards import read_guards
 from raftdoc.statemachine.index_commands import INDEX_HANDLERS, expire
 from raftdoc.statemachine.locks import beside_locks, change_beside_locks, is_held
@@ -200,6 +201,8 @@ OPEN_HANDLERS: Final[dict[int, Handler[DatabaseSlice]]] = {
     Op.SET_CHANGES: set_changes,
     Op.BEGIN_RESTORE: begin_restore,
     Op.BEGIN_LIFE: begin_life,
+    Op.SET_FENCE: set_fence,
+    Op.FENCED: do_fenced,
     Op.SERVE: serve,
     Op.ALIGN: refuse_moved,
     Op.SETTLE: refuse_moved,

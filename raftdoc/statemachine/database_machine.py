@@ -22,7 +22,7 @@ from raftdoc.statemachine.change_log import DEFAULT_BOUNDS as DEFAULT_CHANGE_BOU
 from raftdoc.statemachine.change_log import ChangeBounds, ChangeLog, is_overdue, load_log, log_digest
 from raftdoc.statemachine.changes import ChangeView
 from raftdoc.statemachine.collection import Collection, load_collections, stored_document
-from raftdoc.statemachine.commands import Described, Op, bulk_size
+from raftdoc.statemachine.commands import Described, Op, bulk_size, unfenced
 from raftdoc.statemachine.database_commands import handlers_of
 from raftdoc.statemachine.database_slice import (
     ANEW_NAME,
@@ -229,6 +229,8 @@ class DatabaseMachine:
         the change log keeps old documents. A bulk has an entry of its own. A FINISH does the writes of its PREPARE.
         """
         op, size = command[1], len(command)
+        if op == Op.FENCED:
+            return max(size, self.weight(unfenced(command)))
         if op in _OF_MANY_DOCUMENTS or (op == Op.CREATE_MANY and self.estimate(command)):
             return max(size, ENTRY_BYTES_MAX)
         if size >= ENTRY_BYTES_MAX:
@@ -254,7 +256,7 @@ class DatabaseMachine:
     def estimate(self, command: bytes) -> int:
         """Return the effort of a bulk that takes long to apply (see `effort`), or 0 for any other command."""
         if command[1] not in _WITH_SIZE:
-            return 0
+            return self.estimate(unfenced(command)) if command[1] == Op.FENCED else 0
         names, document_count = bulk_size(command)
         collections = [self._collections[name] for name in names if name in self._collections]
         index_count = max([len(collection.indexes) for collection in collections], default=0)

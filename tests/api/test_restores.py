@@ -27,6 +27,8 @@ async def test_only_the_restorer_uses_what_is_not_complete(shop: Api, backend: F
     assert (refused.status, refused.code) == (409, "unfinished")
     assert (await shop("GET", "/v1/dbs/shop/collections")).code == "unfinished"
     assert (await shop("GET", "/v1/dbs/shop/collections", Raftdoc_Restore="no")).status == 400
+    assert (await shop("DELETE", "/v1/dbs/shop", Raftdoc_Restore="no")).status == 400
+    assert (await shop("DELETE", "/v1/dbs/shop/files/a", Raftdoc_Restore="0" * 16)).status == 400
     assert (await shop("PUT", RESTORE, {"note": {"done": 1}}, **MINE)).status == 204
     assert (await shop("PUT", "/v1/dbs/shop/collections/c/docs/1", {"a": 1}, **MINE)).status == 201
     assert (await shop("GET", "/v1/dbs/shop")).status == 200

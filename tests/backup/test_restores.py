@@ -6,7 +6,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -197,6 +197,57 @@ def test_an_attempt_writes_nothing_once_another_one_has_its_database(
 
     _run(cluster, work)
     assert client[name].list_collection_names() == []
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.parametrize("begins_anew", [True, False])
+@pytest.mark.parametrize("late", ["add", "delete", "drop", "note", "give_up", "publish"])
+def test_a_request_that_is_under_way_does_nothing_once_another_attempt_has_the_database(
+    cluster: LocalCluster, client: Client, late: str, parts: int, *, begins_anew: bool
+) -> None:
+    name = f"late-{late}-{parts}-{begins_anew}"
+    deletion = parse_record(b'{"op":"delete","at":"0:1","collection":"a","_id":1}')
+    one, two = (deletion._replace(operation="insert", id=id, document=b'{"_id":%d}' % id) for id in (1, 2))
+
+    async def work(client: AsyncClient) -> None:
+        second = NewDatabase(client, name)
+
+        class Slow:
+            is_overtaken = False
+
+            async def call(self, method: str, *arguments: Any, **terms: Any) -> Any:
+                if self.is_overtaken and method != "GET":
+                    self.is_overtaken = False
+                    await second.left()
+                    if begins_anew:
+                        await second.create(0, {"files": 0}, [], parts)
+                    async with second:
+                        await second.send([one])
+                return await client.call(method, *arguments, **terms)
+
+        async def add() -> None:
+            await first.add([two])
+            await first.settle()
+
+        slow = Slow()
+        first = NewDatabase(cast("AsyncClient", slow), name)
+        await first.create(0, {"files": 0}, [], parts)
+        slow.is_overtaken = True
+        writes: dict[str, Callable[[], Awaitable[None]]] = {
+            "add": add,
+            "delete": lambda: first.send([deletion]),
+            "drop": lambda: first.send([deletion._replace(operation="drop")]),
+            "note": lambda: first.note({"files": 9}),
+            "give_up": first.give_up,
+            "publish": first.publish,
+        }
+        with pytest.raises(ArchiveFault, match="somebody else restores or copies"):
+            await writes[late]()
+        await second.publish()
+
+    _run(cluster, work)
+    assert _contents(client[name]) == {"a": [{"_id": 1}]}
+    client.drop_database(name)
 
 
 def test_an_attempt_does_not_take_the_database_of_another_one_for_its_success(cluster: LocalCluster) -> None:

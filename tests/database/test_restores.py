@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from inspect import isawaitable
 
 import pytest
 from world import World
 
 from raftdoc.cluster.directory import database_machine
+from raftdoc.database.database import Database
 from raftdoc.database.files.layout import CHUNKS, UPKEEP
 from raftdoc.database.indexes import driver
 from raftdoc.database.members import status
 from raftdoc.database.members.steward import Steward
+from raftdoc.database.requests import Request
 from raftdoc.document import parse_document
 from raftdoc.errors import Conflict, DeadlineExceeded, KeyExpired, NoLeader, NotFound, Unfinished
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
@@ -255,6 +259,32 @@ async def test_a_database_that_is_being_restored_is_refused_on_every_node_until_
         _, info = await world.database("n1").rename_database(world.request(), "new", "shop")
         assert info.options == {}
         world.database("n1").refuse_unfinished("shop")
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_no_node_does_the_write_of_an_attempt_that_has_lost_the_database(parts: int) -> None:
+    """Some nodes have no replica, and ask others."""
+    items = [(id, b'{"_id":%d}' % id) for id in range(20)]
+    writes: list[Callable[[Database, Request], Awaitable[object]]] = [
+        lambda node, request: node.create_collection(request, "new", "c", {}),
+        lambda node, request: node.set_collection(request, "new", "c", {"schema": {"type": "object"}}),
+        lambda node, request: node.create_index(request, "new", "c", {"fields": {"n": 1}}),
+        lambda node, request: node.create_documents(request, "new", "c", items[:10], atomic=False),
+        lambda node, request: node.create_documents(request, "new", "c", items[10:], atomic=True),
+        lambda node, request: node.drop_index(request, "new", "c", "n_1"),
+        lambda node, request: node.drop_collection(request, "new", "c"),
+        lambda node, request: node.keep_changes(request, "new", old=None, keep_ms=None),
+    ]
+    async with World(5) as world:
+        await world.database("n1").create_database(world.request(), "new", {"parts": parts})
+        for attempt in ("first", "second"):
+            await world.database("n1").note_restore(world.request(), "new", {"attempt": attempt}, None)
+        for node in map(world.database, world.ids):
+            for write in writes:
+                with pytest.raises(NotFound) as refusal:
+                    await write(node, replace(world.request(), attempt="first"))
+                assert refusal.value.what == "database"
+                await write(node, replace(world.request(), attempt="second"))
 
 
 async def test_checksums_are_those_of_the_documents_alone() -> None:

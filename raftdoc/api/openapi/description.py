@@ -23,6 +23,7 @@ from raftdoc.api.operations.operation import (
     Operation,
 )
 from raftdoc.api.operations.table import OPERATIONS
+from raftdoc.api.protocol.restores import ATTEMPT_FORM, FENCED_OPERATIONS
 
 PROBLEM: Final = "application/problem+json"
 NAME_PATTERN: Final = rf"^[A-Za-z0-9_][A-Za-z0-9_.-]{{0,{limits.NAME_LENGTH_MAX - 1}}}$"
@@ -86,8 +87,9 @@ REQUEST_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
         {"const": "request"},
     ),
     "Raftdoc-Restore": (
-        "The sender restores this database, and may use it before it is complete.",
-        {"const": "yes"},
+        "The sender restores this database, and may use it before it is complete. In the place of `yes`, the writes of "
+        "a restore name the `attempt` that the note of the database must have.",
+        {"type": "string", "pattern": f"^(yes|{ATTEMPT_FORM.pattern})$"},
     ),
     "If-Match": ("The write is only done if the document has this entity tag.", {"type": "string"}),
     "If-None-Match": (
@@ -259,7 +261,7 @@ def _headers_of(operation: Operation) -> list[str]:
         names += ["Content-Digest", "Repr-Digest"]
     if 206 in [answer.status for answer in operation.answers]:
         names += ["Range", "If-Range"]
-    if operation.has_database:
+    if operation.has_database or operation.id in FENCED_OPERATIONS:
         names.append("Raftdoc-Restore")
     return names + [name for name in ("If-Match", "If-None-Match") if _is_condition(operation, name)]
 
