@@ -18,6 +18,7 @@ from typing import Any, Final
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 UUID_SUBTYPE: Final = "04"
 PATTERN_FLAGS: Final = {re.IGNORECASE: "i", re.MULTILINE: "m", re.DOTALL: "s", re.VERBOSE: "x"}
+LISTING: Final = frozenset({"$in", "$nin", "$all"})
 
 
 def tagged(value: object) -> dict[str, Any]:
@@ -60,6 +61,17 @@ def _pattern(pattern: re.Pattern[Any]) -> dict[str, Any]:
     if flags & ~sum(PATTERN_FLAGS):
         raise TypeError(f"{pattern!r} has a flag that the cluster does not know; there are I, M, S and X")
     return {"$regex": pattern.pattern, "$options": options} if options else {"$regex": pattern.pattern}
+
+
+def with_listed_patterns(value: Any, *, is_listed: bool = False) -> Any:
+    """Return a value in which each pattern among the values of an operator is a value: `$regex` is not valid there."""
+    if isinstance(value, re.Pattern) and is_listed:
+        return {"$regularExpression": {"pattern": value.pattern, "options": _pattern(value).get("$options", "")}}
+    if isinstance(value, dict):
+        return {name: with_listed_patterns(member, is_listed=name in LISTING) for name, member in value.items()}
+    if isinstance(value, list | tuple):
+        return [with_listed_patterns(element, is_listed=is_listed) for element in value]
+    return value
 
 
 def with_tagged_uuids(value: Any) -> Any:

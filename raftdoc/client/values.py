@@ -13,7 +13,7 @@ from uuid import UUID
 import orjson
 
 from raftdoc.client.errors import InvalidUse
-from raftdoc.client.typed import tagged, with_tagged_uuids
+from raftdoc.client.typed import tagged, with_listed_patterns, with_tagged_uuids
 
 Json: TypeAlias = Any
 """A value of JSON: None, bool, int, float, str, list, dict; tagged scalars are dicts with one member."""
@@ -135,6 +135,8 @@ def encode(value: object, *, typed: bool = False) -> bytes:
         if typed:
             value = with_tagged_uuids(value)
         data = _written(value)
+        if b'{"$regex":' in data:
+            data = _written(with_listed_patterns(value))
     except (TypeError, RecursionError) as error:
         cause = error.__cause__ or error
         raise InvalidUse(f"this cannot be sent as JSON: {cause}") from None

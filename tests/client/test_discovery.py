@@ -151,3 +151,13 @@ def test_a_bulk_under_a_key_of_the_caller_s_own_is_done_once(raftdoc_database: D
     for _ in range(2):
         assert docs.with_options(idempotency_key="order-7").bulk_write(operations).modified_count == 3
     assert docs.get("a") == {"_id": "a", "n": 3}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("operator", "ids"), [("$in", [0, 2]), ("$nin", [1]), ("$all", [2])])
+def test_a_compiled_pattern_may_stand_among_values(raftdoc_database: Database, operator: str, ids: list[int]) -> None:
+    docs = raftdoc_database["people"]
+    docs.insert_many([{"_id": n, "name": name} for n, name in enumerate(["Ada", "Bob", "adam"])])
+    filter = {"$and": [{"name": {operator: (re.compile("^ad", re.IGNORECASE), "adam")}}, {"name": re.compile(".")}]}
+    assert [found["_id"] for found in docs.find(filter)] == ids
+    assert docs.delete_many(filter).deleted_count == len(ids)
