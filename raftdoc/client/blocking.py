@@ -30,6 +30,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, over
 
 from raftdoc.client.client import AsyncClient, AsyncClientView
 from raftdoc.client.collection import AsyncCollection, Filter
+from raftdoc.client.copies import copied
 from raftdoc.client.cursor import AsyncCursor, Sort
 from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.elsewhere import NamesElsewhere
@@ -209,7 +210,7 @@ def _at_hand(value: object) -> object:
 
     It may make calls itself, and the thread that has to do them would wait for it.
     """
-    return list(value) if isinstance(value, Iterable) and not isinstance(value, Sized) else value
+    return list(map(copied, value)) if isinstance(value, Iterable) and not isinstance(value, Sized) else value
 
 
 class Cursor(NamesElsewhere, Generic[DocumentT]):

@@ -13,6 +13,7 @@ from raftdoc.client.batches import Line
 from raftdoc.client.bulk import BulkWrite
 from raftdoc.client.call import NDJSON, Answer, key_of_part, path_of, query_of
 from raftdoc.client.caller import Caller
+from raftdoc.client.copies import copied
 from raftdoc.client.cursor import AsyncCursor, QueryOptions, Sort, check_count, optional_sort, sort_document
 from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import BulkWriteError, InvalidUse, NotFound, missing_is_answer
@@ -320,6 +321,8 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
             BulkWriteError: some failed; `results` has one entry for each that was tried.
         """
         requests = [request_of(each) for each in list_of(operations, "bulk_write takes a list of operations")]
+        # Some are encoded only when others have been answered.
+        requests = [Request(each.kind, copied(each.members), each.is_line, each.may_miss) for each in requests]
         if not requests:
             raise InvalidUse("bulk_write needs at least one operation")
         if atomic and not all(request.is_line for request in requests):
@@ -450,8 +453,8 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
     ) -> AsyncCursor[DocumentT]:
         """Return a cursor over the documents that match. This sends no request until the cursor is read."""
         query = QueryOptions(
-            filter=filter_document(filter),
-            projection=projection_document(projection),
+            filter=copied(filter_document(filter)),
+            projection=copied(projection_document(projection)),
             sort=optional_sort(sort),
             limit=limit,
             skip=skip,

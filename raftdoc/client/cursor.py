@@ -150,7 +150,6 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
         if self._is_started:
             raise InvalidUse("a cursor can be read only once: call find again")
         self._is_started = True
-        # Once: the caller may change the filter while he reads.
         query = encode(self._query.body(), typed=self._options.typed)
         left = self._query.limit or None
         skip = self._query.skip

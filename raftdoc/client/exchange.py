@@ -9,6 +9,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 import orjson
 
 from raftdoc.client.call import JSON_PATCH, MERGE_PATCH, Answer, segment_of
+from raftdoc.client.copies import copied
 from raftdoc.client.errors import BulkWriteError, InvalidUse
 from raftdoc.client.values import DocumentId, Json, OperationResult, WriteResult
 from raftdoc.wire.codings import CODINGS
@@ -132,7 +133,8 @@ def list_of(values: Iterable[T], rule: str) -> list[T]:
     """
     if isinstance(values, str | bytes | Mapping) or not isinstance(values, Iterable):
         raise InvalidUse(f"{rule}, not {values!r:.60}")
-    return list(values)
+    # A generator may yield one dict again and again.
+    return list(values if isinstance(values, list | tuple) else map(copied, values))
 
 
 def patch_content(patch: Mapping[str, Any] | Sequence[Mapping[str, Any]]) -> tuple[str, Json]:

@@ -1,0 +1,40 @@
+"""Copies of arguments that are encoded later than they are given: the caller may change his own meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import fields, replace
+from typing import Any, Final, TypeVar
+
+from raftdoc.client.errors import InvalidUse
+from raftdoc.client.operations import Operation
+
+T = TypeVar("T")
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+
+
+def copied(value: T) -> T:
+    """Return a document, an operation or a value as it is now. Any mapping becomes a dict.
+
+    `copy.deepcopy` is slower, and fails on some mappings.
+
+    Raises:
+        InvalidUse: it contains itself.
+    """
+    try:
+        copy: T = _copied(value)
+    except RecursionError:
+        raise InvalidUse("this cannot be sent as JSON: it contains itself, or is nested too deeply") from None
+    return copy
+
+
+def _copied(value: Any) -> Any:
+    if type(value) in _SCALARS:
+        return value
+    if isinstance(value, Mapping):
+        return {name: _copied(member) for name, member in value.items()}
+    if isinstance(value, list) or type(value) is tuple:
+        return [_copied(element) for element in value]
+    if isinstance(value, Operation):
+        return replace(value, **{field.name: _copied(getattr(value, field.name)) for field in fields(value)})
+    return bytes(value) if isinstance(value, bytearray) else value

@@ -1,0 +1,69 @@
+"""A call uses its arguments as they were when it got them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from raftdoc.client.blocking import Database
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import InvalidUse
+from raftdoc.client.operations import DeleteMany, InsertOne
+from raftdoc.testing import LocalCluster
+
+pytestmark = pytest.mark.processes
+
+ROWS = [{"in": [{"n": number}]} for number in range(3)]
+
+
+def _rows() -> Iterator[dict[str, Any]]:
+    """Yield ROWS in one dict."""
+    row = {"in": [{"n": 0}]}
+    for number in range(3):
+        row["in"][0]["n"] = number
+        yield row
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+def test_a_generator_may_fill_one_dict_again(raftdoc_database: Database, *, is_bulk: bool) -> None:
+    docs = raftdoc_database["rows"]
+    if is_bulk:
+        docs.bulk_write(map(InsertOne, _rows()))
+    else:
+        docs.insert_many(_rows())
+    assert docs.find({}, {"_id": 0}, sort="in.n").to_list() == ROWS
+
+
+async def test_a_generator_may_fill_one_dict_again_for_the_asynchronous_client(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database
+) -> None:
+    async with AsyncClient(raftdoc_cluster.urls) as client:
+        await client[raftdoc_database.name]["rows"].insert_many(_rows())
+    assert raftdoc_database["rows"].find({}, {"_id": 0}, sort="in.n").to_list() == ROWS
+
+
+def test_a_cursor_keeps_the_filter_that_it_was_given(raftdoc_database: Database) -> None:
+    docs = raftdoc_database["rows"]
+    docs.insert_many(ROWS)
+    cursors = [docs.find(row, {"_id": 0}) for row in _rows()]
+    assert [cursor.first() for cursor in cursors] == ROWS
+
+
+async def test_the_later_requests_of_a_bulk_do_what_it_was_given(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database
+) -> None:
+    filter = {"n": 2}
+    async with AsyncClient(raftdoc_cluster.urls) as client:
+        asyncio.get_running_loop().call_soon(filter.clear)
+        done = await client[raftdoc_database.name]["rows"].bulk_write([InsertOne({"n": 1}), DeleteMany(filter)])
+    assert done.deleted_count == 0
+
+
+def test_a_document_that_contains_itself_is_refused(raftdoc_database: Database) -> None:
+    row: dict[str, Any] = {}
+    row["in"] = row
+    with pytest.raises(InvalidUse, match="cannot be sent as JSON"):
+        raftdoc_database["rows"].insert_many(iter([row]))
