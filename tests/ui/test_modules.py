@@ -207,6 +207,7 @@ def test_the_ids_1_1_and_1_10_stay_two_ids(run: Any) -> None:
     }"""
     found = run("core/tables.js", read, "_id,price\n1.1,2\n1.10,3.10\n")
     assert found == ['{"_id":"1.1","price":2}', '{"_id":"1.10","price":3.10}']
+    assert run("core/tables.js", read, "_id\n1\n1.0\n") == ['{"_id":"1"}', '{"_id":"1.0"}']
 
 
 @pytest.mark.parametrize(

@@ -34,6 +34,8 @@ DATED_NAME: Final = re.compile(
 )
 PADDED_FRACTION: Final = re.compile(r"\s*-?\d+([.,])\d+0\s*")
 """As numbers, the ids 1.10 and 1.1 would be the same."""
+WHOLE_NUMBER: Final = re.compile(r"\s*-?\d+(?:([.,])0)?\s*")
+"""So would 1 and 1.0. A column with only one of these two forms loses nothing."""
 WORDS_OF_TEXT: Final = 1000
 """A column that begins with this many words and no number is text."""
 UNITS_KEPT: Final = 3
@@ -62,6 +64,7 @@ class Column:
         "range",
         "seen",
         "units",
+        "whole_marks",
         "words",
     )
 
@@ -69,6 +72,8 @@ class Column:
         self.name = name
         self.id_marks = id_marks
         """If it has the ids, and the caller has not named their type: the decimal marks that they may have."""
+        self.whole_marks: set[str | None] = set()
+        """The decimal marks of its ids that are whole numbers. None stands for those without one."""
         self.seen: dict[str, Place] = {}
         """By the shape: the first cell that has it."""
         self.inner: dict[str, Place] = {}
@@ -86,8 +91,7 @@ class Column:
     def add(self, cell: object, line: int) -> None:
         """Take note of a cell that is not empty."""
         shape = shape_of(cell) if isinstance(cell, str) else VALUE
-        padded = PADDED_FRACTION.fullmatch(cell) if self.id_marks and isinstance(cell, str) else None
-        if padded and padded[1] in self.id_marks:
+        if self.id_marks and isinstance(cell, str) and self._may_merge(cell):
             shape = CODE
         if shape not in self.seen:
             self.seen[shape] = Place(line, cell_text(cell).strip())
@@ -101,6 +105,14 @@ class Column:
             number = float(str(cell).replace(",", "").replace("'", ""))
             least, most = self.range or (number, number)
             self.range = min(least, number), max(most, number)
+
+    def _may_merge(self, id: str) -> bool:
+        """Take note of an id. Return whether, as a number, it may be the same as another id."""
+        if whole := WHOLE_NUMBER.fullmatch(id):
+            self.whole_marks.add(whole[1])
+            return len(self.whole_marks) > 1
+        padded = PADDED_FRACTION.fullmatch(id)
+        return padded is not None and padded[1] in self.id_marks
 
     def _look_into(self, shape: str, text: str, line: int) -> None:
         if shape == SHORT_YEAR:

@@ -5,6 +5,8 @@ import { parse } from "./json.js";
 export const VALUE = /^(?:true|false|-?(?:0|[1-9]\d{0,17})(?:\.\d{1,17})?)$/;
 /** As numbers, the ids 1.10 and 1.1 would be the same. */
 const PADDED_FRACTION = /\.\d+0$/;
+/** So would 1 and 1.0. */
+const WHOLE_NUMBERS = [/^-?\d+$/, /\.0$/];
 const EXACT_CHARACTERS = 16;
 
 /** @typedef {{fields: string[], line: number}} Row */
@@ -79,7 +81,8 @@ export function documentsOf([head, ...rows], isTyped) {
   }
   const paths = names.map(pathOf);
   const idAt = names.indexOf("_id");
-  const areIdsPadded = rows.some(({ fields }) => PADDED_FRACTION.test(fields[idAt] ?? ""));
+  const hasId = (/** @type {RegExp} */ form) => rows.some(({ fields }) => form.test(fields[idAt] ?? ""));
+  const areIdsPadded = hasId(PADDED_FRACTION) || WHOLE_NUMBERS.every(hasId);
   const isValue = names.map((_, index) => isTyped && !(index === idAt && areIdsPadded) && isOfValues(rows, index));
   return rows.map(({ fields }) => {
     const document = new Map();
