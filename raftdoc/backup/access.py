@@ -10,12 +10,11 @@ import secrets
 from contextlib import suppress
 from typing import Any, Final
 
-import orjson
-
 from raftdoc.backup.manifest import ArchiveFault, Damaged, encode_checked, parse_checked, shown_time
 from raftdoc.backup.target import Target
 from raftdoc.backup.writer import NAME as BACKUP_NAME
 from raftdoc.backup.writer import moment_name, time_in
+from raftdoc.document import is_same_json
 
 FOLDER: Final = "$access/"
 """No database can have this name."""
@@ -70,8 +69,7 @@ def _same(target: Target, name: str, state: dict[str, Any]) -> bool:
     except ArchiveFault:
         return False
     known.pop("time_ms", None)
-    # As JSON, because Python takes true for 1 in the filter of a grant, and ignores the order of members.
-    return orjson.dumps(known) == orjson.dumps(state)
+    return is_same_json(known, state)
 
 
 def access_at(target: Target, time_ms: int | None) -> tuple[dict[str, Any], str]:

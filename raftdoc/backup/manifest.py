@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.backup.renames import Rename
+from raftdoc.document import is_same_json
 
 FORMAT: Final = 1
 MANIFEST: Final = "manifest.json"
@@ -54,12 +55,10 @@ class StoredCollection(NamedTuple):
     digest: str
 
 
-def forms_of(collections: Iterable[StoredCollection]) -> list[bytes]:
-    """Return what collections have beside their documents, to compare it.
-
-    It is JSON, because Python takes true for 1, and ignores the order of the fields of an index.
-    """
-    return [orjson.dumps([each.name, each.id, each.options, each.indexes]) for each in collections]
+def have_same_forms(these: Iterable[StoredCollection], those: Iterable[StoredCollection]) -> bool:
+    """Return whether collections are the same in all but their documents."""
+    one, other = ([[each.name, each.id, each.options, each.indexes] for each in some] for some in (these, those))
+    return is_same_json(one, other)
 
 
 class Cut(NamedTuple):

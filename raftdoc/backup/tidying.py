@@ -13,7 +13,7 @@ from typing import Final
 from raftdoc.backup.access import prune_access
 from raftdoc.backup.archive import Archive, Listing
 from raftdoc.backup.chains import Chain, dispensable, newest
-from raftdoc.backup.manifest import MANIFEST, Cut, Manifest, forms_of
+from raftdoc.backup.manifest import MANIFEST, Cut, Manifest, have_same_forms
 from raftdoc.backup.writer import NAME, BackupWriter, moment_name
 
 MINUTE_MS: Final = 60 * 1000
@@ -53,7 +53,7 @@ def mergeable(chain: Chain, now_ms: int) -> list[tuple[Manifest, ...]]:
 def _fits(run: list[Manifest], backup: Manifest) -> bool:
     byte_count = sum(each.byte_count for each in run) + backup.byte_count
     # A restore takes options and indexes from the end of a backup.
-    is_alike = forms_of(run[-1].collections) == forms_of(backup.collections)
+    is_alike = have_same_forms(run[-1].collections, backup.collections)
     return run[-1].positions == backup.start and byte_count < MERGED_BYTES_MAX and is_alike
 
 

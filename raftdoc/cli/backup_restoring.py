@@ -19,7 +19,7 @@ from raftdoc.cli.commands import complain, counted
 from raftdoc.cli.new_database import CALL_TIMEOUT_S, NDJSON, NewDatabase, bulk_line, naming_too_large
 from raftdoc.cli.progress import Progress
 from raftdoc.client.options import CallOptions
-from raftdoc.document import check_id, id_key
+from raftdoc.document import check_id, id_key, is_same_json
 from raftdoc.errors import InvalidId
 from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.statemachine.checksum import Checksum
@@ -137,9 +137,8 @@ def _without_later_expiry(collection: StoredCollection, moment: Moment) -> Store
     if not earlier or moment.until_ms is None or moment.until_ms >= last.until_ms:
         return collection
     before = [index for each in earlier[-1].collections if each.id == collection.id for index in each.indexes]
-    # As JSON, because Python takes true for 1 in a partial filter.
-    known = set(map(orjson.dumps, before))
-    later = [index for index in collection.indexes if "expire_after_s" in index and orjson.dumps(index) not in known]
+    expiring = [index for index in collection.indexes if "expire_after_s" in index]
+    later = [index for index in expiring if not any(is_same_json(index, known) for known in before)]
     for index in later:
         complain(
             f"the index {index['name']} of {collection.name} is left out: it deletes documents, and may have been "

@@ -14,7 +14,7 @@ import orjson
 import raftdoc
 from raftdoc.backup.archive import Archive, Listing
 from raftdoc.backup.chains import rank_of_base
-from raftdoc.backup.manifest import HOME, WHOLE, Cut, Manifest, StoredCollection, forms_of
+from raftdoc.backup.manifest import HOME, WHOLE, Cut, Manifest, StoredCollection, have_same_forms
 from raftdoc.backup.records import Record, parse_record, without_token
 from raftdoc.backup.renames import Rename
 from raftdoc.backup.schedule import SECOND_MS
@@ -191,7 +191,7 @@ class Taking:
             writer.record_count > 0
             or follows is None
             or settings != (follows.collections, follows.changes)
-            or forms_of(terms["collections"]) != forms_of(follows.collections)
+            or not have_same_forms(terms["collections"], follows.collections)
         )
         if is_lazy and not is_news:
             return None

@@ -392,14 +392,14 @@ async def follow(copy: Copy, ended: asyncio.Event) -> None:
 
     The feed tells nothing of indexes and rules. They are looked up with each state, and follow behind its documents.
     """
-    from raftdoc.backup.manifest import forms_of, shown_time
+    from raftdoc.backup.manifest import have_same_forms, shown_time
 
     known: End | None = None
     is_built, is_told = True, False
     while not ended.is_set():
         count = copy.record_count
         end = await copy.take_until(await copy.taking.end(known))
-        if known is None or forms_of(known.collections) != forms_of(end.collections) or copy.new.has_lifted:
+        if known is None or not have_same_forms(known.collections, end.collections) or copy.new.has_lifted:
             await copy.new.align(end.collections)
             is_built = False
         # Moments are shown in whole seconds, so the one that is told has to be a round behind the last change.

@@ -20,7 +20,7 @@ from raftdoc.cli.files.reading import Reading
 from raftdoc.cli.import_ids import check_id_types, may_have_lookalikes
 from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
 from raftdoc.cli.progress import Progress
-from raftdoc.document import id_key, with_id
+from raftdoc.document import id_key, is_same_json, with_id
 from raftdoc.errors import TooLarge
 
 if TYPE_CHECKING:
@@ -312,8 +312,7 @@ class Import:
     async def _has(self, documents: Mapping[Any, bytes]) -> bool:
         """Return whether the documents that were created earlier under these ids are the same."""
         found = await self._client.database(self._database).collection(self._collection).get_many(list(documents))
-        # As JSON, because Python takes true for 1, and ignores the order of members.
-        return all(orjson.dumps(orjson.loads(documents[each.pop("_id")])) == orjson.dumps(each) for each in found)
+        return all(is_same_json(orjson.loads(documents[each.pop("_id")]), each) for each in found)
 
     def _check_keeps(self, batch: Sequence[Record]) -> None:
         """Raise if other documents were sent in the place of these, and the caller has not said what is to be done.

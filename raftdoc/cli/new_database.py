@@ -27,7 +27,7 @@ from raftdoc.cli.backup_taking import RESTORING, definition_of, read_checksums
 from raftdoc.cli.commands import complain, first_fault
 from raftdoc.cli.progress import Progress
 from raftdoc.client.options import CallOptions
-from raftdoc.document import check_id, id_key
+from raftdoc.document import check_id, id_key, is_same_json
 from raftdoc.errors import TooLarge
 from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.query.rules.rules import SPREADING
@@ -499,16 +499,14 @@ class NewDatabase:
                 {name: value for name, value in options.items() if name not in SPREADING}
                 for options in (collection.options, there)
             )
-            # As JSON, because Python takes true for 1.
-            if orjson.dumps(ruling) != orjson.dumps(known):
+            if not is_same_json(ruling, known):
                 await self._send_call("PATCH", path, orjson.dumps({"schema": None} | ruling))
             left = {
                 # One that could not be built may be possible now.
-                index["name"]: None if index["state"] == "failed" else orjson.dumps(definition_of(index))
+                index["name"]: None if index["state"] == "failed" else definition_of(index)
                 for index in await self._indexes(collection.name)
             }
-            # As JSON, because the order of the fields counts.
-            missing = [index for index in collection.indexes if left.pop(index["name"], None) != orjson.dumps(index)]
+            missing = [index for index in collection.indexes if not is_same_json(left.pop(index["name"], None), index)]
             for name in [*left, *(index["name"] for index in missing)]:
                 await self._delete(f"{path}/indexes/{name}")
             try:

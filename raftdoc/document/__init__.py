@@ -29,7 +29,7 @@ from raftdoc.document.document import (
     parse_name,
     with_id,
 )
-from raftdoc.document.json_writer import encode_json
+from raftdoc.document.json_writer import encode_json, is_same_json
 from raftdoc.document.key import decode_key, encode_key
 from raftdoc.document.strict_json import parse_json
 from raftdoc.document.value import DocumentId, JsonValue, compare, sort_key
@@ -48,6 +48,7 @@ __all__ = [
     "encode_value",
     "id_key",
     "id_text",
+    "is_same_json",
     "parse_document",
     "parse_id",
     "parse_json",

@@ -135,3 +135,8 @@ def written_again(stored: bytes) -> bytes:
     The first release wrote numbers from 1e16 on in the form of its library, which may have been `1e16`.
     """
     return encode_json(orjson.loads(stored)) if _OLD_EXPONENT in stored.translate(DIGITS_TO_ZEROS) else stored
+
+
+def is_same_json(one: Any, other: Any) -> bool:
+    """Return whether two values are written alike. `==` takes true and 1.0 for 1, and ignores the order of members."""
+    return encode_json(one) == encode_json(other)
