@@ -98,8 +98,8 @@ class NewDatabase:
         self._attempt = secrets.token_hex(8)
         self._holder: str | None = None
         """The attempt that had the database when this one last heard of it. Each write names it. None: not known."""
-        self._note_left: dict[str, Any] | None = None
-        """What `left` has found."""
+        self._last_note: Mapping[str, Any] | None = None
+        """What `left` has found, or what this attempt has noted since."""
         self._under_way: set[asyncio.Task[None]] = set()
         """Documents that are being created."""
         self.options_of: Callable[[str], Awaitable[Mapping[str, Any]]] | None = None
@@ -111,9 +111,9 @@ class NewDatabase:
         """A schema or an index was taken away since the last `align`."""
 
     async def __aenter__(self) -> Self:
-        if self._note_left is not None and self._holder != self._attempt:
+        if self._last_note is not None and self._holder != self._attempt:
             # The attempt that wrote this note may still run: this ends it.
-            await self.note(self._note_left)
+            await self.note(self._last_note)
         return self
 
     async def __aexit__(
@@ -149,7 +149,7 @@ class NewDatabase:
             if note is not None:
                 self._holder = attempt_of(note)
                 note.pop(ATTEMPT, None)
-            self._note_left = note
+            self._last_note = note
             return note
         return None
 
@@ -217,7 +217,7 @@ class NewDatabase:
 
     async def _send_note(self, note: Mapping[str, Any], **more: str) -> None:
         await self._send_call("PUT", "/restore", orjson.dumps({"note": {**note, ATTEMPT: self._attempt}, **more}))
-        self._holder = self._attempt
+        self._holder, self._last_note = self._attempt, note
 
     async def _explain(self, code: str) -> None:
         """Raise ArchiveFault if a write was refused with this code because another attempt has the database."""
@@ -447,6 +447,10 @@ class NewDatabase:
             ArchiveFault: names the collections that differ.
         """
         await self.settle()
+        if self._last_note is not None:
+            # Safety: a write that was sent twice may still wait on a node. It must not come after the comparison.
+            self._attempt = secrets.token_hex(8)
+            await self._send_note(self._last_note)
         found = (await read_checksums(self._client, self.stored_name)).member("checksums", dict)
         empty = str(Checksum())
         names = found.keys() | wanted.keys()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -23,7 +25,7 @@ from raftdoc.cli.progress import Progress
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.control import call
-from raftdoc.client.errors import Conflict
+from raftdoc.client.errors import Conflict, NotFound
 from raftdoc.testing import LocalCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -248,6 +250,32 @@ def test_a_request_that_is_under_way_does_nothing_once_another_attempt_has_the_d
     _run(cluster, work)
     assert _contents(client[name]) == {"a": [{"_id": 1}]}
     client.drop_database(name)
+
+
+def test_a_write_that_comes_once_more_after_the_comparison_does_nothing(cluster: LocalCluster, client: Client) -> None:
+    """The client sends a write again if a node hangs. That node may go on later."""
+    deletion = parse_record(b'{"op":"delete","at":"0:1","collection":"a","_id":1}')
+
+    async def work(client: AsyncClient) -> None:
+        sent = []
+
+        class Recording:
+            async def call(self, *arguments: Any, **terms: Any) -> Any:
+                sent.append(partial(client.call, *arguments, **terms))
+                return await sent[-1]()
+
+        new = NewDatabase(cast("AsyncClient", Recording()), "compared")
+        await new.create(0, {}, [], 1)
+        await new.send([deletion._replace(operation="insert", document=b'{"_id":1}')])
+        late = sent[-1]
+        await new.send([deletion])
+        await new.check({})
+        with suppress(NotFound):
+            await late()
+        await new.publish()
+
+    _run(cluster, work)
+    assert _contents(client["compared"]) == {"a": []}
 
 
 def test_an_attempt_does_not_take_the_database_of_another_one_for_its_success(cluster: LocalCluster) -> None:
