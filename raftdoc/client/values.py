@@ -21,7 +21,7 @@ DocumentId: TypeAlias = "str | int | float | bool | dict[str, Any] | datetime | 
 Document: TypeAlias = dict[str, Any]
 DocumentT = TypeVar("DocumentT", bound=Mapping[str, Any])
 
-_OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS
+_OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_SUBCLASS
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,10 +148,23 @@ def encode(value: object, *, typed: bool = False) -> bytes:
 
 def _written(value: object) -> bytes:
     try:
-        return orjson.dumps(value, tagged, _OPTIONS)
+        return orjson.dumps(value, _plain, _OPTIONS)
     except TypeError:
         # orjson takes a member of a StrEnum as a value, but not as a name.
-        return orjson.dumps(_with_plain_names(value), tagged, _OPTIONS)
+        return orjson.dumps(_with_plain_names(value), _plain, _OPTIONS)
+
+
+def _plain(value: object) -> Json:
+    """Return a value in a type of JSON. orjson would read a subclass past its methods: an OrderedDict out of order."""
+    if isinstance(value, dict):
+        return dict(value.items())
+    if isinstance(value, list):
+        return list(value)
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, int):
+        return int.__int__(value)
+    return tagged(value)
 
 
 def _with_plain_names(value: Any) -> Any:

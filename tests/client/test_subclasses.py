@@ -1,0 +1,25 @@
+"""A subclass of dict or list is sent as its user sees it."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, UserList
+
+import pytest
+
+from raftdoc.client.values import encode
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_an_ordered_dict_is_sent_in_its_order(typed: bool) -> None:
+    order = OrderedDict(a=1, b=1)
+    order.move_to_end("a")
+    assert encode([{"$sort": order}], typed=typed) == b'[{"$sort":{"b":1,"a":1}}]'
+
+
+def test_a_list_that_keeps_its_elements_elsewhere_is_not_sent_empty() -> None:
+    kind = type("Errors", (UserList, list), {})
+    assert encode({"errors": kind(["required"])}) == b'{"errors":["required"]}'
+
+
+def test_subclasses_of_str_and_int_are_sent_as_their_values() -> None:
+    assert encode([type("Text", (str,), {})("a"), type("Number", (int,), {})(1)]) == b'["a",1]'
