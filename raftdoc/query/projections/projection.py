@@ -17,7 +17,7 @@ from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.expression import evaluate
+from raftdoc.query.expressions.computed import Elements, computed
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.projections.parser import ProjectionParser
@@ -120,7 +120,7 @@ class Projection:
             return {name: value for name, value in document.items() if name not in names}
         projected = self._object(document, self._root)
         if self._root.computes:
-            _compute(projected, self._root, document, context)
+            _compute(projected, self._root, document, context, None)
         if self._positional is not None:
             self._take_position(projected, document, filter, context)
         return projected
@@ -211,20 +211,30 @@ def _cut(value: list[JsonValue], cut: SliceOf) -> list[JsonValue]:
     return value[start : start + cut.limit]
 
 
-def _compute(projected: Document, branch: Branch, document: Document, context: Context) -> None:
+def _compute(
+    projected: Document, branch: Branch, document: Document, context: Context, elements: Elements | None
+) -> None:
     """Put the values of a branch's expressions into an object that may be changed."""
     for name, member in branch.members.items():
         if isinstance(member, Computed):
-            value = evaluate(member.expression, document, context)
-            if value is not MISSING:
-                projected[name] = value
+            expression = member.expression
+            value = computed(expression, document, context) if elements is None else elements.computed(expression)
         elif isinstance(member, Branch) and member.computes:
-            projected[name] = _computed_below(projected.get(name, MISSING), member, document, context)
+            value = _computed_below(projected.get(name, MISSING), member, document, context, elements)
+        else:
+            continue
+        if elements is not None:
+            elements.count(name)
+        if value is not MISSING:
+            projected[name] = value
 
 
-def _computed_below(value: JsonValue | Missing, branch: Branch, document: Document, context: Context) -> JsonValue:
+def _computed_below(
+    value: JsonValue | Missing, branch: Branch, document: Document, context: Context, elements: Elements | None
+) -> JsonValue:
     if isinstance(value, list):
-        return [_computed_below(element, branch, document, context) for element in value]
+        elements = elements or Elements(document, context)
+        return [_computed_below(element, branch, document, context, elements) for element in value]
     inner: Document = dict(value) if isinstance(value, dict) and tag_of(value) is None else {}
-    _compute(inner, branch, document, context)
+    _compute(inner, branch, document, context, elements)
     return inner

@@ -9,8 +9,9 @@ from typing import Final
 from raftdoc.document.path import MISSING, is_object, parse_path
 from raftdoc.errors import escaped, shown
 from raftdoc.query.context import Context
+from raftdoc.query.expressions.computed import Elements, computed
 from raftdoc.query.expressions.parsed import Expression
-from raftdoc.query.expressions.scope import Frame, Run, Value, fault
+from raftdoc.query.expressions.scope import Value, fault
 from raftdoc.query.stages.plain import Project, stage_projection
 from raftdoc.query.stages.stage import Document, Items, Setting, StageBuilder, frame_of
 from raftdoc.query.values.type_names import type_name
@@ -34,34 +35,37 @@ class Fields:
             raise fault("the stage sets this path and also a field in it", pointer, 40176)
         node.members[path[-1]] = leaf
 
-    def compiled(self) -> list[tuple[str, Run | Plan]]:
+    def compiled(self) -> Plan:
         """Return the tree as lists, which are faster to go through."""
         return [
-            (name, member.compiled() if isinstance(member, Fields) else _runner(member))
-            for name, member in self.members.items()
+            (name, member.compiled() if isinstance(member, Fields) else member) for name, member in self.members.items()
         ]
 
 
-Plan = list[tuple[str, "Run | Plan"]]
+Plan = list[tuple[str, "Expression | Plan"]]
 
 
-def _runner(expression: Expression) -> Run:
-    run, slots = expression.run, expression.slots
-    return (lambda frame: run([*frame, *slots])) if slots else run
-
-
-def _set_in(value: Value, plan: Plan, frame: Frame) -> Value:
+def _set_in(value: Value, plan: Plan, document: Document, context: Context, elements: Elements | None) -> Value:
     """Return value with the fields of plan. For an array, they are set in each element. An object replaces a scalar."""
     if isinstance(value, list):
-        return [_set_in(element, plan, frame) for element in value]
+        return _set_in_each(value, plan, document, context, elements or Elements(document, context))
     made = dict(value) if is_object(value) else {}
     for name, member in plan:
-        result = _set_in(made.get(name, MISSING), member, frame) if isinstance(member, list) else member(frame)
+        if isinstance(member, list):
+            result = _set_in(made.get(name, MISSING), member, document, context, elements)
+        else:
+            result = computed(member, document, context) if elements is None else elements.computed(member)
+        if elements is not None:
+            elements.count(name)
         if result is MISSING:
             made.pop(name, None)
         else:
             made[name] = result
     return made
+
+
+def _set_in_each(array: list[Value], plan: Plan, document: Document, context: Context, elements: Elements) -> Value:
+    return [_set_in(element, plan, document, context, elements) for element in array]
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +76,7 @@ class Set:
         plan = self.plan
 
         def changed(document: Document | None) -> Document | None:
-            return None if document is None else _set_in(document, plan, [document, context])
+            return None if document is None else _set_in(document, plan, document, context, None)
 
         # Unlike a generator, a map does not hold the document while its result passes through other stages.
         return map(changed, documents)

@@ -16,9 +16,12 @@ import orjson
 from raftdoc.document.json_writer import encode_json, encode_to_keep
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import OVERFLOW
+from raftdoc.limits import PIPELINE_BYTES_MAX
 
 VALUES_MAX: Final = 1_000_000
 """The maximal number of members and elements. Shared parts count each time that they would be written."""
+CHARACTERS_MAX: Final = 2 * PIPELINE_BYTES_MAX
+"""The same for the characters of its texts and names."""
 DEPTH_MAX: Final = 200
 SCALAR_BYTES: Final = 8
 
@@ -32,7 +35,7 @@ def check_extent(value: Any, pointer: str = "") -> int:
         InvalidQuery: it is too large or too deep.
     """
     if type(value) is list or type(value) is dict:
-        return _count(value, {}, 0, pointer)
+        return _count(value, {}, 0, pointer)[0]
     return 0
 
 
@@ -86,17 +89,28 @@ def _is_deep(value: Any) -> bool:
     return bool(containers)
 
 
-def _count(value: Any, known: dict[int, int], depth: int, pointer: str) -> int:
+def _count(value: Any, known: dict[int, tuple[int, int]], depth: int, pointer: str) -> tuple[int, int]:
+    """Return the number of parts, and of characters."""
     counted = known.get(id(value))
     if counted is not None:
         return counted
     if depth >= DEPTH_MAX:
         raise InvalidQuery(f"a value can have at most {DEPTH_MAX} levels", pointer=pointer, mongo_code=OVERFLOW)
-    total = len(value)
-    for part in value.values() if type(value) is dict else value:
-        if type(part) is list or type(part) is dict:
-            total += _count(part, known, depth + 1, pointer)
+    total, characters, parts = len(value), 0, value
+    if type(value) is dict:
+        characters, parts = sum(map(len, value)), value.values()
+    for part in parts:
+        kind = type(part)
+        if kind is str:
+            characters += len(part)
+        elif kind is list or kind is dict:
+            counted = _count(part, known, depth + 1, pointer)
+            total += counted[0]
+            characters += counted[1]
     if total > VALUES_MAX:
         raise InvalidQuery(f"a value can have at most {VALUES_MAX} parts", pointer=pointer, mongo_code=TOO_LARGE)
-    known[id(value)] = total
-    return total
+    if characters > CHARACTERS_MAX:
+        detail = f"the texts in a value can have at most {CHARACTERS_MAX} characters together"
+        raise InvalidQuery(detail, pointer=pointer, mongo_code=TOO_LARGE)
+    counted = known[id(value)] = total, characters
+    return counted

@@ -1,0 +1,50 @@
+"""Stages share values, so a small request can ask for a document of terabytes. It is refused before it is written."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftdoc.errors import InvalidQuery
+from raftdoc.query.aggregate import parse_pipeline
+from raftdoc.query.context import Context
+
+TEXT = "x" * 200_000
+DOCUMENT = {"_id": 1, "text": TEXT, "rows": [{}] * 2000, "wrapped": {"text": TEXT}, "named": {TEXT: 1}}
+MULTIPLYING = {
+    "arrays of arrays": [{"$set": {"text": ["$text"] * 20}}] * 3,
+    "a text in each element": [{"$set": {"rows.text": "$text"}}],
+    "a name in each element": [{"$set": {f"rows.{TEXT}.n": 1}}],
+    "a text in each projected element": [{"$project": {"rows.text": "$text"}}],
+    "the document in itself": [{"$set": {f"copy{number}": "$$ROOT"}} for number in range(12)],
+    "the projected document in itself": [{"$project": {"a": "$$ROOT", "b": "$$ROOT"}}] * 12,
+    "a text in a loop": [{"$replaceWith": {"a": {"$map": {"input": "$rows", "in": "$wrapped"}}}}],
+    "a name in a loop": [{"$replaceWith": {"a": {"$map": {"input": "$rows", "in": "$named"}}}}],
+}
+
+
+def run(stages: list[Any], documents: list[Any]) -> list[Any]:
+    return [each for each in parse_pipeline(stages, "").run(documents, Context()) if each is not None]
+
+
+@pytest.mark.parametrize("name", MULTIPLYING)
+def test_copies_are_refused_before_they_fill_the_memory(name: str) -> None:
+    with pytest.raises(InvalidQuery, match=r"computed fields of a document are too large|characters together"):
+        run(MULTIPLYING[name], [DOCUMENT])
+
+
+@pytest.mark.parametrize("stage", ["$set", "$project"])
+def test_the_copies_of_one_document_do_not_count_for_the_next(stage: str) -> None:
+    assert len(run([{stage: {"copy": "$wrapped"}}], [DOCUMENT] * 2000)) == 2000
+    assert len(run([{"$unwind": "$rows"}, {stage: {"copy": "$wrapped"}}], [DOCUMENT])) == 2000
+
+
+@pytest.mark.parametrize("stage", ["$set", "$project"])
+def test_the_elements_of_an_array_share_a_value_unless_it_is_random(stage: str) -> None:
+    fields = {"rows.upper": {"$toUpper": "$text"}, "rows.drawn": {"$rand": {}}}
+    ab, cd = run([{stage: fields}], [{"text": text, "rows": [{}, {}]} for text in ("ab", "cd")])
+    assert [row["upper"] for row in ab["rows"] + cd["rows"]] == ["AB", "AB", "CD", "CD"]
+    first, second = ab["rows"]
+    assert first["upper"] is second["upper"]
+    assert first["drawn"] != second["drawn"]
