@@ -164,6 +164,11 @@ VALUES: list[tuple[Any, Any]] = [
     ({"$toBool": 0}, False),
     ({"$toString": 2.5}, "2.5"),
     ({"$toString": True}, "true"),
+    ({"$toString": {"$binary": {"base64": "aGk=", "subType": "00"}}}, "aGk="),
+    (
+        {"$toString": {"$binary": {"base64": "AAECAwQFBgcICQoLDA0ODw==", "subType": "04"}}},
+        "00010203-0405-0607-0809-0a0b0c0d0e0f",
+    ),
     ({"$toString": "$d"}, "2024-02-29T23:30:15.250Z"),
     ({"$toInt": None}, None),
     ({"$convert": {"input": "x", "to": "int", "onError": "bad"}}, "bad"),

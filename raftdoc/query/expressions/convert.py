@@ -225,12 +225,12 @@ def convert(value: Value, target: str, form: Form, pointer: str) -> Value:
     return converter(value, form, pointer)
 
 
-def _short_form(target: str) -> Builder:
+def _short_form(target: str, text_form: str | None = None) -> Builder:
     def build(spec: Value, scope: Scope, pointer: str) -> Code:
         if isinstance(spec, list) and len(spec) != 1:
             raise fault(f"this operator needs exactly one operand, not {len(spec)}", pointer, _WRONG_COUNT)
         (operand,) = compile_operands(spec, scope, pointer)
-        return fold(lambda frame: convert(operand.run(frame), target, Form(), pointer), [operand], scope)
+        return fold(lambda frame: convert(operand.run(frame), target, Form(text_form), pointer), [operand], scope)
 
     return build
 
@@ -299,7 +299,7 @@ OPERATORS: Final[Mapping[str, Builder]] = {
     "$toLong": _short_form("long"),
     "$toDecimal": _short_form("decimal"),
     "$toBool": _short_form("bool"),
-    "$toString": _short_form("string"),
+    "$toString": _short_form("string", "auto"),
     "$toDate": _short_form("date"),
     "$toObjectId": _short_form("objectId"),
     "$type": _build_type,
