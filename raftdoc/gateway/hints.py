@@ -10,7 +10,10 @@ from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.command import Command, shown_bson
 from raftdoc.gateway.failures import CommandRefused
-from raftdoc.query.indexes.definition import ID_INDEX_NAME
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+from raftdoc.query.plans.bounds import conjunction_of
+from raftdoc.query.plans.implication import Implication
 
 NATURAL = "$natural"
 
@@ -26,6 +29,22 @@ def in_order(sort: JsonValue, hint: object = None) -> JsonValue:
         (direction,) = hint.values()
         return {"_id": -1} if direction == -1 else sort
     return sort
+
+
+def check_has_all(index: IndexDefinition, filter_: JsonValue) -> None:
+    """Refuse a write whose filter may match documents that the index of its hint lacks. MongoDB would spare those.
+
+    Raises:
+        CommandRefused: the filter does not imply the condition of the index.
+        InvalidQuery: the filter is not valid.
+    """
+    root = parse_filter(filter_).root
+    if not Implication(root, conjunction_of(root)).stays_in(index):
+        raise CommandRefused(
+            f"the index {index.name} of the hint is sparse or partial, and may lack documents that the filter matches: "
+            "add the condition of the index to the filter",
+            BAD_VALUE,
+        )
 
 
 class Hints:
@@ -47,25 +66,25 @@ class Hints:
             raise CommandRefused(f"hint must be a string or an object, not {shown_bson(hint)}", BAD_VALUE)
         if hint.keys() <= {NATURAL, "_id"}:
             return None
-        return await self._found(command, collection, hint)
+        index = await self._found(command, collection, hint)
+        return None if index is None else index.name
 
-    async def check(self, command: Command, collection: str, hint: object = None) -> None:
-        """Refuse the hint of a write to an index that is not there. Which one finds the documents is chosen here.
+    async def index(self, command: Command, collection: str, hint: object) -> IndexDefinition | None:
+        """Return the index that a hint means; None: the documents themselves, or there is no hint.
 
         Raises:
             CommandRefused: there is no such index.
         """
         name = await self.name(command, collection, hint)
-        if name is not None:
-            await self._found(command, collection, name)
+        return None if name is None else await self._found(command, collection, name)
 
-    async def _found(self, command: Command, collection: str, wanted: str | dict[str, Any]) -> str | None:
-        """Return the name of the index with this name, or with these fields; None: there is no such collection."""
+    async def _found(self, command: Command, collection: str, wanted: str | dict[str, Any]) -> IndexDefinition | None:
+        """Return the index with this name, or with these fields; None: there is no such collection."""
         try:
             found = await self._database.list_indexes(command.step(), command.database, collection)
         except NotFound:
             return None
         for definition in [status.info.definition for status in found]:
             if wanted == definition.name or (isinstance(wanted, dict) and definition.fields == tuple(wanted.items())):
-                return definition.name
+                return definition
         raise CommandRefused("hint provided does not correspond to an existing index", BAD_VALUE)

@@ -98,6 +98,26 @@ async def test_a_write_cannot_have_a_hint_to_an_index_that_is_not_there(orders: 
     assert (await orders.delete_many({"n": 1}, hint="n_1")).deleted_count == 2
 
 
+@pytest.mark.parametrize("hint", ["gone_1", [("gone", 1)]], ids=["name", "fields"])
+@pytest.mark.parametrize("options", [{"sparse": True}, {"partialFilterExpression": {"gone": True}}], ids=str)
+async def test_a_write_changes_no_document_outside_the_index_of_its_hint(
+    orders: Any, options: dict[str, Any], hint: object
+) -> None:
+    await orders.insert_many([*DOCUMENTS, {"_id": 8, "gone": True}, {"_id": 9, "gone": True}])
+    await orders.create_index("gone", **options)
+    for write in (
+        lambda: orders.delete_many({}, hint=hint),
+        lambda: orders.update_many({"n": 1}, {"$set": {"n": 9}}, hint=hint),
+        lambda: orders.replace_one({"_id": 1}, {}, hint=hint),
+        lambda: orders.find_one_and_delete({}, hint=hint),
+    ):
+        with pytest.raises(OperationFailure, match="may lack documents"):
+            await write()
+    assert (await orders.find_one_and_delete({"gone": True}, hint=hint))["_id"] == 8
+    assert (await orders.delete_many({"gone": True}, hint=hint)).deleted_count == 1
+    assert await orders.find({}).to_list() == DOCUMENTS
+
+
 async def test_a_pattern_is_not_compared_which_would_delete_everything(orders: Any) -> None:
     await orders.insert_many([{"_id": 1, "name": "ada"}, {"_id": 2, "name": "bob"}])
     with pytest.raises(OperationFailure, match="regular expression"):

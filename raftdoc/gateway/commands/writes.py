@@ -17,7 +17,7 @@ from raftdoc.gateway.command import Command, Row, flag_of, integer_of
 from raftdoc.gateway.documents import changed_document
 from raftdoc.gateway.failures import MISSING_FIELD, UNKNOWN_FIELD, CommandRefused, describe_write
 from raftdoc.gateway.framing import Body
-from raftdoc.gateway.hints import Hints, in_order
+from raftdoc.gateway.hints import in_order
 from raftdoc.gateway.inserts import Inserts
 from raftdoc.gateway.retries import keyed_request, object_id
 from raftdoc.gateway.settings import GatewaySettings
@@ -46,7 +46,6 @@ class Writes:
         self._statements = Statements(database, settings, parser, transactions)
         self._database = database
         self._bytes_max = settings.document_bytes_max
-        self._hints = Hints(database)
 
     def rows(self) -> Mapping[str, Row]:
         write = (Verb.WRITE,)
@@ -105,7 +104,6 @@ class Writes:
             raise CommandRefused("Either an update or remove=true must be specified", FAILED_TO_PARSE)
         if is_delete and (command.flag("new") or command.flag("upsert")):
             raise CommandRefused("Cannot specify both new=true or upsert=true and remove=true", FAILED_TO_PARSE)
-        await self._hints.check(command, collection)
         asked = asked_to_modify(command)
         wanted = Wanted(
             filter={} if asked.get("query") is None else asked["query"],
@@ -120,6 +118,7 @@ class Writes:
             bytes_max=self._bytes_max,
         )
         wanted = _collated(_with_values(wanted, command.variables(self._database.wall_ms())), command.collation())
+        await self._statements.check_hint(command, collection, wanted, command.body.get("hint"))
         changed = await self._statements.change(command, collection, wanted, keyed_request(command, asked))
         state: Body = {"n": int(changed.matched or changed.upserted_id is not None)}
         if not is_delete:

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from raftdoc.document.path import Path
 from raftdoc.query.filters.ast import Always, And, Compare, Exists, In, Node, Or
+from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.bounds import Condition, Conjunction, conjunction_of
 from raftdoc.query.plans.intervals import contains
 
@@ -26,6 +27,12 @@ class Implication:
             self._parts[_path_of(part)].append(part)
         for condition in conjunction.conditions:
             self._conditions[condition.path].append(condition)
+
+    def stays_in(self, index: IndexDefinition) -> bool:
+        """Return whether the index has every document that the filter matches."""
+        if index.sparse and not self.has_one_of({tuple(path.split(".")) for path, _ in index.fields}):
+            return False
+        return index.partial_root is None or self.holds(index.partial_root)
 
     def has_one_of(self, paths: set[Path]) -> bool:
         """Return whether the filter requires that a document has one of the paths."""

@@ -166,9 +166,7 @@ class _Planner:
             return True
         if self._implication is None:
             self._implication = Implication(self._wanted.filter.root, self._conjunction)
-        if index.sparse and not self._implication.has_one_of({tuple(path.split(".")) for path, _ in index.fields}):
-            return False
-        return index.partial_root is None or self._implication.holds(index.partial_root)
+        return self._implication.stays_in(index)
 
     def _index_bounds(self, fields: list[_Field]) -> tuple[list[Intervals], list[Condition]]:
         """Return the intervals of the first fields, up to the last that restricts the keys, and the conditions used.
