@@ -186,3 +186,23 @@ async def test_the_total_of_a_bank_stays_while_many_move_money_and_a_node_is_los
 async def test_an_id_that_no_document_can_have_finds_nothing(spread: Any) -> None:
     await spread.insert_one({"_id": 1})
     assert await spread.find_one({"_id": ""}) is None
+
+
+@pytest.mark.parametrize("command", ["find", "hint", "aggregate", "delete"])
+async def test_a_query_that_fails_in_a_transaction_is_no_conflict(world: World, client: Any, command: str) -> None:
+    await world.database("n1").create_database(world.request(), "wide", {"parts": 8})
+    orders = client.wide.orders
+    await orders.insert_many([{"_id": number, "n": 0} for number in range(COUNT)])
+    by_zero = {"$divide": [1, "$n"]}
+    async with client.start_session() as session:
+        ask = {
+            "find": lambda: orders.find_one({"$expr": by_zero}, session=session),
+            "hint": lambda: orders.find_one({}, hint="missing", session=session),
+            "aggregate": lambda: orders.aggregate([{"$set": {"share": by_zero}}], session=session),
+            "delete": lambda: orders.delete_many({"$expr": by_zero}, session=session),
+        }[command]
+        await session.start_transaction()
+        with pytest.raises(OperationFailure) as refused:
+            await ask()
+    assert refused.value.code == 2
+    assert not refused.value.has_error_label("TransientTransactionError")

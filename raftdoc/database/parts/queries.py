@@ -27,7 +27,7 @@ from raftdoc.database.road import Road
 from raftdoc.database.router import Router
 from raftdoc.database.together import together
 from raftdoc.document.place import part_of, place_of
-from raftdoc.errors import Moved, NotFound, OnePartOnly, RaftdocError
+from raftdoc.errors import InvalidRequest, Moved, NotFound, OnePartOnly, RaftdocError
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_MS
 from raftdoc.query.context import Context
@@ -168,11 +168,15 @@ class PartQueries:
                 if not isinstance(merged, Again):
                     return merged
                 terms = merged.terms
+        except InvalidRequest:
+            # The first refusal ends the other parts. A transaction would take a part without a state for changed.
+            self._note_unasked(request, reading.database, [reading.collection])
+            raise
         finally:
-            self._note_joined(request, reading.database, plan.joined)
+            self._note_unasked(request, reading.database, plan.joined)
 
-    def _note_joined(self, request: Request, database: str, collections: Iterable[str]) -> None:
-        """Have the request know a state of each group that may have documents of a joined collection.
+    def _note_unasked(self, request: Request, database: str, collections: Iterable[str]) -> None:
+        """Have the request know a state of each group that may have documents of these collections.
 
         What checks later that nothing has changed there has to know since when. A group that was not asked has nothing
         that the answer depends on, so its state as this node knows it will do.
@@ -221,7 +225,7 @@ class PartQueries:
                     # Safety: one part may lack a collection that has documents in the others.
                     await self._cuts.check_settled(request, reading.database)
                     # A transaction checks later that it is still missing in every part.
-                    self._note_joined(request, reading.database, [reading.collection])
+                    self._note_unasked(request, reading.database, [reading.collection])
                     raise
                 if await self._is_missing(request, reading.database, reading.collection, groups):
                     raise
