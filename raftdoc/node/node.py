@@ -203,7 +203,7 @@ class Node:
         """Return whether this node has not reached a peer for seconds, or never has."""
         if self.staleness.has_answered(peer):
             return peer in self.staleness.silent()
-        return not self._transport.connected(peer)
+        return not self.answers(peer)
 
     def has_other_leader(self, group: GroupId, peer: NodeId) -> bool:
         """Return whether a group is known to go on under another leader than this peer."""
@@ -442,6 +442,8 @@ class Node:
         """Ask the peers how new the state here is, and tell them what their leases may rest on."""
         ping = self.staleness.ping(self.replicas.values(), self._now_ns(), self.clock.wall_ms())
         for peer in peers:
+            if self._transport.connected(peer):
+                self.staleness.expect(peer)
             self.send(peer, CATALOG_GROUP, self._promise)
             self.send(peer, CATALOG_GROUP, ping)
         for peer in sorted(self.staleness.silent()):

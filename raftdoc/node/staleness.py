@@ -36,7 +36,7 @@ class Staleness:
         self._applied: dict[NodeId, dict[GroupId, Index]] = {}
         self._leads: dict[NodeId, frozenset[GroupId]] = {}
         self._answered_ns: dict[NodeId, int] = {}
-        """When each peer last answered, moved on by the pauses that this node has made since."""
+        """When each peer last answered or was first expected to, moved on by the pauses of this node since."""
         self._asked_ns = 0
 
     def ping(self, replicas: Iterable[Replica], now_ns: int, wall_ms: int) -> Ping:
@@ -46,6 +46,10 @@ class Staleness:
             self._answered_ns = {peer: min(now_ns, at_ns + pause_ns) for peer, at_ns in self._answered_ns.items()}
         self._asked_ns = now_ns
         return Ping(now_ns, wall_ms, tuple((replica.group, replica.machine.applied_index) for replica in replicas))
+
+    def expect(self, peer: NodeId) -> None:
+        """Note that the last Ping goes to a peer over a link that is up. A peer that never answers is silent, too."""
+        self._answered_ns.setdefault(peer, self._asked_ns)
 
     def pong(self, peer: NodeId, ping: Ping, replicas: Iterable[Replica], now_ns: int, wall_ms: int) -> Pong:
         """Note a peer's Ping and answer it with the commits of the groups that this node leads by a valid lease."""
@@ -100,7 +104,7 @@ class Staleness:
         return {peer for peer, answered_ns in self._answered_ns.items() if answered_ns < since_ns}
 
     def has_answered(self, peer: NodeId) -> bool:
-        return peer in self._answered_ns
+        return peer in self._leads
 
     def leader(self, group: GroupId, *, but: Container[NodeId] = ()) -> NodeId | None:
         """Return the peer that last reported to lead a group with a valid lease, or None."""

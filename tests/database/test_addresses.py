@@ -44,3 +44,16 @@ async def test_a_node_that_hears_its_leader_but_does_not_reach_it_is_not_ready(
         monkeypatch.undo()
         world.hub.heal()
         await world.until("it is ready", lambda: not readiness())
+
+
+async def test_a_peer_that_has_not_answered_since_its_link_broke_is_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The way there is up, so each request to it would wait until its deadline, also if other replicas can answer."""
+    async with World(3) as world:
+        node = world.node(N1)
+        world.hub.cut_one_way(N2, N1)
+        await world.until("the break is noticed", lambda: not node.staleness.has_answered(N2))
+        monkeypatch.setattr(staleness, "SILENT_NS", 50 * NS_PER_MS)
+        await world.until("it is given up", lambda: node.has_lost(N2) and not node.answers(N2), timeout_s=10)
+        monkeypatch.undo()
+        world.hub.heal()
+        await world.until("it is asked again", lambda: node.answers(N2) and node.staleness.has_answered(N2))
