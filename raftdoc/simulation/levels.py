@@ -67,6 +67,7 @@ LEVELS: Final[dict[str, Level]] = {
             "joins",
             "removes",
             "removed",
+            "endured",
             "installed",
             "frames_lost",
             "answers_lost",

@@ -287,6 +287,24 @@ NODES = (
         "            rest = key[SCOPE_BYTES:]\n",
         "            rest = key[SCOPE_BYTES:]\n            if rest[0] == 0x30:\n                continue\n",
     ),
+    Fault(
+        "a node with a wrong clock that never campaigns",
+        "raftdoc.node.replica",
+        "may_campaign and core.is_campaign_overdue(now_ns)",
+        "False",
+    ),
+    Fault(
+        "a leader that does not notice that its disk hangs",
+        "raftdoc.node.replica",
+        "core.on_disk_stalled(verdict.stall_changed, now_ns)",
+        "pass",
+    ),
+    Fault(
+        "a large frame behind another one read in part",
+        "raftdoc.storage.log.recovery",
+        "if header.stop > base + len(data):",
+        "if header.stop > base + len(data) and base < offset:",
+    ),
 )
 """Faults between the tasks of a node, and of the database above: only the level of whole nodes has these."""
 

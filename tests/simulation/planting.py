@@ -40,12 +40,12 @@ def planted(fault: Fault) -> Iterator[None]:
         yield
 
 
-def first_caught(fault: Fault, seeds: Sequence[int]) -> Caught | None:
-    """Return the first of the seeds that fails with the fault planted."""
+def first_caught(fault: Fault, seeds: Sequence[int], **options: object) -> Caught | None:
+    """Return the first of the seeds that fails with the fault planted. The options are those of `run_seed`."""
     with planted(fault):
         run_seed = import_module(f"raftdoc.simulation.{fault.level}.run").run_seed
         for seed in seeds:
-            result = run_seed(seed)
+            result = run_seed(seed, **options)
             if not result.is_ok:
                 return Caught(seed, result.verdict)
     return None

@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from raftdoc.simulation.cores.run import run_seed
+from raftdoc.simulation.nodes.plan import LARGE_EVERY, LARGE_FIRST, MS, Plan
 from tests.planting import StaleFault
 
 from .mutants import faults
@@ -40,6 +42,16 @@ CHEAP = {
     "a retry that fails hides that the attempt before is unknown": 5,
 }
 """With the seed to begin with: it found the fault when this was written, and many may come before it."""
+BRIEF = Plan(
+    duration_ns=0,
+    election_timeout_ms=1000,
+    heartbeat_interval_ms=200,
+    delay_ns=10 * MS,
+    client_count=2,
+    think_ns=10 * MS,
+    has_index=False,
+    has_collections=False,
+)
 FAULTS = {fault.name: fault for fault in faults()}
 DIRECTED = tuple(fault.name for fault in faults() if fault.test)
 ROOT = Path(__file__).parents[2]
@@ -48,6 +60,24 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize("name", CHEAP)
 def test_few_seeds_find_the_planted_fault(name: str) -> None:
     assert first_caught(FAULTS[name], (CHEAP[name], *SEEDS)) is not None
+
+
+@pytest.mark.parametrize(
+    ("name", "lasting", "seed"),
+    [
+        ("a node with a wrong clock that never campaigns", "dead", 14),
+        ("a leader that does not notice that its disk hangs", "hung", 3),
+    ],
+)
+def test_lasting_faults_find_an_outage_that_ends_with_them(name: str, lasting: str, seed: int) -> None:
+    caught = first_caught(FAULTS[name], (seed, *range(200)), plan=replace(BRIEF, lasting_faults=(lasting,)))
+    assert caught is not None
+    assert "no service while faults last" in caught.verdict
+
+
+def test_seeds_with_large_frames_find_a_start_that_misreads_them() -> None:
+    seeds = [LARGE_FIRST + number * LARGE_EVERY for number in range(1, 20)]
+    assert first_caught(FAULTS["a large frame behind another one read in part"], seeds) is not None
 
 
 def run_directed(name: str) -> subprocess.CompletedProcess[str]:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftdoc.limits import KIB
-from raftdoc.simulation.nodes.plan import FAULTS, MS, SNAPSHOT_FAULTS, Plan
+from raftdoc.simulation.nodes.plan import FAULTS, LARGE_FIRST, MS, SNAPSHOT_FAULTS, Plan
 from raftdoc.simulation.nodes.run import run_seed
 
 SEEDS = 20
@@ -104,7 +104,14 @@ def test_seeds_keep_every_promise_and_recover(group: int) -> None:
     counters: Counter[str] = Counter()
     for result in results:
         counters.update(result.counters)
-    assert [name for name in ("elections", "leases", "ok_put", "ok_get", "first_answers") if not counters[name]] == []
+    wanted = ("elections", "leases", "ok_put", "ok_get", "first_answers", "endured")
+    assert [name for name in wanted if not counters[name]] == []
+
+
+def test_large_frames_survive_crashes() -> None:
+    result = run_seed(LARGE_FIRST)
+    assert result.is_ok, result.verdict
+    assert result.counters["crashes"] > 0
 
 
 @pytest.mark.parametrize(("seed", "plan"), FOUND_FAULTS)

@@ -17,6 +17,7 @@
     duty         clients that keep a rule over many documents, by checks of what a filter finds
     readers      readers of feeds, and the operator who decides how long changes are kept
     part_readers readers who follow a database with parts
+    probes       clients that show whether a node serves while faults last
     ledger       all changes in their order, by which feeds are judged
     acknowledged checks how old the answers of stale reads are
     watch        checks every node after each turn

@@ -229,9 +229,9 @@ class Client:
         """Return a transaction that increases the counter, and moves money between two accounts. The sum stays zero."""
         source = amount % ACCOUNTS
         writes = [
-            _increase(COLLECTION, COUNTER, 1, upsert=False),
-            _increase(BANK, f"a{source}", -amount, upsert=True),
-            _increase(BANK, f"a{(source + 1) % ACCOUNTS}", amount, upsert=True),
+            increase(COLLECTION, COUNTER, 1, upsert=False),
+            increase(BANK, f"a{source}", -amount, upsert=True),
+            increase(BANK, f"a{(source + 1) % ACCOUNTS}", amount, upsert=True),
         ]
         counted = TransactionCheck(COLLECTION, COUNTER, checks.matches(id_key(COUNTER), {"v": {"$gte": 0}}))
         return lambda process, request: process.database.commit_transaction(
@@ -365,7 +365,9 @@ class Client:
         return Idempotency(key, blake2b(what.encode(), digest_size=16).digest())
 
     def _body(self, key: str, value: int) -> bytes:
-        return orjson.dumps({"_id": key, "v": value, "padding": "x" * self._plan.padding_bytes})
+        sizes = self._plan.paddings_bytes
+        padding = b"x" * (self._random.choice(sizes) if sizes else self._plan.padding_bytes)
+        return b'{"_id":"%s","v":%d,"padding":"%s"}' % (key.encode(), value, padding)
 
     # History ----------------------------------------------------------------------------------------
 
@@ -389,7 +391,7 @@ def is_answer(error: RaftdocError) -> bool:
     return error.code in ("precondition_failed", "duplicate_key", "transaction_conflict")
 
 
-def _increase(collection: str, id: str, amount: int, *, upsert: bool) -> TransactionWrite:
+def increase(collection: str, id: str, amount: int, *, upsert: bool) -> TransactionWrite:
     change = update_steps.change(ChangeKind.UPDATE, {"$inc": {"v": amount}})
     base = orjson.dumps({"_id": id}) if upsert else None
     return TransactionWrite(collection, BulkItem(id, update_steps.update(id_key(id), base=base), change, 0))

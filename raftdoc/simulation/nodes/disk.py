@@ -15,7 +15,7 @@ from typing import Final
 
 from raftdoc.node.log_writer import Ticket
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
-from raftdoc.simulation.nodes.plan import Plan
+from raftdoc.simulation.nodes.plan import MS, Plan
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.storage.log.memory_files import MemoryFiles
 from raftdoc.storage.memory import MemoryEngine
@@ -23,6 +23,7 @@ from raftdoc.storage.memory import MemoryEngine
 DIRECTORY: Final = Path("/memory")
 RESERVE_BYTES: Final = 1
 CAPACITY_BYTES: Final = 1 << 30
+HUNG_POLL_NS: Final = 100 * MS
 
 
 class SimulatedEngine(MemoryEngine):
@@ -44,6 +45,8 @@ class Disk:
         self.files = MemoryFiles(capacity_bytes=CAPACITY_BYTES, auto_settle=False)
         self.engine = SimulatedEngine()
         self.slow_until_ns = 0
+        self.is_hung = False
+        """No write of the log finishes."""
         self.crashes_on: set[str] = set()
         """The events after which the machine loses power, once each: a write, a flush, an install."""
         self.is_failing = False
@@ -76,7 +79,7 @@ class Disk:
     @property
     def is_quick(self) -> bool:
         """Return whether a node now waits for the disk within its turn, as it does for a real, very fast write."""
-        return self._plan.has_quick_disks and self._loop.now_ns >= self.slow_until_ns
+        return self._plan.has_quick_disks and not self.is_hung and self._loop.now_ns >= self.slow_until_ns
 
     @property
     def is_filled(self) -> bool:
@@ -95,6 +98,7 @@ class Disk:
     def heal(self) -> None:
         """End all faults of the disk. Processes that had an error keep its consequences."""
         self.fill(False)
+        self.is_hung = False
         self.engine.busy_writes = self.slow_until_ns = 0
         self.crashes_on.clear()
 
@@ -177,6 +181,9 @@ class SimulatedWriter:
         self._on_written()
 
     def _finish(self, tickets: list[Ticket]) -> None:
+        if self._disk.is_hung:
+            self._loop.after_ns(HUNG_POLL_NS, self._finish, tickets)
+            return
         self._settle(tickets)
         self._on_done(tickets)
         self._is_writing = bool(self._waiting)

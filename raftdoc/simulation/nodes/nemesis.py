@@ -3,11 +3,13 @@ others. Shrinking depends on that."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Final
 
 from raftdoc.ids import NodeId
+from raftdoc.raft.quorum import has_quorum
 from raftdoc.simulation.nodes.plan import MS
 from raftdoc.simulation.nodes.process import Process
 
@@ -19,6 +21,9 @@ LEADER_SHARE: Final = 0.6
 MEND_SHARE: Final = 0.4
 POWER_LOST_SHARE: Final = 0.7
 CUT_BEFORE_NS: Final = 200 * MS
+FOR_GOOD_NS: Final = 3_600_000 * MS
+LASTING_DECISIONS: Final = 4
+LASTING_PAUSES_S: Final = (0.01, 0.3, 1.5)
 
 
 class Nemesis:
@@ -29,16 +34,20 @@ class Nemesis:
         self._seed = seed
         self._suppressed = suppressed
         self.decision_count = 0
+        self.excused: set[NodeId] = set()
+        """The nodes that need not serve, because of a lasting fault."""
+        self._broken: set[NodeId] = set()
+        """Those of them that do not count for a quorum."""
+        self.may_keep_locks = False
+        """A known limit: locks stay in a part while its leader has no link to the leader of the home group."""
+        self._has_wrong_clock = False
 
     def decide(self) -> None:
         """Carry out the next decision, and schedule another one."""
         world = self._world
         if world.is_calm:
             return
-        number = self.decision_count
-        self.decision_count += 1
-        # Each decision has its own random numbers, so leaving one out changes no other.
-        random = Random(self._seed * DECISION_FACTOR + number)
+        number, random = self._next()
         world.loop.after_ns(int(world.plan.fault_interval_ns * (0.5 + random.random())), self.decide)
         mends = random.random() < MEND_SHARE
         if number in self._suppressed:
@@ -49,10 +58,42 @@ class Nemesis:
         if world.plan.faults:
             self._break(random.choice(world.plan.faults), random)
 
+    async def break_for_good(self) -> None:
+        """Break a minority of each group until the world heals. One wall clock may go wrong, and nodes may crash."""
+        for _ in range(LASTING_DECISIONS):
+            number, random = self._next()
+            await asyncio.sleep(random.random() * random.choice(LASTING_PAUSES_S))
+            target = self._target(random)
+            if number in self._suppressed or target is None or target.is_paused:
+                continue
+            if not self._has_wrong_clock and random.random() < 0.3:
+                self._do("wrong_clock", target, random)
+            elif target.id not in self._broken and self._can_spare(target.id):
+                self._broken.add(target.id)
+                self.excused.add(target.id)
+                self._do(random.choice(self._world.plan.lasting_faults), target, random)
+            elif random.random() < 0.3:
+                self._do(random.choice(("crash", "transfer")), target, random)
+
+    def _can_spare(self, node: NodeId) -> bool:
+        """Return whether every group has a quorum without one more node."""
+        sound = [other for other in self._world.machines if other != node and other not in self._broken]
+        replicas = [replica for one in self._world.processes.values() for replica in one.node.replicas.values()]
+        return bool(replicas) and all(has_quorum(replica.core.configuration, sound) for replica in replicas)
+
+    def _next(self) -> tuple[int, Random]:
+        """Return the number of the next decision, and its own random numbers: leaving one out changes no other."""
+        number = self.decision_count
+        self.decision_count += 1
+        return number, Random(self._seed * DECISION_FACTOR + number)
+
     def _break(self, name: str, random: Random) -> None:
         target = self._target(random)
         if target is None or (target.is_paused and not name.startswith("crash")):
             return
+        self._do(name, target, random)
+
+    def _do(self, name: str, target: Process, random: Random) -> None:
         act: Callable[[Process, Random], None] = getattr(self, f"_{name}")
         self._world.note("fault", "nemesis", target.id, name)
         self._world.count(f"fault_{name}")
@@ -79,11 +120,15 @@ class Nemesis:
     def _one_way(self, process: Process, random: Random) -> None:
         peer = random.choice(list(self._world.machines))
         if peer != process.id:
-            link = random.choice(((process.id, peer), (peer, process.id)))
-            if random.random() < 0.5:
+            self._cut([random.choice(((process.id, peer), (peer, process.id)))], random)
+
+    def _cut(self, links: list[tuple[NodeId, NodeId]], random: Random) -> None:
+        """Cut links, (sender, receiver), with or without a sign."""
+        if random.random() < 0.5:
+            for link in links:
                 self._world.network.hub.cut_one_way(*link)
-            else:
-                self._world.network.silence([link])
+        else:
+            self._world.network.silence(links)
 
     def _silence(self, process: Process, random: Random) -> None:
         """Cut a node off without any sign, so that the others only notice it by a timeout."""
@@ -201,6 +246,38 @@ class Nemesis:
 
     def _busy_engine(self, process: Process, random: Random) -> None:
         process.machine.disk.engine.busy_writes = random.randrange(1, 6)
+
+    # Lasting faults ---------------------------------------------------------------------------------
+
+    def _dead(self, process: Process, random: Random) -> None:
+        self._world.crash(process, FOR_GOOD_NS, is_noticed=random.random() < 0.5)
+
+    def _paused(self, process: Process, random: Random) -> None:
+        self._world.pause(process, FOR_GOOD_NS)
+
+    def _deaf(self, process: Process, random: Random) -> None:
+        self._cut([(peer, process.id) for peer in self._world.machines], random)
+
+    def _mute(self, process: Process, random: Random) -> None:
+        self._cut([(process.id, peer) for peer in self._world.machines], random)
+
+    def _cut_from_one(self, process: Process, random: Random) -> None:
+        """Cut one link one way. Either end may go on leading, so the other one need not serve."""
+        peer = random.choice([node for node in self._world.addresses() if node != process.id])
+        self.excused.add(peer)
+        self.may_keep_locks = True
+        self._cut([random.choice(((process.id, peer), (peer, process.id)))], random)
+
+    def _full(self, process: Process, random: Random) -> None:
+        process.machine.disk.fill(True)
+
+    def _hung(self, process: Process, random: Random) -> None:
+        process.machine.disk.is_hung = True
+
+    def _wrong_clock(self, process: Process, random: Random) -> None:
+        """Set a wall clock wrong, by less than the five minutes from which a leader may refuse idempotency keys."""
+        self._has_wrong_clock = True
+        process.machine.clock.set_wall(random.choice((1, -1)) * random.choice((15_000, 200_000)) * MS)
 
     # Membership -------------------------------------------------------------------------------------
 

@@ -11,7 +11,9 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
-from raftdoc.limits import KIB, MIB, NS_PER_MS
+from raftdoc.limits import APPEND_BYTES_MAX, KIB, LOG_SEGMENT_BYTES, MIB, NS_PER_MS
+from raftdoc.storage.log.reading import READ_AHEAD_BYTES
+from raftdoc.storage.log.recovery import CHUNK_BYTES
 
 MS: Final = NS_PER_MS
 
@@ -53,6 +55,8 @@ SNAPSHOT_FAULTS: Final = (
     "join",
     "leave",
 )
+LASTING_FAULTS: Final = ("dead", "paused", "deaf", "mute", "cut_from_one", "full", "hung")
+"""What a cluster survives for any time, if it hits only a minority of each group."""
 LEVELS: Final = ("linearizable", "stale", "min_index")
 CLIENT_COUNTS: Final = (2, 4, 6)
 
@@ -97,6 +101,8 @@ class Plan:
     key_count: int = 4
     padding_bytes: int = 0
     """The size of the padding in every document."""
+    paddings_bytes: tuple[int, ...] = ()
+    """Sizes of which each document draws one instead."""
     think_ns: int = 40 * MS
     timeout_ns: int = 800 * MS
     """The time limit of one attempt, for the client."""
@@ -106,6 +112,8 @@ class Plan:
     levels: tuple[str, ...] = LEVELS
     fault_interval_ns: int = 500 * MS
     faults: tuple[str, ...] = ()
+    lasting_faults: tuple[str, ...] = ()
+    """After the cluster has recovered, a minority gets some of these, and the other nodes have to serve meanwhile."""
     has_index: bool = True
     old_count: int = 0
     """The number of nodes that run the first release, until an operator upgrades them and finishes the upgrade."""
@@ -150,12 +158,41 @@ SITUATIONS: Final = (
 hundred has these faults often enough, and no others that end the situation."""
 SITUATION_EVERY: Final = 6
 """One seed in so many has one of these plans."""
+LASTING_EVERY: Final = 4
+LARGE_EVERY: Final = 24
+LARGE_FIRST: Final = 22
 
 
 def plan_of(seed: int, random: Random) -> Plan:
     """Return the plan of a seed."""
+    if seed % LARGE_EVERY == LARGE_FIRST:
+        return draw_large(random)
+    if seed % LASTING_EVERY == 0:
+        return replace(draw(random), lasting_faults=LASTING_FAULTS)
     number, rest = divmod(seed, SITUATION_EVERY)
     return SITUATIONS[number % len(SITUATIONS)] if rest == SITUATION_EVERY - 1 else draw(random)
+
+
+def draw_large(random: Random) -> Plan:
+    """Return a plan with crashes and few writes, whose frames are larger than what the log reads or sends at once."""
+    segment_bytes = random.choice((MIB, LOG_SEGMENT_BYTES, LOG_SEGMENT_BYTES))
+    return Plan(
+        node_count=random.choice((1, 3)),
+        duration_ns=3_000 * MS,
+        election_timeout_ms=300,
+        persist_ns=random.choice((1, 15)) * MS,
+        segment_bytes=segment_bytes,
+        log_bytes_max=random.choice((2, 64)) * segment_bytes,
+        flush_bytes=random.choice((4, 32)) * MIB,
+        client_count=3,
+        key_count=2,
+        paddings_bytes=(READ_AHEAD_BYTES, APPEND_BYTES_MAX, CHUNK_BYTES, CHUNK_BYTES, CHUNK_BYTES),
+        think_ns=100 * MS,
+        fault_interval_ns=400 * MS,
+        faults=("crash", "crash_on_write", "crash_on_flush", "crash_twice", "crash_all", "restart", "fail_disk"),
+        has_index=False,
+        has_collections=False,
+    )
 
 
 def draw(random: Random) -> Plan:

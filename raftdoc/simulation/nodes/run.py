@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -31,6 +32,9 @@ def run_seed(
         plan: used instead of the one that the seed draws. The events still come from the seed.
     """
     world = World(seed, suppressed=suppressed, plan=plan)
+    if world.plan.paddings_bytes:
+        # Cycles keep earlier worlds alive. The collector counts their objects, and not their hundreds of megabytes.
+        gc.collect()
     if trace:
         world.trace = []
     verdict = "ok"

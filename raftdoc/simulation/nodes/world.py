@@ -1,7 +1,8 @@
 """One simulated cluster of whole nodes, and everything that happens to it.
 
 First there are faults (safety). Then calm follows: every group has to find a leader, writes have to succeed, and all
-replicas have to become equal (liveness). Then all nodes stop cleanly, and nothing of them may remain.
+replicas have to become equal (liveness). In some plans a minority then breaks for long, and the other nodes have to
+serve meanwhile. At last all nodes stop cleanly, and nothing of them may remain.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from contextvars import copy_context
 from functools import partial
+from itertools import product
 from random import Random
 from typing import Any, Final
 
@@ -37,6 +39,7 @@ from raftdoc.simulation.nodes.operator import Operator
 from raftdoc.simulation.nodes.part_readers import LASTING, PartFeedReader
 from raftdoc.simulation.nodes.parts import WIDE, PartClient, PartListClient
 from raftdoc.simulation.nodes.plan import MS, Plan, plan_of
+from raftdoc.simulation.nodes.probes import Probe
 from raftdoc.simulation.nodes.process import REPLICAS, Machine, Process, first_error
 from raftdoc.simulation.nodes.readers import FeedReader, Keeper
 from raftdoc.simulation.nodes.watch import Watch
@@ -48,6 +51,9 @@ LEADER_WITHIN_TIMEOUTS: Final = 10
 """I16: after the faults stop, every group has a leader within this many election timeouts."""
 SETTLED_WITHIN_NS: Final = 120_000 * MS
 """A move of replicas that was given up is repeated after 30 s. The stream of a snapshot may be silent for as long."""
+LASTING_NS: Final = 4_000 * MS
+"""For how long lasting faults act before a probe counts: the nodes take three seconds to notice some of them."""
+SERVED_WITHIN_NS: Final = 20_000 * MS
 REQUEST_MS: Final = 5_000
 DUTY_CLIENTS: Final = 3
 BURIED_WITHIN_S: Final = 20.0
@@ -144,6 +150,11 @@ class World:
         await self._pass(self.plan.duration_ns)
         self._heal()
         await self._recover()
+        await self._settle()
+        if self.plan.lasting_faults:
+            await self._endure()
+            self._heal()
+            await self._settle()
         await self._read_all()
         await self._stop_all()
 
@@ -182,7 +193,7 @@ class World:
             self._restart(machine.id)
 
     async def _recover(self) -> None:
-        """I16: every group soon has a leader, and a write succeeds. Then replicas are equal, and nothing is pending."""
+        """I16: every group soon has a leader, and a write succeeds."""
         within_ns = LEADER_WITHIN_TIMEOUTS * self.plan.election_timeout_ms * MS
         await self._until("I16: no leader after the faults stopped", self._have_leaders, within_ns)
         goal = self.watch.applied_count + 1
@@ -191,6 +202,9 @@ class World:
             lambda: self.watch.applied_count >= goal,
             within_ns + REQUEST_MS * MS,
         )
+
+    async def _settle(self) -> None:
+        """I16: after the clients have stopped, replicas become equal, and nothing is pending."""
         for client in self.clients:
             client.is_stopped = True
         for reader in self._all_readers:
@@ -198,6 +212,30 @@ class World:
         await self._until("I16: clients are not answered", self._are_tasks_done, SETTLED_WITHIN_NS)
         await self._until("I16: not the same everywhere", self.watch.is_settled, SETTLED_WITHIN_NS)
         require({process.database.level for process in self.processes.values()} == {LEVEL_MAX}, "an upgrade is lost")
+
+    async def _endure(self) -> None:
+        """I16: while a minority stays broken, every other node serves every database again."""
+        names = (DATABASE, WIDE) if self.part_groups() else (DATABASE,)
+        places = enumerate(product(self.processes, names), len(self.clients))
+        probes = [Probe(self, number, self._random, node, name) for number, (node, name) in places]
+        for client in (*self.clients, *probes):
+            client.is_stopped = False
+            self.spawn(client.run())
+        await self.nemesis.break_for_good()
+        # The faults have met writes under way. From now on, the load would only make the run longer.
+        for client in self.clients:
+            client.is_stopped = True
+        since_ns = self.loop.now_ns + LASTING_NS
+        judged = [probe for probe in probes if probe.node not in self.nemesis.excused]
+        if self.nemesis.may_keep_locks:
+            judged = [probe for probe in judged if probe.database != WIDE]
+        while waiting := [str(probe) for probe in judged if probe.served_ns < since_ns]:
+            is_in_time = self.loop.now_ns < since_ns + SERVED_WITHIN_NS
+            require(is_in_time, "I16: no service while faults last", *waiting, *self.watch.states())
+            await self._pass(POLL_NS)
+        self.count("endured")
+        for probe in probes:
+            probe.is_stopped = True
 
     async def _read_all(self) -> None:
         """Let clients read the final value of every key from every node. Compare the index with the documents."""
@@ -318,9 +356,9 @@ class World:
         process = Process(self, machine, context, founders=founders, addresses=addresses)
         context.run(OWNER.set, process)
         self.note("start", machine.id, "", "")
+        context.run(process.build)
         self.processes[machine.id] = process
         self._lives.append(process)
-        context.run(process.build)
         process.main = self.loop.create_task(process.start(), context=context)
         process.main.add_done_callback(partial(self._ended, process))
 

@@ -1,0 +1,78 @@
+"""Probes: clients that stay with one node, and show whether it serves while faults last (I16)."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from inspect import isawaitable
+from random import Random
+from typing import Final
+
+from raftdoc.database.feeds.scope import Scope, Subject
+from raftdoc.database.feeds.token import encode_token
+from raftdoc.database.requests import Request
+from raftdoc.errors import RaftdocError
+from raftdoc.ids import NodeId
+from raftdoc.limits import MIB
+from raftdoc.simulation.nodes.clients import Client, Service, increase
+from raftdoc.simulation.nodes.gateway import Lost, Refused
+from raftdoc.simulation.nodes.parts import KEYS, OWN
+from raftdoc.simulation.nodes.process import Process
+from raftdoc.statemachine.outcome import Idempotency
+
+PROBED: Final = "probed"
+"""The collection of all probes. They share its documents, so they meet the locks that a broken node leaves behind."""
+SCOPE: Final = Scope(Subject(PROBED))
+WAIT_MS: Final = 500
+ROUND_S_MAX: Final = 6.0
+PAUSE_S_MAX: Final = 1.5
+
+
+class Probe(Client):
+    """Does rounds of a transaction, linearizable reads, and a write of which a feed has to tell."""
+
+    def __init__(self, world: Service, number: int, random: Random, node: NodeId, database: str) -> None:
+        super().__init__(world, number, random)
+        self.database = database
+        self.node = node
+        self.served_ns = 0
+        """When the last round began in which everything succeeded."""
+        self._step = ""
+        self._failure = ""
+
+    def __str__(self) -> str:
+        return f"{self.database} on {self.node}: {self._failure}"
+
+    async def run(self) -> None:
+        """Do one round after another until the probe is told to stop."""
+        while not self.is_stopped:
+            await asyncio.sleep(self._random.random() * PAUSE_S_MAX)
+            began_ns, idempotency = self._world.loop.now_ns, self._idempotency(PROBED)
+            invoked = self._invoke("probe", OWN, None, id=idempotency.key)
+            try:
+                async with asyncio.timeout(ROUND_S_MAX):
+                    await self._world.gateway.call(self.node, partial(self._round, idempotency))
+            except (RaftdocError, Refused, Lost, TimeoutError) as error:
+                self._failure = f"{self._step}: {error!r}"
+                self._complete(invoked, "info", None)
+            else:
+                self.served_ns = began_ns
+                self._complete(invoked, "ok", None)
+
+    async def _round(self, idempotency: Idempotency, process: Process) -> None:
+        def request(step: str, key: Idempotency | None = None) -> Request:
+            self._step = step
+            return self._request(process, key)
+
+        on, name = process.database, self.database
+        writes = [increase(PROBED, key, 1, upsert=True) for key in KEYS]
+        await on.commit_transaction(request("transaction", idempotency), name, [], writes, bytes_max=MIB)
+        for key in KEYS:
+            if isawaitable(found := on.get_document(request("read"), name, PROBED, key)):
+                await found
+        told = await on.follow(request("feed"), name, SCOPE, "now", wait_ms=0)
+        body = b'{"_id":"%s","v":%d}' % (self.node.encode(), self._world.loop.now_ns)
+        await on.put_document(request("write"), name, PROBED, self.node, body, if_match=None, if_none_match=False)
+        while all(event.document != body for event in told.batch.events):
+            token = encode_token(told.life, SCOPE.name, told.batch.reached)
+            told = await on.follow(request("feed"), name, SCOPE, token, wait_ms=WAIT_MS)
