@@ -25,20 +25,24 @@ class Leaders:
         leader = None if replica is None else replica.core.leader
         if leader is not None:
             return leader
-        guess = self._heard.get(group) or self._node.staleness.leader(group)
+        # An old answer comes last: if that node can serve no reads any more, its errors do not name its successor.
+        guess = self._recent(group) or self.shown(group) or self._heard.get(group)
         # A node that hangs gives no answer that would correct the guess.
         return self.shown(group) if guess in self._node.staleness.silent() else guess
 
     def shown(self, group: GroupId) -> NodeId | None:
         """Return the leader to show to users, or None. `of` is only a guess: no answer may have corrected it for
         days."""
-        node, now_ns = self._node, self._node.clock.now_ns()
+        node = self._node
         replica = node.replicas.get(group)
         leader = None if replica is None else replica.core.leader
-        is_recent = group in self._heard and now_ns - self._heard_ns[group] < HEARD_NS
-        heard = self._heard[group] if is_recent else None
-        silent = node.staleness.silent()
+        heard, silent = self._recent(group), node.staleness.silent()
         return leader or node.staleness.leader(group, but=silent) or heard or node.loads.leader(group, but=silent)
+
+    def _recent(self, group: GroupId) -> NodeId | None:
+        """Return the leader that a recent answer has named, or None."""
+        is_recent = group in self._heard and self._node.clock.now_ns() - self._heard_ns[group] < HEARD_NS
+        return self._heard[group] if is_recent else None
 
     def learn(self, group: GroupId, leader: NodeId) -> None:
         self._heard[group] = leader

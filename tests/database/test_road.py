@@ -11,6 +11,7 @@ import pytest
 import pytest_asyncio
 from world import World
 
+from raftdoc.cluster import leaders
 from raftdoc.database.requests import Request
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.errors import (
@@ -272,3 +273,20 @@ async def test_node_whose_copy_is_catching_up_has_others_answer() -> None:
         process.persister.flow()
         await world.until("it is complete", lambda: process.directory.replica("shop") is not None)
         assert await elsewhere.get("b") == {"_id": "b", "n": 2}
+
+
+async def test_reads_do_not_stay_with_an_earlier_leader_whose_disk_is_full(
+    elsewhere: Elsewhere, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its refusals name no leader, and a node whose clients only read gets no other answers."""
+    world, request = elsewhere.world, elsewhere.request()
+    await elsewhere.put("a", 1)
+    await elsewhere.get("a", request)
+    ((group, _),), full = request.indexes, request.leader
+    assert full is not None
+    world.members[full].files.capacity_bytes = 0
+    known = world.processes[elsewhere.node].leaders
+    await world.until("another node leads", lambda: known.shown(group) not in (None, full))
+    await Elsewhere(world, min(set(world.ids) - {full, elsewhere.node})).put("a", 2)
+    monkeypatch.setattr(leaders, "HEARD_NS", 0)
+    assert await elsewhere.get("a") == {"_id": "a", "n": 2}
