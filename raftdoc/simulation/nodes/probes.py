@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 from inspect import isawaitable
 from random import Random
@@ -11,7 +12,7 @@ from typing import Final
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import encode_token
 from raftdoc.database.requests import Request
-from raftdoc.errors import RaftdocError
+from raftdoc.errors import NotFound, RaftdocError
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
 from raftdoc.simulation.nodes.clients import Client, Service, increase
@@ -29,7 +30,7 @@ PAUSE_S_MAX: Final = 1.5
 
 
 class Probe(Client):
-    """Does rounds of a transaction, linearizable reads, and a write of which a feed has to tell."""
+    """Does rounds of linearizable reads, a transaction, and a write of which a feed has to tell."""
 
     def __init__(self, world: Service, number: int, random: Random, node: NodeId, database: str) -> None:
         super().__init__(world, number, random)
@@ -65,11 +66,13 @@ class Probe(Client):
             return self._request(process, key)
 
         on, name = process.database, self.database
+        # Reads come first: a write would tell the node who leads, and some clients never write.
+        for key in KEYS:
+            with suppress(NotFound):
+                if isawaitable(found := on.get_document(request("read"), name, PROBED, key)):
+                    await found
         writes = [increase(PROBED, key, 1, upsert=True) for key in KEYS]
         await on.commit_transaction(request("transaction", idempotency), name, [], writes, bytes_max=MIB)
-        for key in KEYS:
-            if isawaitable(found := on.get_document(request("read"), name, PROBED, key)):
-                await found
         told = await on.follow(request("feed"), name, SCOPE, "now", wait_ms=0)
         body = b'{"_id":"%s","v":%d}' % (self.node.encode(), self._world.loop.now_ns)
         await on.put_document(request("write"), name, PROBED, self.node, body, if_match=None, if_none_match=False)
