@@ -22,7 +22,7 @@ from raftdoc.client.generated_ids import uuid7
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
-from raftdoc.database.transactions import coordinator
+from raftdoc.database.transactions import coordinator, keeper
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.bulks import JoinedBulks
 from raftdoc.database.transactions.over_groups import GroupTransactions
@@ -806,6 +806,20 @@ async def test_what_a_lost_coordinator_has_left_is_ended_and_until_then_writes_w
     # This waits until the group's leader has had the transaction aborted.
     await transfer(world, "n3", NAMES[0], NAMES[1], 1)
     assert (await get(world, "n2", "accounts", NAMES[0]))["sum"] == START - 1
+
+
+async def test_a_follower_ends_what_is_left_if_its_leader_cannot_ask_the_home_group(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "FOLLOWER_DELAY_MS", 0)
+    n1, n2, _ = world.ids
+    record = world.processes[n1].directory.catalog.databases["bank"]
+    for group, leader in {record.group: n1, **dict.fromkeys(record.parts, n2)}.items():
+        await world.database(leader).transfer_leader(group, leader)
+    await prepared(world, NAMES[0])
+    world.hub.cut(n1, n2)
+    await transfer(world, "n3", NAMES[0], NAMES[1], 1, world.request(timeout_ms=20_000))
+    assert (await get(world, "n3", "accounts", NAMES[0]))["sum"] == START - 1
 
 
 async def test_what_is_left_is_ended_also_if_the_leader_before_had_a_fast_clock() -> None:

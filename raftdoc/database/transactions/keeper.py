@@ -1,7 +1,7 @@
 """Keeps transactions over several groups from standing in the way, on the node that leads or reads a group.
 
-What a coordinator has left behind is ended by the leader of each group. Reads see what is committed, although it may
-not be visible in its group yet.
+What a coordinator has left behind is ended by the leader of each group, or else by a follower. Reads see what is
+committed, although it may not be visible in its group yet.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ from raftdoc.statemachine.outcome import Outcome
 
 ROUND_INTERVAL_S: Final = 0.5
 STEP_TIMEOUT_MS: Final = 5000
+FOLLOWER_DELAY_MS: Final = 5000
+"""A follower ends what its leader has left for this long: the leader may have no link to that of the home group."""
 
 
 class TransactionKeeper:
@@ -46,16 +48,19 @@ class TransactionKeeper:
         road.open(DECISIONS, self._decisions_here)
 
     async def run(self) -> None:
-        """Look for transactions that are left in the groups that this node leads; runs until cancelled."""
+        """Look for transactions that are left in the groups of this node; runs until cancelled."""
         try:
             while True:
                 for replica in list(self._node.replicas.values()):
                     machine = replica.machine
-                    if not isinstance(machine, DatabaseMachine) or not replica.is_leader:
+                    if (
+                        not isinstance(machine, DatabaseMachine)
+                        or not machine.transactions
+                        or replica.group in self._busy
+                    ):
                         continue
-                    if machine.transactions and replica.group not in self._busy:
-                        self._busy.add(replica.group)
-                        self.begin(self._settle(replica.group, machine))
+                    self._busy.add(replica.group)
+                    self.begin(self._settle(replica.group, machine) if replica.is_leader else self._stand_in(replica))
                 await asyncio.sleep(ROUND_INTERVAL_S)
         finally:
             self._is_over = True
@@ -116,6 +121,18 @@ class TransactionKeeper:
                     # An earlier leader's clock was ahead. Now log time stands still, and nothing seems to grow old.
                     time_ms = machine.log_time_ms + TRANSACTION_MS
                 await settle(self.ask, group, owner.group, machine.transactions, time_ms, deadline_ns)
+        self._busy.discard(group)
+
+    async def _stand_in(self, replica: Replica) -> None:
+        """End, on a follower, what the leader should have ended long ago."""
+        group, owner = replica.group, self._directory.owner_of(replica.group)
+        time_ms = self._node.passed_time_ms() - FOLLOWER_DELAY_MS
+        if owner is not None and database_machine(replica).transactions.prepared(time_ms):
+            with self._chores.attempt("ending transactions", group):
+                deadline_ns = self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
+                # A replica that is stuck would ask again and again about what has ended.
+                left = database_machine(await self._router.read_barrier(group, deadline_ns)).transactions
+                await settle(self.ask, group, owner.group, left, time_ms, deadline_ns)
         self._busy.discard(group)
 
     async def _question(

@@ -38,8 +38,8 @@ class Nemesis:
         """The nodes that need not serve, because of a lasting fault."""
         self._broken: set[NodeId] = set()
         """Those of them that do not count for a quorum."""
-        self.may_keep_locks = False
-        """A known limit: locks stay in a part while its leader has no link to the leader of the home group."""
+        self.has_broken_link = False
+        """A known limit: no feed over parts begins while the leader of a part has no link to that of the home group."""
         self._has_wrong_clock = False
 
     def decide(self) -> None:
@@ -265,7 +265,7 @@ class Nemesis:
         """Cut one link one way. Either end may go on leading, so the other one need not serve."""
         peer = random.choice([node for node in self._world.addresses() if node != process.id])
         self.excused.add(peer)
-        self.may_keep_locks = True
+        self.has_broken_link = True
         self._cut([random.choice(((process.id, peer), (peer, process.id)))], random)
 
     def _full(self, process: Process, random: Random) -> None:

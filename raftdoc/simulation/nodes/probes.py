@@ -36,6 +36,7 @@ class Probe(Client):
         super().__init__(world, number, random)
         self.database = database
         self.node = node
+        self.follows = True
         self.served_ns = 0
         """When the last round began in which everything succeeded."""
         self._step = ""
@@ -73,6 +74,8 @@ class Probe(Client):
                     await found
         writes = [increase(PROBED, key, 1, upsert=True) for key in KEYS]
         await on.commit_transaction(request("transaction", idempotency), name, [], writes, bytes_max=MIB)
+        if not self.follows:
+            return
         told = await on.follow(request("feed"), name, SCOPE, "now", wait_ms=0)
         body = b'{"_id":"%s","v":%d}' % (self.node.encode(), self._world.loop.now_ns)
         await on.put_document(request("write"), name, PROBED, self.node, body, if_match=None, if_none_match=False)

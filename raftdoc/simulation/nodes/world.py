@@ -227,8 +227,8 @@ class World:
             client.is_stopped = True
         since_ns = self.loop.now_ns + LASTING_NS
         judged = [probe for probe in probes if probe.node not in self.nemesis.excused]
-        if self.nemesis.may_keep_locks:
-            judged = [probe for probe in judged if probe.database != WIDE]
+        for probe in judged:
+            probe.follows = probe.database != WIDE or not self.nemesis.has_broken_link
         while waiting := [str(probe) for probe in judged if probe.served_ns < since_ns]:
             is_in_time = self.loop.now_ns < since_ns + SERVED_WITHIN_NS
             require(is_in_time, "I16: no service while faults last", *waiting, *self.watch.states())
