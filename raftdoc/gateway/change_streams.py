@@ -171,7 +171,7 @@ class ChangeStream:
                 byte_count = len(event.document or b"") + len(event.old or b"")
                 self._left.append(_Shown(self._shown(event, token), token, byte_count))
             if event.operation in ENDING and self._collection is not None:
-                end = {"_id": token, "operationType": "invalidate", "clusterTime": cluster_time(event)}
+                end = self._run_pipeline(event, _head(event, token, "invalidate"))
                 self._left.append(_Shown(end, token))
                 self._is_over = True
                 return
@@ -185,13 +185,8 @@ class ChangeStream:
 
     def _shown(self, event: Event, token: dict[str, str]) -> Any:
         """Return an event as the pipeline leaves it; None: it leaves it out."""
-        shown: dict[str, Any] = {
-            "_id": token,
-            "operationType": event.operation,
-            "clusterTime": tagged_date(event.time_ms, ""),
-            "wallTime": tagged_date(event.time_ms, ""),
-            "ns": {"db": self._name, "coll": event.collection},
-        }
+        shown = _head(event, token, event.operation)
+        shown["ns"] = {"db": self._name, "coll": event.collection}
         document = None if event.document is None else _read(event.document)
         old = None if event.old is None else _read(event.old)
         if event.to:
@@ -205,6 +200,10 @@ class ChangeStream:
             shown["fullDocument"] = document
         if self._options.with_early and event.operation != "insert":
             shown["fullDocumentBeforeChange"] = old
+        return self._run_pipeline(event, shown)
+
+    def _run_pipeline(self, event: Event, shown: dict[str, Any]) -> Any:
+        """Return what the pipeline makes of `shown`, or None if it leaves the event out."""
         context = Context(now=shown["wallTime"], seed=self._seeds.draw())
         made = next((each for each in self._options.pipeline.run([shown], context) if each is not None), None)
         if made is None:
@@ -274,6 +273,16 @@ class ChangeStream:
     def _owner(self) -> tuple[str, str]:
         """What a token belongs to: the same as over HTTP."""
         return "$changes", self._name
+
+
+def _head(event: Event, token: dict[str, str], operation: str) -> dict[str, Any]:
+    """Return the members that every event has."""
+    return {
+        "_id": token,
+        "operationType": operation,
+        "clusterTime": tagged_date(event.time_ms, ""),
+        "wallTime": tagged_date(event.time_ms, ""),
+    }
 
 
 def _read(text: bytes) -> Any:

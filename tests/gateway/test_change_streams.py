@@ -176,6 +176,22 @@ async def test_a_dropped_collection_ends_its_stream(orders: Any) -> None:
         assert not stream.alive
 
 
+async def test_the_end_of_a_stream_goes_through_its_pipeline(orders: Any) -> None:
+    async with (
+        await orders.watch([{"$match": {"operationType": "insert"}}]) as inserts,
+        await orders.watch([{"$project": {"kind": "$operationType"}}]) as kinds,
+        await orders.watch([{"$match": {"operationType": "invalidate"}}]) as ends,
+    ):
+        await orders.insert_one({"_id": 1})
+        await orders.drop()
+        await orders.insert_one({"_id": 2})
+        assert [event["operationType"] async for event in inserts] == ["insert"]
+        assert [event["kind"] async for event in kinds] == ["insert", "drop", "invalidate"]
+        assert [list(event) async for event in ends] == [["_id", "operationType", "clusterTime", "wallTime"]]
+    async with await orders.watch(start_after=inserts.resume_token) as later:
+        assert [event["fullDocument"] for event in await take(later, 1)] == [{"_id": 2}]
+
+
 async def test_what_a_stream_cannot_be_is_refused(client: Any, orders: Any) -> None:
     for number, options in (
         (260, {"resume_after": {"_data": "made up"}}),
