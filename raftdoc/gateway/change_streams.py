@@ -29,7 +29,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.command import Command, shown_bson
 from raftdoc.gateway.cursors import BATCH_BYTES, Batch
 from raftdoc.gateway.differences import difference
-from raftdoc.gateway.failures import HISTORY_LOST, INVALID_TOKEN, UNKNOWN_FIELD, CommandRefused
+from raftdoc.gateway.failures import HISTORY_LOST, INVALID_TOKEN, STREAM_FAILED, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.values import NUL, bson_of
 from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.limits import NS_PER_MS
@@ -203,11 +203,17 @@ class ChangeStream:
         return self._run_pipeline(event, shown)
 
     def _run_pipeline(self, event: Event, shown: dict[str, Any]) -> Any:
-        """Return what the pipeline makes of `shown`, or None if it leaves the event out."""
+        """Return what the pipeline makes of `shown`, or None if it leaves the event out.
+
+        Raises:
+            CommandRefused: it changes the token, without which a driver cannot resume the stream.
+        """
         context = Context(now=shown["wallTime"], seed=self._seeds.draw())
         made = next((each for each in self._options.pipeline.run([shown], context) if each is not None), None)
         if made is None:
             return None
+        if made.get("_id") != shown["_id"]:
+            raise CommandRefused("the pipeline must keep the _id of an event: it is the resume token", STREAM_FAILED)
         if made.get("clusterTime") == shown["clusterTime"]:
             return {**bson_of(made), "clusterTime": cluster_time(event)}
         return bson_of(made)

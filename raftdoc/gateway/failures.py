@@ -68,6 +68,7 @@ NO_SUCH_TRANSACTION: Final = 251
 TRANSACTION_COMMITTED: Final = 256
 NOT_IN_TRANSACTIONS: Final = 263
 INVALID_TOKEN: Final = 260
+STREAM_FAILED: Final = 280
 HISTORY_LOST: Final = 286
 OVERLOADED: Final = 462
 
@@ -113,6 +114,7 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
         256: "TransactionCommitted",
         260: "InvalidResumeToken",
         263: "OperationNotSupportedInTransaction",
+        280: "ChangeStreamFatalError",
         286: "ChangeStreamHistoryLost",
         291: "NoQueryExecutionPlans",
         292: "QueryExceededMemoryLimitNoDiskUseAllowed",

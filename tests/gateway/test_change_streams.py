@@ -192,6 +192,19 @@ async def test_the_end_of_a_stream_goes_through_its_pipeline(orders: Any) -> Non
         assert [event["fullDocument"] for event in await take(later, 1)] == [{"_id": 2}]
 
 
+@pytest.mark.parametrize(
+    "stage", [{"$replaceWith": "$fullDocument"}, {"$set": {"_id": "$documentKey._id"}}, {"$unset": "_id"}]
+)
+async def test_a_pipeline_must_keep_the_token_of_an_event(orders: Any, stage: dict[str, Any]) -> None:
+    async with await orders.watch([stage]) as stream:
+        await orders.insert_one({"_id": 1})
+        with pytest.raises(OperationFailure, match="resume token") as refused:
+            await take(stream, 1)
+    assert refused.value.code == 280
+    async with await orders.watch(resume_after=stream.resume_token) as again:
+        assert [event["fullDocument"] for event in await take(again, 1)] == [{"_id": 1}]
+
+
 async def test_what_a_stream_cannot_be_is_refused(client: Any, orders: Any) -> None:
     for number, options in (
         (260, {"resume_after": {"_data": "made up"}}),
