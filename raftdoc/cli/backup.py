@@ -177,7 +177,8 @@ async def _take(
         try:
             return await Taking(client, archive.database, show).take(archive.target, follows)
         except RaftdocError as error:
-            if follows is None or error.code not in NEW_BASE:
+            # The rename of a collection can end a backup of all documents as `compacted`.
+            if error.code not in ({"compacted"} if follows is None else NEW_BASE):
                 raise
             complain(f"{error.detail}: all documents are read again")
             return await Taking(client, archive.database, show).take(archive.target, None)
