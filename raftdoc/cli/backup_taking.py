@@ -386,7 +386,19 @@ class Taking:
             )
             for info in found
         ]
+        if collections:
+            await self._check_names(collections)
         return End(state, positions, time_ms, tuple(collections), self._changes)
+
+    async def _check_names(self, collections: list[StoredCollection]) -> None:
+        """Raise NotFound if another collection has taken one of these names: the indexes may be that one's."""
+        from raftdoc.client.errors import NotFound
+
+        answer = await self._client.call("GET", f"{self._path}/collections", self._options)
+        ids = {info["name"]: info["id"] for info in answer.member("collections", list)}
+        for each in collections:
+            if ids.get(each.name, each.id) != each.id:
+                raise NotFound(f"{each.name} was replaced while its indexes were read", code="collection_not_found")
 
     async def positions_of(self, answer: Answer) -> dict[str, int]:
         """Return the last position of each part in the state that an answer is of.

@@ -1,4 +1,4 @@
-"""A collection gets a name that a backup of all documents has passed: the backup begins again."""
+"""A collection is renamed while a backup is taken."""
 
 from __future__ import annotations
 
@@ -42,3 +42,24 @@ def test_a_backup_by_hand_begins_again(
         assert main(["backup", "restore", *where, "--as", "back"]) == 0
         found = {name: client["back"][name].find().to_list() for name in client["back"].list_collection_names()}
         assert found == {"articles": [{"_id": "ink"}], "orders": [{"_id": "42"}]}
+
+
+def test_documents_do_not_get_the_indexes_of_the_collection_that_takes_their_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def rename_first(self: Taking, collection: str) -> list[dict[str, object]]:
+        monkeypatch.undo()
+        shop = self._client["shop"]
+        await shop["tmp"].put("new", {"sku": 1})
+        await shop["tmp"].create_index("sku", unique=True)
+        await shop["articles"].drop()
+        await shop["tmp"].rename("articles")
+        return await self._indexes(collection)
+
+    with LocalCluster(nodes=1) as cluster, Client(cluster.urls) as client:
+        client.create_database("shop")["articles"].insert_many([{"sku": 1}, {"sku": 1}])
+        monkeypatch.setattr(Taking, "_indexes", rename_first)
+        where = ["shop", str(tmp_path), "--url", cluster.urls[0]]
+        assert main(["backup", "create", *where]) == 0
+        assert main(["backup", "restore", *where, "--as", "back"]) == 0
+        assert client["back"]["articles"].find().to_list() == [{"_id": "new", "sku": 1}]
