@@ -76,6 +76,8 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "changes: feeds, and the call by which a node without a replica reads them",
                 "peers: a follower with readers of feeds asks its leader to tell it of commits at once",
                 "indexes: a unique one that is being built fails for duplicates that are still there at its end",
+                "indexes: an entry that has made 32 MiB of index entries of arrays leaves other work to later ones",
+                "indexes: after 128 MiB of them, CREATE_MANY refuses its other documents",
                 "indexes: the command EXPIRE says at which entry to begin, and the leader's clock",
                 "transactions: the command TRANSACTION",
                 "transactions: the commands PREPARE, DECIDE, FINISH and RESOLVE, and what they lock",

@@ -192,6 +192,10 @@ larger, up to COMMAND_BYTES_MAX."""
 ENTRY_WORK_BYTES_MAX: Final = 8 * MIB
 """After an entry has changed this many bytes of documents, its other changes of single documents are sent again. The
 leader cuts entries by the documents as they are then, and entries in front can make them larger."""
+ENTRY_INDEX_BYTES_MAX: Final = 32 * MIB
+"""The same for the memory of the index entries that it has made of arrays, or removed: some 140,000 short ones."""
+INSERT_INDEX_BYTES_MAX: Final = 128 * MIB
+"""After this many, a command that creates many documents refuses the rest of them."""
 APPLY_WORK_BYTES_MAX: Final = 512 * KIB
 """After commands have changed this many bytes of documents, the next entries wait for the next call."""
 COMMAND_BYTES_MAX: Final = 17 * MIB

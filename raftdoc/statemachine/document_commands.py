@@ -11,13 +11,17 @@ from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.document_writes import check_room, create_plain, delete_document, write_document
+from raftdoc.statemachine.index_room import check_index_room, has_insert_room
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Refused
 from raftdoc.statemachine.results import ItemResult
 
+NO_ROOM: Final = "limit_reached", 0, "the documents before it made too many entries of indexes: send fewer at a time"
+
 
 def put(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, name, id_key, document = command
+    check_index_room(target.staged)
     collection = target.collection(name) or target.create_collection(name)
     if collection is None:
         return Outcome("limit_reached", 0, False, False, None, target.staged.time_ms)
@@ -29,6 +33,7 @@ def put(target: DatabaseSlice, command: Command) -> Outcome:
 
 def put_if(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, name, id_key, document, expected = command
+    check_index_room(target.staged)
     time_ms = target.staged.time_ms
     collection = target.collection(name)
     old = None if collection is None else target.staged.get(collection.prefix + id_key)
@@ -44,6 +49,7 @@ def put_if(target: DatabaseSlice, command: Command) -> Outcome:
 
 def create(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, name, id_key, document = command
+    check_index_room(target.staged)
     time_ms = target.staged.time_ms
     collection = target.collection(name) or target.create_collection(name)
     if collection is None:
@@ -55,6 +61,7 @@ def create(target: DatabaseSlice, command: Command) -> Outcome:
 
 def create_many(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, name, items, atomic = command
+    check_index_room(target.staged)
     time_ms = target.staged.time_ms
     if not items:
         return Outcome(OK, data=(), time_ms=time_ms)
@@ -90,15 +97,16 @@ def _create_all(target: DatabaseSlice, collection: Collection, items: tuple[byte
             target.roll_back(savepoint)
             outcome = refusal.outcome
             return outcome._replace(data={**outcome.data, "position": position // 2})
-    if target.staged.work_keys - keys_before > keys_max(level):
-        target.roll_back(savepoint)
-        data = {**(TOO_MANY_KEYS.reason or {}), "position": len(results) - 1}
-        return Outcome(TOO_MANY_KEYS.code, data=data, time_ms=target.staged.time_ms)
+        if target.staged.work_keys - keys_before > keys_max(level):
+            target.roll_back(savepoint)
+            data = {**(TOO_MANY_KEYS.reason or {}), "position": position // 2}
+            return Outcome(TOO_MANY_KEYS.code, data=data, time_ms=target.staged.time_ms)
     return Outcome(OK, created=True, data=tuple(results), time_ms=target.staged.time_ms)
 
 
 def delete(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, name, id_key, expected = command
+    check_index_room(target.staged)
     staged = target.staged
     collection = target.collection(name)
     if collection is None:
@@ -125,6 +133,8 @@ def _count_old(target: DatabaseSlice, old: bytes | None) -> None:
 def _create_one(target: DatabaseSlice, collection: Collection, id_key: bytes, document: bytes) -> ItemResult:
     if target.staged.get(collection.prefix + id_key) is not None:
         return "duplicate_key", 0
+    if not has_insert_room(target.staged):
+        return NO_ROOM
     try:
         return OK, write_document(target, collection, id_key, document, None)
     except Refused as refusal:

@@ -26,6 +26,7 @@ from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.document_writes import delete_document
 from raftdoc.statemachine.index_maintenance import add_document
 from raftdoc.statemachine.index_records import CollectionIndex, new_index, parse_entry
+from raftdoc.statemachine.index_room import has_index_room
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.storage.keyspace import prefix_stop
 
@@ -93,7 +94,8 @@ def build_index(target: DatabaseSlice, command: Command) -> Outcome:
     index = _find(collection, collection_id, index_id)
     if collection is None or index is None:
         return Outcome(OK, time_ms=time_ms)
-    if index.built_to == start:
+    # The leader proposes a step again if it has done nothing.
+    if index.built_to == start and has_index_room(target.staged):
         _build(target, collection, index, start, stop)
     return Outcome(OK, data=index.definition.state, time_ms=time_ms)
 
@@ -155,7 +157,7 @@ def expire(
         deleted += 1
         byte_count += len(old)
         staged.work_bytes += len(old)
-        if byte_count >= EXPIRE_BYTES_MAX:
+        if byte_count >= EXPIRE_BYTES_MAX or not has_index_room(staged):
             break
     return Outcome(OK, data=deleted, time_ms=staged.time_ms)
 

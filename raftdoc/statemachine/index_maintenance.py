@@ -24,6 +24,7 @@ from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.effort import INDEX_ENTRY, INDEX_STEPS_PER_US
 from raftdoc.statemachine.index_records import CollectionIndex, parse_entry
+from raftdoc.statemachine.index_room import count_entries
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import Refused
 from raftdoc.statemachine.staging import Staged
@@ -96,7 +97,11 @@ def maintain(
 
 
 def _carry_out(staged: Staged, collection: Collection, id_key: bytes, plan: _Plan) -> None:
-    staged.work_keys += len(plan.removed) + len(plan.made.entries)
+    key_count = len(plan.removed) + len(plan.made.entries)
+    staged.work_keys += key_count
+    if key_count > 1:
+        count_entries(staged, id_key, plan.removed)
+        count_entries(staged, id_key, plan.made.entries)
     plan.index.remove_entries(staged, id_key, plan.removed)
     plan.index.add_entries(staged.changes, id_key, plan.made.entries)
     if plan.is_left_out:
@@ -153,6 +158,7 @@ def add_document(
             index.left_out += (id_key,)
             return ""
         return f"document {shown_id(id_key)}: {fault.detail}"
+    count_entries(target.staged, id_key, entries)
     index.add_entries(target.staged.changes, id_key, entries)
     if index.note_arrays(multikey_paths):
         collection.is_described_anew = True

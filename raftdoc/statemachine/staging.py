@@ -177,6 +177,7 @@ class Staged:
         "fetched",
         "foreseen",
         "index",
+        "index_bytes",
         "kept",
         "keys",
         "ordinal",
@@ -223,6 +224,8 @@ class Staged:
         self.effort_max = self._effort_stop = effort_max
         self.work_keys = 0
         """The number of documents and index entries that were stored or removed. Each time counts."""
+        self.index_bytes = 0
+        """The memory of the index entries that the current entry has made of arrays, or removed: see `index_room`."""
         self.violations: tuple[int, str] | None = None
         """The violations of the current command: see `Outcome`."""
 
@@ -235,6 +238,7 @@ class Staged:
         self.ordinal = 0
         self._effort_stop = self.effort + self.effort_max
         self._work_bytes_before = self.work_bytes
+        self.index_bytes = 0
 
     @property
     def entry_work_bytes(self) -> int:

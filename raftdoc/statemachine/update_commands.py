@@ -18,6 +18,7 @@ from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.document_writes import check_room, delete_document, write_document
 from raftdoc.statemachine.effort import ENDLESS, effort_of_change
+from raftdoc.statemachine.index_room import check_index_room, has_index_room
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Refused, Undecided
 from raftdoc.statemachine.update_changes import Change
@@ -122,6 +123,11 @@ class Run:
     def work_keys(self) -> int:
         """The number of changed documents and index entries."""
         return self._target.staged.work_keys - self._keys_before
+
+    @property
+    def has_index_room(self) -> bool:
+        """Whether the entry takes more steps, if a later command could do them as well."""
+        return has_index_room(self._target.staged)
 
     def do(self, step: Step, answer: Answer = Answer.NONE) -> tuple[StepResult, bytes | None]:
         """Do one step, or nothing. Return its result, and the document for the answer."""
@@ -273,6 +279,7 @@ def modify(target: DatabaseSlice, command: Command) -> Outcome:
     time_ms = target.staged.time_ms
     if fields.level >= 2:
         check_room(target)
+        check_index_room(target.staged)
     upserts = bool(fields.step[-1]) and fields.step[0] in (StepKind.REPLACE, StepKind.UPDATE)
     if target.collection(fields.collection) is None and not upserts:
         return Outcome("collection_not_found", time_ms=time_ms)
@@ -371,7 +378,8 @@ def _do_steps(
     """
     results = []
     for run, step in steps:
-        result = limit.rest if run.work_bytes >= limit.work_bytes else run.do(step)[0]
+        has_room = run.work_bytes < limit.work_bytes and (run.has_index_room or mode == Mode.ATOMIC)
+        result = run.do(step)[0] if has_room else limit.rest
         if run.work_keys > keys_max:
             result = TOO_MANY_KEYS
         results.append(result)

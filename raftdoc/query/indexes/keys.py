@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 import orjson
 
 from raftdoc.document import JsonValue, decode_key, encode_key
-from raftdoc.document.json_writer import encode_json
+from raftdoc.document.json_writer import encode_json, encode_to_keep
 from raftdoc.document.path import MISSING, parse_path
 from raftdoc.errors import NotIndexable, QueryOverBudget
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
@@ -351,7 +351,7 @@ def _exact(values: Sequence[Any]) -> bytes:
     """Return the part of an entry besides its key. It is empty if the key decodes to exactly these values."""
     for value in values:
         if _exact_one(value):
-            return encode_json([_shown(value) for value in values])
+            return encode_to_keep([_shown(value) for value in values])
     return b""
 
 
