@@ -28,7 +28,7 @@ from raftdoc.query.plans.execute import Counters
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.find import FindQuery, FoundPage, Selection, find, rows_of
 from raftdoc.statemachine.outcome import StoredDocument
-from raftdoc.statemachine.update_steps import Step
+from raftdoc.statemachine.update_steps import Step, StepKind
 
 SLICE_DOCUMENTS: Final = 64
 SLICE_BYTES: Final = 64 * 1024
@@ -148,11 +148,14 @@ class Search:
         """Return the current versions of the documents with these id keys that still match."""
         return await self._judge_all(self._stored(await self._barrier(), keys))
 
-    async def steps(self, found: Sequence[Found]) -> list[Step | RaftdocError]:
-        """Return the step for each of these documents, or the error that prevents it."""
+    async def steps(self, found: Sequence[Found], bytes_max: int) -> list[Step | RaftdocError]:
+        """Return the step for each of these documents, or the error that prevents it.
+
+        The list ends early if the new documents in the steps would exceed `bytes_max`. It always has the first step.
+        """
         if self._plan.runs_at_apply and all(each.effort <= STEP_EFFORT_MAX for each in found):
-            return self._steps(found)
-        return await self._queries.aside(self._steps, found)
+            return self._steps(found, bytes_max)
+        return await self._queries.aside(self._steps, found, bytes_max)
 
     async def check_shown(self, found: Found | None) -> None:
         """Make sure that the answer can be shown, before anything is written. Raises as `Plan.check_shown`."""
@@ -263,15 +266,23 @@ class Search:
             self._check_time()
         return found
 
-    def _steps(self, found: Sequence[Found]) -> list[Step | RaftdocError]:
+    def _steps(self, found: Sequence[Found], bytes_max: int) -> list[Step | RaftdocError]:
         steps: list[Step | RaftdocError] = []
+        byte_count = 0
         for each in found:
             try:
-                steps.append(self._plan.step(each))
+                step = self._plan.step(each)
             except RaftdocError as error:
-                steps.append(error)
+                # The frames of an error hold the refused result, which can be far larger than a document.
+                error.__context__ = error.__cause__ = None
+                steps.append(error.with_traceback(None))
+            else:
+                steps.append(step)
+                byte_count += len(step[3]) if step[0] in (StepKind.REPLACE, StepKind.UPDATED) else 0
             self._plan.rest()
             self._check_time()
+            if byte_count > bytes_max:
+                return steps[:-1] or steps
         return steps
 
     def _checked(self, found: Found) -> Found:

@@ -35,7 +35,7 @@ from raftdoc.errors import (
     RaftdocError,
     TooLarge,
 )
-from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, NS_PER_S
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, COMMAND_BYTES_MAX, MIB, NS_PER_S
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.update_steps import (
@@ -51,6 +51,8 @@ from raftdoc.statemachine.update_steps import (
 )
 
 CHUNK_BYTES: Final = 256 * 1024
+CHUNK_RESULT_BYTES: Final = 2 * MIB
+"""Of the new documents that this node makes for a chunk. Apply would not take more at once."""
 CHUNK_KEY_BYTES: Final = 16 * 1024
 CHUNK_SEARCH_NS: Final = 5 * NS_PER_S
 """A busy database forgets a key within a minute, and takes the next one only as long as it knows the last. So a chunk
@@ -335,7 +337,10 @@ class UpdateTask:
     async def _steps(self, found: list[Found]) -> tuple[list[Step], list[Found], list[RefusedUpdate]]:
         """Return the steps of a chunk, the documents they are of, and those that were refused here."""
         steps, kept, refused = [], [], []
-        for each, step in zip(found, await self._search.steps(found), strict=True):
+        made = await self._search.steps(found, CHUNK_RESULT_BYTES)
+        # The other documents are recorded as missed, so the next chunk takes them, also in a retry.
+        made += [update_steps.replace(each.key, b"", expected=NO_REVISION) for each in found[len(made) :]]
+        for each, step in zip(found, made, strict=True):
             if isinstance(step, RaftdocError):
                 refused.append(RefusedUpdate(check_id(each.document["_id"]), step))
             else:
@@ -485,7 +490,10 @@ class UpdateTask:
             return []
         if after is not None:
             raise TooLarge("an atomic update", limit=ATOMIC_STEPS_MAX, unit="documents, or 8 MiB")
-        return [_checked(step) for step in await self._search.steps(found)]
+        steps = [_checked(step) for step in await self._search.steps(found, COMMAND_BYTES_MAX)]
+        if len(steps) < len(found):
+            raise TooLarge("what is to be written at once", limit=COMMAND_BYTES_MAX)
+        return steps
 
     def _count(self, outcome: Outcome) -> Changed:
         changed = self._changed
@@ -528,7 +536,7 @@ class UpdateTask:
             raise error
 
     async def _step(self, found: Found) -> Step:
-        (step,) = await self._search.steps([found])
+        (step,) = await self._search.steps([found], COMMAND_BYTES_MAX)
         return _checked(step)
 
     def _next_key(self) -> Idempotency | None:

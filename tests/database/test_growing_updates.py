@@ -1,0 +1,68 @@
+"""An update of many documents that makes much more of them than it has read."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+from world import World
+
+from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.updates.task import Changed
+from raftdoc.errors import TooLarge
+from raftdoc.limits import MIB
+
+COUNT = 100
+
+
+@pytest_asyncio.fixture
+async def world() -> AsyncIterator[World]:
+    async with World(1) as world:
+        await world.create("shop")
+        items = [(id, orjson.dumps({"_id": id, "n": 0, "text": "x" * 1000, "rows": [{}] * 100})) for id in range(COUNT)]
+        await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=False)
+        yield world
+
+
+async def change(world: World, update: Any, key: str | None = None, **wanted: Any) -> Changed:
+    request = world.request(key=key, timeout_ms=120_000)
+    asked = Wanted(**{"filter": {}, **wanted}, update=update, multi=True)
+    return await world.database("n1").change_documents(request, "shop", "c", asked)
+
+
+def copying(times: int) -> list[Any]:
+    """Return an update that adds so many times 100 kB to a document."""
+    return [{"$set": {"rows.text": {"$concat": ["$text"] * times}, "n": {"$add": ["$n", 1]}}}]
+
+
+@contextmanager
+def memory_below(byte_count: int) -> Iterator[None]:
+    tracemalloc.start()
+    try:
+        yield
+        assert tracemalloc.get_traced_memory()[1] < byte_count
+    finally:
+        tracemalloc.stop()
+
+
+async def test_results_that_are_too_much_for_one_command_are_written_with_several(world: World) -> None:
+    for is_retry in (False, True):
+        changed = await change(world, copying(2), key="once")
+        assert (changed.matched, changed.modified, changed.replayed) == (COUNT, COUNT, is_retry)
+    assert (await change(world, {"$set": {"n": 1}}, filter={"n": 1})).matched == COUNT
+
+
+async def test_an_atomic_update_is_refused_before_it_has_made_all_results(world: World) -> None:
+    with memory_below(70 * MIB), pytest.raises(TooLarge):
+        await change(world, copying(10), atomic=True)
+    assert (await change(world, {"$set": {"n": 0}}, filter={"n": 0})).matched == COUNT
+
+
+async def test_results_that_are_refused_do_not_stay_in_memory(world: World) -> None:
+    with memory_below(70 * MIB), pytest.raises(TooLarge):
+        await change(world, copying(20))
