@@ -24,7 +24,7 @@ from raftdoc.gateway.command import Command
 from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions, encode_pending, overtaken, refused_write, seeing
-from raftdoc.limits import LIST_BYTES_MAX, MIB
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, MIB
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
 from raftdoc.query.reads import answers, requests
@@ -150,10 +150,14 @@ def _plan(wanted: Wanted, now_ms: int, *, seed: int) -> Plan:
 
 
 def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem]]:
-    """Return what becomes of documents, and the writes that do it."""
+    """Return what becomes of documents, and the writes that do it.
+
+    Raises:
+        TooLarge: no transaction can hold the new documents.
+    """
     wanted, changed = plan.wanted, Changed(matched=len(found))
     items, changes = [], plan.changes()
-    shown = b"null"
+    shown, byte_count = b"null", 0
     for before in found:
         document = orjson.loads(before)
         id, after = document["_id"], b"null"
@@ -162,6 +166,9 @@ def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem]]:
         elif (after := with_id(plan.changed(document), id)) != before:
             step = update_steps.update(id_key(id)) if changes else plan.result_step(id_key(id), after)
             items.append(BulkItem(id, step, changes[0] if changes else None, len(after)))
+            byte_count += len(after)
+            if byte_count > ATOMIC_BATCH_BYTES_MAX:
+                raise TooLarge("a transaction", limit=ATOMIC_BATCH_BYTES_MAX)
         shown = after if wanted.answer == Answer.AFTER else before
         plan.rest()
     changed.modified = len(items)

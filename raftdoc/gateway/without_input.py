@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.document import encode_json
 from raftdoc.errors import NotFound
 from raftdoc.gateway.command import Command
 from raftdoc.query.aggregate import parse_pipeline
@@ -29,7 +28,8 @@ async def run_without_input(database: Database, command: Command, pipeline: list
     if collection is None:
         context = Context(now=tagged_date(database.wall_ms(), ""), seed=database.now_ns(), reader=_NoCollections())
         made = parse_pipeline(pipeline, "/pipeline").run(iter(()), context)
-        return [encode_json(document) for document in made if document is not None]
+        steps = answers.whole_answer(made, lambda: answers.Stats(0, 0, None))
+        return next(step for step in steps if step is not None).documents
     request = requests.parse_aggregate({"pipeline": taking_nothing(pipeline)})
     work = Asked.of(request, answers.aggregate_work)
     answer = await database.run_query(command.step(), command.database, collection, work, max_time_ms=None)

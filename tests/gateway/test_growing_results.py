@@ -1,0 +1,22 @@
+"""Small commands whose results are too large end before they have made all of them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pymongo.errors import OperationFailure
+
+
+async def test_an_update_in_a_transaction_ends_at_the_document_that_is_too_much(client: Any) -> None:
+    await client.shop.items.insert_many([{"_id": id, "n": 1} for id in range(20)] + [{"_id": 20, "n": "no number"}])
+    async with client.start_session() as session:
+        await session.start_transaction()
+        with pytest.raises(OperationFailure, match="a transaction is over the limit"):
+            await client.shop.items.update_many({}, {"$set": {"t": "x" * 500_000}, "$inc": {"n": 1}}, session=session)
+
+
+async def test_an_answer_has_its_limit_also_in_a_database_without_collections(client: Any) -> None:
+    pipeline = [{"$documents": [{"t": "x" * 500_000, "n": list(range(40))}]}, {"$unwind": "$n"}]
+    with pytest.raises(OperationFailure, match="the answer is more than"):
+        await client.empty.aggregate(pipeline)
