@@ -13,6 +13,7 @@ from raftdoc.query.expressions.charges import charge_parts
 from raftdoc.query.expressions.compile import check_bindable, compile_operand
 from raftdoc.query.expressions.operands import check_members, is_nullish
 from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fault
+from raftdoc.query.values.extent import TOO_LARGE, VALUES_MAX
 from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.order import is_true, order_key
 from raftdoc.query.values.type_names import type_name
@@ -138,6 +139,8 @@ def _build_zip(spec: Value, scope: Scope, pointer: str) -> Code:
         if None in arrays:
             return None
         frame[CONTEXT_SLOT].charge(sum(map(len, arrays)), pointer)
+        if is_longest and len(arrays) * max(map(len, arrays)) > VALUES_MAX:
+            raise fault(f"a value can have at most {VALUES_MAX} parts", pointer, TOO_LARGE)
         return _zipped(arrays, run_defaults(frame)) if is_longest else [list(row) for row in zip(*arrays, strict=False)]
 
     return Code(run)

@@ -44,10 +44,10 @@ def text_of(value: Value, pointer: str) -> str:
     raise fault(f"{type_name(value)} cannot be converted to a string", pointer, 16007)
 
 
-def _bounded(text: str, pointer: str) -> str:
-    if len(text) > STRING_BYTES_MAX:
+def _check_length(length: int, pointer: str) -> None:
+    """Check the length of a string before it is made."""
+    if length > STRING_BYTES_MAX:
         raise fault(f"a string can have at most {STRING_BYTES_MAX} characters", pointer, EXCEEDED_MEMORY_LIMIT)
-    return text
 
 
 def _concat(values: list[Value], pointer: str) -> Value:
@@ -56,7 +56,8 @@ def _concat(values: list[Value], pointer: str) -> Value:
             return None
         if not isinstance(value, str):
             raise fault(f"only strings can be joined, not {type_name(value)}", pointer, 16702)
-    return _bounded("".join(values), pointer)
+    _check_length(sum(map(len, values)), pointer)
+    return "".join(values)
 
 
 def _split(text: Value, separator: Value, pointer: str) -> Value:
@@ -220,8 +221,10 @@ def _replacer(count: int) -> Builder:
                 raise fault(f"{name} must be a string, not {type_name(members[name])}", f"{pointer}/{name}", mongo_code)
         if any(map(is_nullish, members.values())):
             return None
-        text: str = members["input"]
-        return _bounded(text.replace(members["find"], members["replacement"], count), pointer)
+        text, old, new = members["input"], members["find"], members["replacement"]
+        times = text.count(old) if count < 0 else int(old in text)
+        _check_length(len(text) + times * (len(new) - len(old)), pointer)
+        return text.replace(old, new, count)
 
     absent = {"input": 51749, "find": 51748, "replacement": 51747}
     return named(replace, names=absent, not_object=51751, unknown=51750)

@@ -1,0 +1,38 @@
+"""A value that is too large is refused before it is made."""
+
+from __future__ import annotations
+
+import tracemalloc
+from typing import Any
+
+import pytest
+
+from raftdoc.errors import InvalidQuery
+from raftdoc.limits import MIB
+from raftdoc.query.expressions.expression import Context, evaluate, parse_expression
+
+DOCUMENT = {"text": "x " * 250_000, "word": "y" * 200, "numbers": list(range(20_000))}
+MULTIPLYING = {
+    "each space replaced": {"$replaceAll": {"input": "$text", "find": " ", "replacement": "$word"}},
+    "nothing replaced": {"$replaceAll": {"input": "$text", "find": "", "replacement": "$word"}},
+    "texts joined": {"$concat": ["$text"] * 100},
+    "short arrays filled": {"$zip": {"inputs": ["$numbers", *[[]] * 100], "useLongestLength": True}},
+}
+
+
+@pytest.mark.parametrize("name", MULTIPLYING)
+def test_a_value_is_measured_before_it_is_made(name: str) -> None:
+    expression = parse_expression(MULTIPLYING[name], "")
+    tracemalloc.start()
+    try:
+        with pytest.raises(InvalidQuery, match="can have at most"):
+            evaluate(expression, DOCUMENT, Context())
+        assert tracemalloc.get_traced_memory()[1] < MIB
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(("find", "length"), [(" ", 500_199), ("", 500_200), ("z", 500_000)])
+def test_one_replacement_counts_once(find: str, length: int) -> None:
+    spec: Any = {"$replaceOne": {"input": "$text", "find": find, "replacement": "$word"}}
+    assert len(evaluate(parse_expression(spec, ""), DOCUMENT, Context())) == length
