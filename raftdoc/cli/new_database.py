@@ -219,6 +219,13 @@ class NewDatabase:
         await self._send_call("PUT", "/restore", orjson.dumps({"note": {**note, ATTEMPT: self._attempt}, **more}))
         self._holder, self._last_note = self._attempt, note
 
+    async def _shut_out_late_writes(self) -> None:
+        """Go on as another attempt: a write that was sent twice may still wait on a node."""
+        await self.settle()
+        if self._last_note is not None:
+            self._attempt = secrets.token_hex(8)
+            await self._send_note(self._last_note)
+
     async def _explain(self, code: str) -> None:
         """Raise ArchiveFault if a write was refused with this code because another attempt has the database."""
         if code == NO_DATABASE and self._holder is not None:
@@ -446,11 +453,8 @@ class NewDatabase:
         Raises:
             ArchiveFault: names the collections that differ.
         """
-        await self.settle()
-        if self._last_note is not None:
-            # Safety: a write that was sent twice may still wait on a node. It must not come after the comparison.
-            self._attempt = secrets.token_hex(8)
-            await self._send_note(self._last_note)
+        # Safety: no write may come after the comparison.
+        await self._shut_out_late_writes()
         found = (await read_checksums(self._client, self.stored_name)).member("checksums", dict)
         empty = str(Checksum())
         names = found.keys() | wanted.keys()
@@ -510,9 +514,13 @@ class NewDatabase:
                 index["name"]: None if index["state"] == "failed" else definition_of(index)
                 for index in await self._indexes(collection.name)
             }
-            missing = [index for index in collection.indexes if not is_same_json(left.pop(index["name"], None), index)]
-            for name in [*left, *(index["name"] for index in missing)]:
-                await self._delete(f"{path}/indexes/{name}")
+            missing = [index for index in collection.indexes if not is_same_json(left.get(index["name"]), index)]
+            kept = {index["name"] for index in collection.indexes if index not in missing}
+            if outdated := [name for name in left if name not in kept]:
+                for name in outdated:
+                    await self._delete(f"{path}/indexes/{name}")
+                # Safety: a late deletion would take the next index of this name away.
+                await self._shut_out_late_writes()
             try:
                 for index in missing:
                     await self._send_call("POST", f"{path}/indexes", orjson.dumps(index))

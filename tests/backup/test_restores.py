@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from raftdoc.backup.archive import Archive
-from raftdoc.backup.manifest import ArchiveFault
+from raftdoc.backup.manifest import ArchiveFault, StoredCollection
 from raftdoc.backup.records import Record, parse_record
 from raftdoc.backup.target import Folder
 from raftdoc.cli import backup_restoring, copy_database
@@ -276,6 +276,41 @@ def test_a_write_that_comes_once_more_after_the_comparison_does_nothing(cluster:
 
     _run(cluster, work)
     assert _contents(client["compared"]) == {"a": []}
+
+
+@pytest.mark.parametrize("had_another", [False, True])
+def test_a_deletion_that_comes_once_more_does_not_take_a_new_index_away(
+    cluster: LocalCluster, client: Client, *, had_another: bool
+) -> None:
+    name, index = f"indexed-{had_another}", {"name": "mail", "fields": {"mail": 1}}
+    collection = StoredCollection("a", 1, {}, [index | {"unique": True}], 0, 0, "")
+
+    async def work(client: AsyncClient) -> None:
+        deletions = []
+
+        class Recording:
+            async def call(self, method: str, *arguments: Any, **terms: Any) -> Any:
+                send = partial(client.call, method, *arguments, **terms)
+                if method == "DELETE":
+                    deletions.append(send)
+                return await send()
+
+        new = NewDatabase(cast("AsyncClient", Recording()), name)
+        await new.left()
+        await new.create(0, {}, [], 1)
+        if had_another:
+            await new.align([collection._replace(indexes=[index])])
+        await new.check({})
+        await new.complete([collection], Progress("records"))
+        for late in deletions:
+            with suppress(NotFound):
+                await late()
+        await new.publish()
+
+    _run(cluster, work)
+    client[name]["a"].insert_one({"mail": "ada"})
+    with pytest.raises(Conflict):
+        client[name]["a"].insert_one({"mail": "ada"})
 
 
 def test_an_attempt_does_not_take_the_database_of_another_one_for_its_success(cluster: LocalCluster) -> None:
