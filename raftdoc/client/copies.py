@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import fields, replace
+from copy import copy
+from dataclasses import fields
 from typing import Any, Final, TypeVar
 
 from raftdoc.client.errors import InvalidUse
@@ -22,10 +23,10 @@ def copied(value: T) -> T:
         InvalidUse: it contains itself.
     """
     try:
-        copy: T = _copied(value)
+        result: T = _copied(value)
     except RecursionError:
         raise InvalidUse("this cannot be sent as JSON: it contains itself, or is nested too deeply") from None
-    return copy
+    return result
 
 
 def _copied(value: Any) -> Any:
@@ -36,5 +37,9 @@ def _copied(value: Any) -> Any:
     if isinstance(value, list) or type(value) is tuple:
         return [_copied(element) for element in value]
     if isinstance(value, Operation):
-        return replace(value, **{field.name: _copied(getattr(value, field.name)) for field in fields(value)})
+        # `dataclasses.replace` would run the constructor of a subclass again.
+        operation = copy(value)
+        for field in fields(value):
+            object.__setattr__(operation, field.name, _copied(getattr(value, field.name)))
+        return operation
     return bytes(value) if isinstance(value, bytearray) else value

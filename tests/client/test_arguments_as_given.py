@@ -37,6 +37,16 @@ def test_a_generator_may_fill_one_dict_again(raftdoc_database: Database, *, is_b
     assert docs.find({}, {"_id": 0}, sort="in.n").to_list() == ROWS
 
 
+def test_a_generator_may_yield_operations_with_their_own_constructor(raftdoc_database: Database) -> None:
+    class InsertWrapped(InsertOne):
+        def __init__(self, document: dict[str, Any]) -> None:
+            super().__init__({"row": document})
+
+    docs = raftdoc_database["rows"]
+    docs.bulk_write(map(InsertWrapped, _rows()))
+    assert [found["row"] for found in docs.find(sort="row.in.n")] == ROWS
+
+
 async def test_a_generator_may_fill_one_dict_again_for_the_asynchronous_client(
     raftdoc_cluster: LocalCluster, raftdoc_database: Database
 ) -> None:
