@@ -349,6 +349,34 @@ async def test_a_large_share_is_not_proposed_again_while_it_waits_for_a_lock(is_
     assert not world.groups[A].machine.has_locks
 
 
+async def test_a_large_share_gets_its_turn_among_short_transactions() -> None:
+    """The document is locked and free by turns: who always asks first never finds it free."""
+    world = World(1)
+    world.loop.close()
+    begun: list[Coroutine[Any, Any, None]] = []
+    rivals = [commands.transaction_id(world.wall_ms() + TRANSACTION_MS, bytes([n] * 7), 0) for n in range(10)]
+
+    def part(size: int) -> Part:
+        text = with_id(b'{"text":"%b"}' % (b"x" * size), "s")
+        return Part([], [("slots", update_steps.replace(id_key("s"), text, upsert=True))], numbers=([], [0]))
+
+    steps = [step for id in rivals for step in (commands.prepare(id, part(1)), commands.finish(id, is_committed=True))]
+    # The first rival also outlasts the attempt that does not wait.
+    steps.insert(0, steps[0])
+
+    async def ask(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        if steps:
+            world.groups[A].apply(steps.pop(0))
+        return world.groups[group].apply(command)
+
+    coordinator = Coordinator(ask, begun.append, lambda: 0, world.wall_ms, Random(1))
+    work = Work(HOME, Part(), {A: part(100_000)}, [None], MIB, Idempotency("t", bytes(16)), ask)
+    assert (await coordinator.commit(work, PATIENCE_NS)).outcome.is_ok
+    for left in begun:
+        await left
+    assert steps, "it has waited for all rivals"
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_transactions_that_wait_as_large_ones_do_keep_all_promises(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(f"{Coordinator.__module__}.REPEATED_BYTES_MAX", 0)

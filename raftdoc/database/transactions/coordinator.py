@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raftdoc.database.together import check_answers, together
 from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, RaftdocError
 from raftdoc.ids import GroupId
-from raftdoc.limits import KIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS
+from raftdoc.limits import KIB, MIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS
 from raftdoc.pauses import doubled
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Part
@@ -51,6 +51,9 @@ WAIT_S_MIN: Final = 0.002
 WAIT_S_MAX: Final = 0.05
 REPEATED_BYTES_MAX: Final = 64 * KIB
 """Each try is an entry of the log. So a larger PREPARE is only tried again when the lock that it met is gone."""
+COMPETING_BYTES_MAX: Final = 16 * MIB
+"""A PREPARE that waits like this is slower than its rivals. So if one has overtaken it, it is tried as often as they
+are, until its tries have this size together."""
 
 
 class Work(NamedTuple):
@@ -187,12 +190,15 @@ class Coordinator:
 
     async def _wait_for(self, work: Work, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
         """Return the vote of a group as soon as no document is locked."""
-        attempt = 0
+        attempt, first = 0, b""
         while (vote := await work.ask(group, command, deadline_ns)).code == LOCKED:
             await self._rest(attempt, deadline_ns, "a document is locked by another transaction")
             attempt += 1
             if len(command) > REPEATED_BYTES_MAX and vote.data is not None:
-                await self._wait_for_end(group, vote.data["transaction"], deadline_ns)
+                holder = vote.data["transaction"]
+                first = first or holder
+                if holder == first or attempt * len(command) > COMPETING_BYTES_MAX:
+                    await self._wait_for_end(group, holder, deadline_ns)
         return vote
 
     async def _wait_for_end(self, group: GroupId, holder: bytes, deadline_ns: int) -> None:
