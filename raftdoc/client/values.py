@@ -21,7 +21,7 @@ DocumentId: TypeAlias = "str | int | float | bool | dict[str, Any] | datetime | 
 Document: TypeAlias = dict[str, Any]
 DocumentT = TypeVar("DocumentT", bound=Mapping[str, Any])
 
-_OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_SUBCLASS
+_OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,33 +148,24 @@ def encode(value: object, *, typed: bool = False) -> bytes:
 
 def _written(value: object) -> bytes:
     try:
-        return orjson.dumps(value, _plain, _OPTIONS)
+        # Only a probe: with this option, orjson would write a member of `(str, Enum)` as its `value`, not as its text.
+        orjson.dumps(value, _refuse_subclass, _OPTIONS | orjson.OPT_PASSTHROUGH_SUBCLASS)
     except TypeError:
-        # orjson takes a member of a StrEnum as a value, but not as a name.
-        return orjson.dumps(_with_plain_names(value), _plain, _OPTIONS)
+        # orjson reads a subclass past its methods, such as an OrderedDict out of order. It takes no StrEnum as a name.
+        value = _plain(value)
+    return orjson.dumps(value, tagged, _OPTIONS)
 
 
-def _plain(value: object) -> Json:
-    """Return a value in a type of JSON. orjson would read a subclass past its methods: an OrderedDict out of order."""
+def _refuse_subclass(value: object) -> None:
+    if isinstance(value, dict | list):
+        raise TypeError
+
+
+def _plain(value: Any) -> Any:
     if isinstance(value, dict):
-        return dict(value.items())
-    if isinstance(value, list):
-        return list(value)
-    if isinstance(value, str):
-        return str.__str__(value)
-    if isinstance(value, int):
-        return int.__int__(value)
-    return tagged(value)
-
-
-def _with_plain_names(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {
-            str.__str__(name) if isinstance(name, str) else name: _with_plain_names(member)
-            for name, member in value.items()
-        }
+        return {str.__str__(name) if isinstance(name, str) else name: _plain(member) for name, member in value.items()}
     if isinstance(value, list | tuple):
-        return [_with_plain_names(element) for element in value]
+        return [_plain(element) for element in value]
     return value
 
 

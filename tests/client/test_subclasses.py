@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, UserList
+from enum import Enum
 
 import pytest
 
@@ -23,3 +24,15 @@ def test_a_list_that_keeps_its_elements_elsewhere_is_not_sent_empty() -> None:
 
 def test_subclasses_of_str_and_int_are_sent_as_their_values() -> None:
     assert encode([type("Text", (str,), {})("a"), type("Number", (int,), {})(1)]) == b'["a",1]'
+
+
+def test_a_member_of_an_enum_that_is_a_number_is_sent_as_that_number() -> None:
+    class Size(int, Enum):
+        SMALL = 1, "small"
+
+        def __new__(cls, number: int, label: str) -> Size:
+            member = int.__new__(cls, number)
+            member._value_ = label
+            return member
+
+    assert encode([Size.SMALL]) == b"[1]"
