@@ -113,8 +113,8 @@ class Budget:
     joined_by: set[tuple[int, str]] = field(default_factory=set)
     """The indexes that found them: the life of each one's collection (see `DocumentReader`), and its name."""
 
-    measured: tuple[Any, int] = (None, 0)
-    """The last large value of a computed field, and its bytes. After an `$unwind`, many documents share it."""
+    measured: dict[int, tuple[Any, int]] = field(default_factory=dict)
+    """The last large values of computed fields and their bytes, by `id`. After an `$unwind`, documents share them."""
 
     def rest(self) -> bool:
         """Give the next document its own number of steps before a pause. Return whether a pause is due before it."""
@@ -141,7 +141,7 @@ class Context:
     then frees them one by one: all in one go would stop everything else, for half a second at 64 MiB. None: nobody
     does."""
 
-    def charge(self, steps: int, pointer: str, detail: str = "the loops of the expression take too many steps") -> None:
+    def charge(self, steps: int, pointer: str) -> None:
         """Count the steps of a loop in an expression.
 
         Raises:
@@ -151,7 +151,11 @@ class Context:
         budget.steps_left -= steps
         budget.burst_left -= steps
         if budget.steps_left < 0 or budget.burst_left < 0:
-            raise QueryOverBudget(detail, pointer=pointer, mongo_code=EXCEEDED_MEMORY_LIMIT)
+            raise QueryOverBudget(
+                "the loops of the expression take too many steps",
+                pointer=pointer,
+                mongo_code=EXCEEDED_MEMORY_LIMIT,
+            )
 
     def draw(self) -> int:
         """Return the next 64 random bits of this request (SplitMix64)."""

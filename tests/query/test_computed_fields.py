@@ -8,7 +8,8 @@ import pytest
 
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.aggregate import parse_pipeline
-from raftdoc.query.context import Context
+from raftdoc.query.context import STEPS_MAX, Context
+from raftdoc.query.expressions import computed
 
 TEXT = "x" * 200_000
 DOCUMENT = {"_id": 1, "text": TEXT, "rows": [{}] * 2000, "wrapped": {"text": TEXT}, "named": {TEXT: 1}}
@@ -48,3 +49,16 @@ def test_the_elements_of_an_array_share_a_value_unless_it_is_random(stage: str) 
     first, second = ab["rows"]
     assert first["upper"] is second["upper"]
     assert first["drawn"] != second["drawn"]
+
+
+@pytest.mark.parametrize("fields", [{"all": "$$ROOT"}, {"a": "$left", "b": "$right"}])
+def test_what_the_documents_of_an_unwind_share_is_not_measured_or_paid_for_each(
+    fields: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes, measure, context = [], computed.size_in_memory, Context()
+    monkeypatch.setattr(computed, "size_in_memory", lambda value: sizes.append(measure(value)) or sizes[-1])
+    pipeline = parse_pipeline([{"$unwind": "$rows"}, {"$project": fields}], "")
+    made = pipeline.run([{"rows": [0] * 1000, "left": [TEXT], "right": [TEXT]}], context)
+    assert sum(each is not None for each in made) == 1000
+    assert sum(sizes) < 5 * len(TEXT)
+    assert context.budget.steps_left == STEPS_MAX

@@ -122,8 +122,7 @@ def test_a_facet_pauses_after_each_of_its_pipelines() -> None:
 )
 def test_a_large_document_is_paused_for_on_its_way_through_many_stages(large: dict[str, Any]) -> None:
     stages: list[Any] = [{"$set": {"a.b": 1}}, {"$project": {"x": 0}}, {"$match": {"a.c": None}}] * 20
-    # The fields in the elements of an array count as steps, so one more pause follows such a document.
-    assert len(steps_of(stages, [large])) - 1 == 60 // 4 + isinstance(large.get("a"), list)
+    assert len(steps_of(stages, [large])) - 1 == 60 // 4
     # What only one stage makes large as well.
     grown = [{"$limit": 9}] * 8 + [{"$set": {"a": {"$literal": large}}}] + [{"$set": {"x": 1}}] * 40
     assert len(steps_of(grown, [{"_id": 1}])) - 1 == 10

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftdoc.errors import QueryOverBudget
+from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
 from raftdoc.limits import KIB
-from raftdoc.query.context import Context
+from raftdoc.query.context import Budget, Context
 from raftdoc.query.expressions.parsed import Expression
 from raftdoc.query.expressions.scope import Value
 from raftdoc.query.values.extent import size_in_memory
@@ -17,7 +19,9 @@ from raftdoc.query.values.extent import size_in_memory
 BYTES_PER_STEP: Final = KIB
 MEMBER_BYTES: Final = 128
 """What a field in an element of an array counts besides its name and value."""
-TOO_MUCH: Final = "the computed fields of a document are too large, or take too many steps"
+REMEMBERED_BYTES_MIN: Final = 16 * KIB
+REMEMBERED_MAX: Final = 8
+FEW_MEMBERS: Final = 64
 _SIZED: Final = frozenset({str, list, dict})
 
 
@@ -28,13 +32,33 @@ def computed(expression: Expression, document: Value, context: Context) -> Value
         InvalidQuery: an operator cannot take a value, or the fields of the document are too large.
     """
     value = expression.run([document, context, *expression.slots])
-    if type(value) in _SIZED:
-        budget = context.budget
-        size = budget.measured[1] if value is budget.measured[0] else size_in_memory(value)
-        if size >= BYTES_PER_STEP:
-            budget.measured = value, size
-            context.charge(size // BYTES_PER_STEP, "", TOO_MUCH)
+    if type(value) in _SIZED and (size := _size(value, context.budget)) >= BYTES_PER_STEP:
+        _charge(size // BYTES_PER_STEP, context.budget)
     return value
+
+
+def _size(value: Value, budget: Budget, *, is_member: bool = False) -> int:
+    measured = budget.measured
+    if measured:
+        if id(value) in measured:
+            return measured[id(value)][1]
+        if type(value) is dict and len(value) <= FEW_MEMBERS and not is_member:
+            # Each document of an `$unwind` is a new object around the same members.
+            return sum([len(name) + _size(member, budget, is_member=True) for name, member in value.items()])
+    size = size_in_memory(value)
+    if size >= REMEMBERED_BYTES_MIN and type(value) is not str:
+        if len(measured) == REMEMBERED_MAX:
+            del measured[next(iter(measured))]
+        measured[id(value)] = value, size
+    return size
+
+
+def _charge(steps: int, budget: Budget) -> None:
+    """Count steps of the document only: a copy that is never written takes no time of the request."""
+    budget.burst_left -= steps
+    if budget.burst_left < 0:
+        detail = "the computed fields of a document are too large, or take too many steps"
+        raise QueryOverBudget(detail, pointer="", mongo_code=EXCEEDED_MEMORY_LIMIT)
 
 
 class Elements:
@@ -55,7 +79,7 @@ class Elements:
             context = self._context
             before = context.seed, context.budget.steps_left
             value = expression.run([self._document, context, *expression.slots])
-            known = value, size_in_memory(value)
+            known = value, _size(value, context.budget)
             # Each element draws its own random numbers, and pays for its own loops.
             if (context.seed, context.budget.steps_left) == before:
                 self._known[id(expression)] = known
@@ -70,4 +94,4 @@ class Elements:
         """
         steps, self._byte_count = divmod(self._byte_count + len(name) + MEMBER_BYTES, BYTES_PER_STEP)
         if steps:
-            self._context.charge(steps, "", TOO_MUCH)
+            _charge(steps, self._context.budget)
