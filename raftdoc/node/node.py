@@ -386,7 +386,8 @@ class Node:
     def relocate(self, bytes_max: int) -> None:
         """Append the live entries of the log's oldest segment again, if lagging groups prevent its deletion."""
         assert self._persister is not None
-        pending = self._log.relocate(bytes_max)
+        # A flush can end after the writer of a stopping node.
+        pending = None if self._is_closed else self._log.relocate(bytes_max)
         if pending is not None and self._persister.submit(ticket := Ticket(pending, [], self._now_ns())):
             self.persisted([ticket])
 

@@ -660,3 +660,16 @@ async def test_the_catalog_finishes_a_drop_that_its_node_left_half_done() -> Non
             "the catalog forgets the database",
             lambda: all(DB not in p.directory.catalog.databases for p in world.processes.values()),
         )
+
+
+async def test_a_flush_that_ends_while_the_node_stops_adds_nothing_to_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The writer has ended by then. The frame would stay unwritten, and the log would get no closing frame."""
+    async with World(1) as world:
+        (process,) = world.processes.values()
+        relocations: list[int] = []
+        monkeypatch.setattr(process.log, "relocate", relocations.append)
+        await process.maintenance._flush()
+        assert len(relocations) == 1
+        process.node.close()
+        await process.maintenance._flush()
+        assert len(relocations) == 1
