@@ -32,7 +32,7 @@ EXPIRING = {"name": "old", "fields": {"day": 1}, "expire_after_s": 60}
 
 
 class Source:
-    """A cluster with a database. Each time that its collections are listed, it has had one more round of changes.
+    """A cluster with a database. Each time that it is asked for an end, it has had one more round of changes.
 
     The user ends the copy at the last round but one.
     """
@@ -46,8 +46,8 @@ class Source:
         self.round = 0
         self.ended = asyncio.Event()
 
-    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
-        if path.endswith("/collections"):
+    async def call(self, method: str, path: str, options: Any, *_: Any, **__: Any) -> Answer:
+        if path.endswith("/collections") and options.consistency == "snapshot":
             self.round += 1
             if self.round == len(self.rounds) - 1:
                 self.ended.set()
@@ -283,10 +283,10 @@ async def test_a_copy_does_not_look_for_a_rename_in_a_database_with_parts() -> N
     """It may have read the drop already, and a quiet feed never comes to the position of the first part."""
 
     class Dropped(Source):
-        async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
+        async def call(self, method: str, path: str, options: Any, *_: Any, **__: Any) -> Answer:
             if path.endswith("/collections/gone"):
                 raise NotFound("there is no collection gone", code="collection_not_found")
-            answer = await super().call(method, path)
+            answer = await super().call(method, path, options)
             return Answer(200, answer.fields, answer.body.replace(b'"options":{}', b'"options":{"whole":true}'))
 
         def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:

@@ -52,8 +52,8 @@ class Cluster:
         self._count = 0
         self.ended = asyncio.Event()
 
-    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
-        if path.endswith("/collections"):
+    async def call(self, method: str, path: str, options: Any, *_: Any, **__: Any) -> Answer:
+        if path.endswith("/collections") and options.consistency == "snapshot":
             self._count += 1
             if self._count == len(self._states):
                 self.ended.set()
