@@ -78,7 +78,7 @@ class Prepared(NamedTuple):
     since_ms: int
     """The log time of its entry."""
     byte_count: int
-    """The size of the documents that its writes read or wrote."""
+    """The size of the documents that its writes read or wrote, and of the index entries of their arrays."""
     documents: tuple[Document, ...]
     conditions: tuple[str, ...]
     """The collections about which it has conditions."""

@@ -67,7 +67,7 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
     written: list[Written] = []
     for run in runs:
         run.written = written
-    savepoint, work_before = target.savepoint(), staged.work_bytes
+    savepoint, work_before = target.savepoint(), staged.work_bytes + staged.index_bytes
     write = partial(do_writes, target, fields, runs)
     outcome = write_beside_locks(target, named, write) if staged.progress.prepared_count else write()
     if not outcome.is_ok:
@@ -84,7 +84,7 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
         name: None if (found := target.collection(name)) is None else found.id for name in fields.collections
     }
     vote = {**outcome.data, "collections": collections}
-    _hold(target, id, locks, earlier, fields, vote, byte_count=staged.work_bytes - work_before)
+    _hold(target, id, locks, earlier, fields, vote, byte_count=staged.work_bytes + staged.index_bytes - work_before)
     return outcome._replace(data=vote)
 
 

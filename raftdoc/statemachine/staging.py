@@ -122,7 +122,7 @@ class Locked(NamedTuple):
     since_ms: int
     """The log time of its entry."""
     byte_count: int
-    """The size of the documents that its writes read or wrote."""
+    """The size of the documents that its writes read or wrote, and of the index entries of their arrays."""
     documents: tuple[tuple[str, bytes], ...]
     """The collection and the id key of each."""
     conditions: tuple[str, ...]

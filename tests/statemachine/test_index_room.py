@@ -11,6 +11,7 @@ from raftdoc.database.outcomes import error_of
 from raftdoc.document import id_key
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine.commands import Part
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.update_steps import ChangeKind, Mode, decode_results
 
@@ -111,3 +112,12 @@ def test_a_full_entry_takes_no_more_steps_of_a_build(level: int, state: str) -> 
     last = commands.build_index(*build.ref, id_key(1), None)
     assert runner.run(commands.build_index(*build.ref, build.built_to, id_key(1)), last)[1].data == state
     assert runner.one(last).data == "ready"
+
+
+def test_the_end_of_a_transaction_weighs_what_its_index_entries_take() -> None:
+    """It cannot be refused any more, so the leader must not put many of them into one entry."""
+    runner, id = filled(2, INDEX), commands.transaction_id(60_000, bytes(7))
+    tagged = orjson.dumps({"_id": 3, "tags": list(range(200)), "title": "x" * 1000})
+    part = Part([], [("c", update_steps.insert(3, tagged))], numbers=([], [0]))
+    assert runner.one(commands.prepare(id, part, bytes_max=len(tagged))).is_ok
+    assert runner.machine.weight(commands.finish(id, is_committed=True)) > 200 * 1000
