@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftdoc.statemachine.update_steps import EncodedChange
+from raftdoc.limits import DOCUMENT_BYTES_MAX
+from raftdoc.statemachine.update_steps import ChangeKind, EncodedChange
 
 ENDLESS: Final = 1 << 62
 """The allowance in a thread."""
@@ -38,9 +39,13 @@ class TakesLong(Exception):
 
 def effort_of_change(change: EncodedChange, stored: bytes) -> int:
     """Return the effort of a change to a stored document."""
+    kind, body, array_filters, guard = change
     effort = len(stored) // BYTES_PER_US
+    if kind == ChangeKind.JSON_PATCH:
+        # Each copy can double the document.
+        copy_count = min(body.count(b'"copy"'), DOCUMENT_BYTES_MAX.bit_length())
+        effort += min((len(stored) + len(body)) * ((1 << copy_count) - 1), DOCUMENT_BYTES_MAX) // BYTES_PER_US
     if b"[" not in stored:
         return effort
-    _, body, array_filters, guard = change
     part_count = sum(text.count(b":") + text.count(b",") for text in (body, array_filters or b"", guard or b""))
     return effort + part_count * stored.count(b",") // TESTS_PER_US

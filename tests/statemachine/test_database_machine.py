@@ -473,3 +473,16 @@ def test_gap_in_the_entries_is_a_bug() -> None:
 def test_document_of_a_newer_format_is_told_from_a_damaged_one() -> None:
     with pytest.raises(FormatTooNew, match="a document has format 2"):
         stored_document(DOCUMENT_HEADER.pack(1, 2, DOCUMENT_FORMAT + 1) + b"{}")
+
+
+def test_a_patch_that_doubles_a_small_document_again_and_again_is_not_applied_on_the_loop() -> None:
+    def patch(count: int) -> bytes:
+        copies = [{"op": "copy", "from": "", "path": f"/{number}"} for number in range(count)]
+        change = update_steps.change(update_steps.ChangeKind.JSON_PATCH, copies)
+        return commands.modify("c", update_steps.update(id_key("1")), [change])
+
+    runner = Runner(DatabaseMachine(MemoryEngine(), KEYS, effort_max=APPLY_EFFORT_US_MAX))
+    runner.one(commands.put("c", "1", document("1", 1)))
+    assert runner.one(patch(3)).is_ok
+    with pytest.raises(TakesLong):
+        runner.one(patch(20))
