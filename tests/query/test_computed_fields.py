@@ -62,3 +62,13 @@ def test_what_the_documents_of_an_unwind_share_is_not_measured_or_paid_for_each(
     assert sum(each is not None for each in made) == 1000
     assert sum(sizes) < 5 * len(TEXT)
     assert context.budget.steps_left == STEPS_MAX
+
+
+def test_the_sort_of_an_array_pays_for_its_keys_and_not_for_other_fields() -> None:
+    def by(field: str) -> list[Any]:
+        copies = {"$map": {"input": {"$range": [0, 400]}, "in": "$$ROOT"}}
+        return [{"$replaceWith": {"n": {"$size": {"$sortArray": {"input": copies, "sortBy": {field: 1}}}}}}]
+
+    assert run(by("_id"), [DOCUMENT]) == [{"n": 400}]
+    with pytest.raises(InvalidQuery, match="too many steps"):
+        run(by("rows"), [DOCUMENT])

@@ -9,7 +9,7 @@ from typing import Any, Final
 from raftdoc.document.path import MISSING, is_object, mapped_value, parse_path
 from raftdoc.errors import escaped, shown
 from raftdoc.query.expressions.arrays import int32
-from raftdoc.query.expressions.charges import charge_parts
+from raftdoc.query.expressions.charges import charge_parts, charged_key
 from raftdoc.query.expressions.compile import check_bindable, compile_operand
 from raftdoc.query.expressions.operands import check_members, is_nullish
 from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fault
@@ -176,13 +176,14 @@ def _build_sort_array(spec: Value, scope: Scope, pointer: str) -> Code:
         context.charge(len(array) * len(sorts), pointer)
         if is_whole:
             charge_parts(array, context, pointer)
-        return sorted_elements(array, sorts)
+            return sorted_elements(array, sorts)
+        return sorted_elements(array, sorts, lambda value: charged_key(value, context, pointer))
 
     return Code(run)
 
 
-ElementSort = tuple[Callable[[Value], Any], bool]
-"""The function for the key, and whether the order is descending."""
+ElementSort = tuple[Callable[[Value], Value], bool]
+"""The function that returns what an element is sorted by, and whether the order is descending."""
 
 
 def element_sorts(spec: Value, pointer: str) -> list[ElementSort]:
@@ -192,7 +193,7 @@ def element_sorts(spec: Value, pointer: str) -> list[ElementSort]:
         InvalidQuery: it is neither 1 nor -1 nor an object of paths to 1 or -1.
     """
     if is_number(spec):
-        return [(order_key, _is_descending(spec, pointer, 2942506))]
+        return [(lambda element: element, _is_descending(spec, pointer, 2942506))]
     if not is_object(spec):
         raise fault(f"sortBy must be 1, -1, or an object of field paths, not {type_name(spec)}", pointer, 2942507)
     if not spec:
@@ -200,7 +201,7 @@ def element_sorts(spec: Value, pointer: str) -> list[ElementSort]:
     sorts = []
     for name, direction in spec.items():
         below = f"{pointer}/{escaped(name)}"
-        sorts.append((_key_at(parse_path(name, below)), _is_descending(direction, below, 2942505)))
+        sorts.append((_value_at(parse_path(name, below)), _is_descending(direction, below, 2942505)))
     return sorts
 
 
@@ -211,19 +212,21 @@ def _is_descending(direction: Value, pointer: str, mongo_code: int) -> bool:
     return whole == -1
 
 
-def _key_at(path: tuple[str, ...]) -> Callable[[Value], Any]:
-    def key(element: Value) -> Any:
+def _value_at(path: tuple[str, ...]) -> Callable[[Value], Value]:
+    def value_of(element: Value) -> Value:
         value = mapped_value(element, path) if is_object(element) else MISSING
-        return order_key(None if value is MISSING else value)
+        return None if value is MISSING else value
 
-    return key
+    return value_of
 
 
-def sorted_elements(array: list[Value], sorts: list[ElementSort]) -> list[Value]:
+def sorted_elements(
+    array: list[Value], sorts: list[ElementSort], key_of: Callable[[Value], Any] = order_key
+) -> list[Value]:
     """Return the elements in the order of the sorts. Equal ones keep their order."""
     made = array
-    for key, is_descending in reversed(sorts):
-        made = sorted(made, key=key, reverse=is_descending)
+    for value_of, is_descending in reversed(sorts):
+        made = sorted(made, key=lambda element: key_of(value_of(element)), reverse=is_descending)
     return made
 
 
