@@ -142,8 +142,17 @@ def _delete_unfinished(archive: Archive, listing: Listing, now_ms: int) -> None:
     """Delete files of backups that were broken off long ago. The place may have files of others beside them."""
     manifests = {name.rpartition("/")[0] for name in listing.files if name.endswith(f"/{MANIFEST}")}
     before = moment_name(now_ms - UNFINISHED_MS)
-    for name in listing.files:
-        folder = name.rpartition("/")[0]
+    for folder, names in groupby(listing.files, key=lambda name: name.rpartition("/")[0]):
         backup = folder.removeprefix(f"{archive.database}/")
-        if folder not in manifests and NAME.fullmatch(backup) and backup < before:
-            archive.target.delete(name)
+        if folder not in manifests and NAME.fullmatch(backup) and backup < before and _lacks_manifest(archive, folder):
+            for name in names:
+                archive.target.delete(name)
+
+
+def _lacks_manifest(archive: Archive, folder: str) -> bool:
+    """Return whether the place says so. A listing that is cut short can have the files of a backup without it."""
+    try:
+        archive.target.read(f"{folder}/{MANIFEST}")
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
