@@ -56,9 +56,23 @@ class ObjectStore:
 
     def files(self, prefix: str) -> dict[str, int]:
         folder = prefix.rpartition("/")[0]
+        found = self._listed(folder)
+        # Safety: the library takes an error with the status 200 for the last page, and also a page that names no next
+        # one. The newest backups would be missing. So a listing ends only when a second one has nothing behind it.
+        while True:
+            try:
+                rest = self._listed(folder, after=max(found, default=""))
+            except OSError:
+                # Not every store can begin behind a name.
+                rest = self._listed(folder)
+            if max(rest, default="") <= max(found, default=""):
+                return {name: size for name, size in sorted(found.items()) if name.startswith(prefix)}
+            found |= rest
+
+    def _listed(self, folder: str, after: str = "") -> dict[str, int]:
         with self._told():
-            listed = [file for files in self._library.list(self._store, prefix=folder or None) for file in files]
-        return {name: size for name, size in sorted((f["path"], f["size"]) for f in listed) if name.startswith(prefix)}
+            pages = self._library.list(self._store, prefix=folder or None, offset=after or None)
+            return {file["path"]: file["size"] for files in pages for file in files}
 
     def read(self, name: str) -> bytes:
         try:
