@@ -84,6 +84,7 @@ FIELDS = {"state": "string", "number": "string", "qty": "number", "price": "$num
         ("note begins 2026-05-01", '{"note":{"$regex":"^2026-05-01"}}'),
         ("(state = a or state = b) and big = 9007199254740993",
          '{"$or":[{"state":"a"},{"state":"b"}],"big":9007199254740993}'),
+        ("city in ('New York', Lyon,)", '{"city":{"$in":["New York","Lyon"]}}'),
         ("o17", '{"_id":"o17"}'),
         ("{qty: {$gt: 5}, 'a.b': null,}", '{"qty":{"$gt":5},"a.b":null}'),
     ],
@@ -122,6 +123,8 @@ def test_a_bare_value_for_a_list_has_the_type_of_its_elements(run: Any, typed: s
         ("state sent", "After state must come one of = != > >= < <= in contains begins exists missing."),
         ("state =", "A value for state is missing."),
         ("(state = a", "A ) is missing."),
+        ("city in (New York, Lyon)", "A comma must come before York. Put a text with spaces in quotes."),
+        ("city in (Porto, Lyon", "A ) is missing."),
         ("= 5", "A field must come before =."),
     ],
 )

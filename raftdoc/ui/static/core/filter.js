@@ -125,8 +125,10 @@ class Reader {
     const values = [];
     while (!this.takes(")")) {
       values.push(this.value(name));
-      this.takes(",");
-      if (!this.next()) throw new Error("A ) is missing.");
+      const hasComma = this.takes(",");
+      const next = this.next();
+      if (!next) throw new Error("A ) is missing.");
+      if (!hasComma && next.text !== ")") throw new Error(`A comma must come before ${next.text}. Put a text with spaces in quotes.`);
     }
     return values;
   }
