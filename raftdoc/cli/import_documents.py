@@ -162,6 +162,7 @@ def _show(source: Reading, notes: Notes, skip: int) -> int:
         complain(str(error))
         return EXIT_USAGE
     sys.stdout.buffer.flush()
+    complain(*notes.left_out())
     advise(notes.hints, "--dry-run")
     return 0
 

@@ -100,16 +100,12 @@ class Tally:
         """Return the closing line."""
         if not self.done:
             behind = f" behind the first {self.skipped}" if self.skipped else ""
-            return f"nothing was created: the file has no documents{behind}"
+            return ", ".join([f"nothing was created: the file has no documents{behind}", *self.notes.left_out()])
         parts = [f"{self.created} created"] if self.created or not self.replaced else []
         parts += [f"{self.replaced} replaced"] if self.replaced else []
         parts += [f"{self.earlier} were created earlier by the same import"] if self.earlier else []
         parts += [f"{self.refused} refused"] if self.refused else []
-        parts += (
-            [f"{self.notes.blank_rows} empty row{'s' * (self.notes.blank_rows > 1)} left out"]
-            if self.notes.blank_rows
-            else []
-        )
+        parts += self.notes.left_out()
         return ", ".join(parts)
 
 

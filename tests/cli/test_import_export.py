@@ -270,6 +270,17 @@ def test_a_dry_run_prints_and_creates_nothing(raftdoc_cluster: LocalCluster, cli
     assert (done.returncode, done.stdout, count(client, "dry")) == (0, '{"a":1,"b":"x"}\n', 0)
 
 
+def test_empty_rows_are_told_by_a_dry_run_and_if_there_are_no_others(
+    raftdoc_cluster: LocalCluster, tmp_path: Path
+) -> None:
+    path = tmp_path / "a.csv"
+    path.write_text("a,b\n,\n,\n")
+    done = raftdoc(raftdoc_cluster, "import", DATABASE, "nulls", str(path), "--dry-run")
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", "raftdoc: 2 empty rows left out\n")
+    told = "nothing was created: the file has no documents, 2 empty rows left out"
+    assert imported(raftdoc_cluster, "nulls", path) == (0, told)
+
+
 def test_documents_that_exist_are_named_and_the_others_created(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:

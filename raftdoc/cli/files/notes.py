@@ -59,6 +59,10 @@ class Notes:
         if all(question.answer[0] != answer[0] for question in self.questions):
             self.questions.append(Question(text, answer))
 
+    def left_out(self) -> list[str]:
+        """Return the phrase that counts the empty rows, or no phrase if there were none."""
+        return [f"{self.blank_rows} empty row{'s' * (self.blank_rows > 1)} left out"] if self.blank_rows else []
+
     def check(self) -> None:
         """Raise if the file cannot be read as it is.
 
