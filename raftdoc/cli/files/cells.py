@@ -123,7 +123,7 @@ def reader_of(kind: str, style: Style) -> Reader:
     nothing = {BLANK, NULL} if kind == "json" else {BLANK, NULL, MISSING}
     # JSON has texts in it, which stay as they are.
     normal = str.strip if kind == "json" else lambda text: as_typed(text.strip())
-    return lambda text: None if shape_of(text) in nothing else read(normal(text), style)
+    return lambda text: None if shape_of(text) in nothing else read(normal(text) or text, style)
 
 
 def _written_number(text: str, style: Style) -> str:

@@ -24,6 +24,7 @@ from raftdoc.cli.files.shapes import (
     VALUE,
     WITH_UNIT,
     WORD,
+    is_padding,
     shape_of,
 )
 from raftdoc.cli.files.written_dates import MOMENT, SHORT_YEAR, of_serial
@@ -114,7 +115,7 @@ def _tell(column: Column, shapes: Collection[str], style: Style, guesses: dict[s
 
 
 def _text_or_null(text: str) -> str | None:
-    return None if not text or text.isspace() or text in NULLS else text
+    return None if is_padding(text) or text in NULLS else text
 
 
 # What could be had instead ------------------------------------------------------------------------

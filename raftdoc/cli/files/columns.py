@@ -94,7 +94,7 @@ class Column:
         if self.id_marks and isinstance(cell, str) and self._may_merge(cell):
             shape = CODE
         if shape not in self.seen:
-            self.seen[shape] = Place(line, cell_text(cell).strip())
+            self.seen[shape] = Place(line, cell_text(cell).strip() or cell_text(cell))
         if shape == WORD:
             self.words += 1
             self.has_other_words = self.has_other_words or str(cell).strip().lower() not in SPREADSHEET_BOOLEANS

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raftdoc.cli.files.notes import Notes
-from raftdoc.cli.files.shapes import MARKS, shape_of
+from raftdoc.cli.files.shapes import MARKS, is_padding, shape_of
 
 LINES_LOOKED_AT: Final = 30
 FIELD_CHARACTERS_MAX: Final = 32 * 1024 * 1024
@@ -30,7 +30,7 @@ class Row(NamedTuple):
 
 
 def is_blank(cell: object) -> bool:
-    return cell is None or cell == "" or (isinstance(cell, str) and cell.isspace())
+    return cell is None or (isinstance(cell, str) and is_padding(cell))
 
 
 def cell_text(cell: object) -> str:

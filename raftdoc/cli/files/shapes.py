@@ -70,6 +70,13 @@ _ISO_DATE: Final = re.compile(
 )
 """The most usual dates are seen quickly."""
 _MARKS: Final = re.compile(r"[+(]?[0-9][0-9 .,:;/'()+-]*", re.ASCII)
+_SEPARATORS: Final = frozenset("\x1c\x1d\x1e\x1f\x85\u2028\u2029")
+"""Python takes them for white space, but no program pads a cell with them."""
+
+
+def is_padding(text: str) -> bool:
+    """Return whether a text is empty, or has only spaces, tabs and ordinary line breaks."""
+    return not text or (text.isspace() and _SEPARATORS.isdisjoint(text))
 
 
 def shape_of(text: str) -> str:
@@ -81,6 +88,8 @@ def shape_of(text: str) -> str:
 
 @lru_cache(1 << 15)
 def _shape_of(text: str) -> str:
+    if text.isspace() and not is_padding(text):
+        return WORD
     text = as_typed(text.strip())
     if not text:
         return BLANK

@@ -148,6 +148,13 @@ def test_an_empty_line_among_the_rows_of_one_column_is_counted_as_left_out(tmp_p
     assert noted(written(tmp_path, "two.csv", "a,b\n1,2\n\n,\n3,4\n")).blank_rows == 1
 
 
+@pytest.mark.parametrize("text", ["\u2028", "\u2029", "\x85", "\x1c", " \x1f"])
+def test_a_separator_that_python_takes_for_a_space_is_a_text(tmp_path: Path, text: str) -> None:
+    path = written(tmp_path, "a.csv", f"a,b\nx,1\n{text},{text}\n\xa0 ,2\n")
+    assert read(path, infer=True)[1:] == [{"a": text, "b": text}, {"a": None, "b": 2}]
+    assert read(path, ignore_blanks=True)[1:] == [{"a": text, "b": text}, {"b": "2"}]
+
+
 def test_a_cell_may_be_as_large_as_a_document(tmp_path: Path) -> None:
     assert read(written(tmp_path, "a.csv", "t\n" + "x" * 900_000)) == [{"t": "x" * 900_000}]
 
