@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from http import HTTPStatus
 from typing import Final
 
 import orjson
@@ -28,9 +29,10 @@ def check_origin(head: Head, node: NodeState) -> None:
     """
     if head.field(NODE_FIELD) is None:
         kind = head.field("Content-Type") or "nothing"
-        raise InvalidAnswer(
-            f"{node.url} is not a raftdoc node: it answered {head.status} with {kind[:60]}", status=head.status
-        )
+        detail = f"a proxy or another server answered at {node.url}, not a raftdoc node: {head.status} with {kind[:60]}"
+        if head.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            detail += "; raise its limit for the size of a request"
+        raise InvalidAnswer(detail, status=head.status)
 
 
 def problem_of(answer: Answer, node: NodeState, *, is_bare: bool = False) -> RaftdocError:

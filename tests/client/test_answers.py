@@ -56,6 +56,14 @@ async def test_a_read_of_garbage_is_a_clear_error(data: bytes) -> None:
     assert isinstance(await outcome_of(saying(data, then_close=True)), errors.InvalidAnswer)
 
 
+@pytest.mark.parametrize(("status", "hint"), [(400, "proxy"), (413, "limit for the size"), (502, "proxy")])
+async def test_the_error_page_of_a_proxy_does_not_blame_the_address(status: int, hint: str) -> None:
+    page = answer(status, b"<html>no</html>", node=None, media="text/html")
+    error = await outcome_of(saying(page), method="PUT", idempotency=False)
+    assert hint in error.detail
+    assert (error.status, error.outcome) == (status, "unknown")
+
+
 async def test_an_answer_that_is_cut_in_its_body_is_no_answer() -> None:
     cut = answer(200, b'{"_id": "a"}')[:-4]
     assert isinstance(await outcome_of(saying(cut, then_close=True)), errors.InvalidAnswer)
