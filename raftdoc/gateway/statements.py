@@ -16,8 +16,8 @@ from raftdoc.database.requests import Request
 from raftdoc.database.updates.plan import Plan, Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.document import id_text
-from raftdoc.errors import NotFound, OnePartOnly, RaftdocError
+from raftdoc.document import encode_json, id_text
+from raftdoc.errors import DuplicateKey, NotFound, OnePartOnly, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.command import Command, shown_bson
 from raftdoc.gateway.databases import in_database
@@ -188,6 +188,15 @@ class Statements:
 
     async def change(self, command: Command, collection: str, wanted: Wanted, request: Request) -> Changed:
         """Do one update or deletion; within a transaction, hold it."""
+        try:
+            changed = await self._change(command, collection, wanted, request)
+        except DuplicateKey as error:
+            _name_taken_id(error, wanted)
+            raise
+        _name_taken_id(error_in(changed), wanted)
+        return changed
+
+    async def _change(self, command: Command, collection: str, wanted: Wanted, request: Request) -> Changed:
         transaction = self._transactions.around(command)
         if transaction is not None:
             return await self._held.change(transaction, command, collection, wanted)
@@ -244,10 +253,22 @@ def _result_of(collection: str, statement: Statement, result: StepResult) -> Res
     if result.code == MISSING:
         return Changed()
     if result.code != "ok":
-        return error_of(result.code, {"collection": collection, "document": id_text(statement.item.id)}, result.reason)
+        error = error_of(result.code, {"collection": collection, "document": id_text(statement.item.id)}, result.reason)
+        _name_taken_id(error, statement.wanted)
+        return error
     if result.flags & Flag.CREATED:
         return Changed(upserted_id=statement.item.id)
     return Changed(matched=1, modified=int(bool(result.flags & Flag.MODIFIED)))
+
+
+def _name_taken_id(error: RaftdocError | None, wanted: Wanted) -> None:
+    """Give the error of an upsert the id that is taken, if the filter or the update plainly names it."""
+    if wanted.upsert and isinstance(error, DuplicateKey) and error.index is None and error.key is None:
+        update = wanted.update if isinstance(wanted.update, dict) else {}
+        for fields in (wanted.filter, update, update.get("$setOnInsert"), update.get("$set")):
+            if (id := named_id(fields)) is not None:
+                error.key = encode_json({"_id": id}).decode()
+                return
 
 
 def told_of_each(command: Command, error: RaftdocError, count: int, *, has_others: bool) -> list[Result]:

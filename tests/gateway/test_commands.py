@@ -312,6 +312,41 @@ async def test_an_upsert_tells_which_key_is_taken(client: Any, orders: Any, in_t
             with pytest.raises(DuplicateKeyError) as refused:
                 await orders.update_one(filter, {"$set": {"revision": 3}}, upsert=True, session=session)
         assert (refused.value.details or {})["keyPattern"] == {field: 1}
+        assert (refused.value.details or {})["keyValue"] == {field: filter[field]}
+
+
+@pytest.mark.parametrize(
+    ("filter", "update", "key"),
+    [
+        ({"_id": 0, "n": 1}, {"$set": {"n": 2}}, {"_id": 0}),
+        ({"n": 1}, {"$setOnInsert": {"_id": 0}}, {"_id": 0}),
+        ({"n": 1}, {"$set": {"_id": 0}}, {"_id": 0}),
+        ({"_id": 5}, {"$set": {"name": "tea"}}, {"name": "tea"}),
+    ],
+)
+async def test_each_kind_of_upsert_tells_the_value_that_is_taken(
+    orders: Any, filter: Any, update: Any, key: Any
+) -> None:
+    await orders.create_index("name", unique=True)
+    await orders.insert_one({"_id": 0, "name": "tea"})
+    for upsert in (orders.update_one, orders.update_many, orders.find_one_and_update):
+        with pytest.raises(DuplicateKeyError) as refused:
+            await upsert(filter, update, upsert=True)
+        assert (refused.value.details or {})["keyValue"] == key
+    (fields,) = update.values()
+    writes = [UpdateOne(filter, update, upsert=True)] * 2 + [ReplaceOne(filter, fields, upsert=True)]
+    with pytest.raises(BulkWriteError) as failed:
+        await orders.bulk_write(writes, ordered=False)
+    assert [error["keyValue"] for error in failed.value.details["writeErrors"]] == [key] * 3
+
+
+async def test_an_upsert_does_not_blame_its_id_for_a_long_key(orders: Any) -> None:
+    await orders.create_index("name", unique=True)
+    await orders.insert_one({"_id": 0, "name": "tea" * 200})
+    for upsert in (orders.update_one, orders.update_many, orders.find_one_and_update):
+        with pytest.raises(DuplicateKeyError) as refused:
+            await upsert({"_id": 5, "n": {"$ne": 1}}, [{"$set": {"name": "tea" * 200}}], upsert=True)
+        assert "_id" not in (refused.value.details or {}).get("keyPattern", {})
 
 
 async def test_indexes_are_there_when_the_answer_comes(orders: Any) -> None:
