@@ -180,6 +180,8 @@ def _date(column: Column) -> Place | None:
 
 
 def _code(column: Column) -> Place | None:
+    if column.may_be_pairs:
+        return column.seen[BOOKED]
     return column.find((CODE, MARKS)) if column.shapes & NUMBERS and not _long(column) else None
 
 

@@ -41,6 +41,7 @@ WORDS_OF_TEXT: Final = 1000
 UNITS_KEPT: Final = 3
 DECIMALS: Final = {POINT: ".", COMMA: ","}
 DATE_ORDERS: Final = {DAY_FIRST: "dmy", MONTH_FIRST: "mdy"}
+_WITHOUT_THOUSANDS: Final = str.maketrans("", "", ",' ")
 _INNER: Final = frozenset({BOOKED, WITH_UNIT, SHORT_YEAR})
 
 
@@ -102,7 +103,7 @@ class Column:
         elif shape in _INNER:
             self._look_into(shape, as_typed(str(cell).strip()), line)
         elif self.is_dated and (shape in {PLAIN, POINT} or type(cell) in {int, float}):
-            number = float(str(cell).replace(",", "").replace("'", ""))
+            number = float(as_typed(str(cell).strip()).translate(_WITHOUT_THOUSANDS))
             least, most = self.range or (number, number)
             self.range = min(least, number), max(most, number)
 
@@ -141,7 +142,13 @@ class Column:
     @property
     def is_number(self) -> bool:
         """Whether it has numbers, and none that would lose something."""
-        return bool(self.shapes & NUMBERS - {SPACED}) and not self.shapes & {CODE, MARKS}
+        return bool(self.shapes & NUMBERS - {SPACED}) and not self.shapes & {CODE, MARKS} and not self.may_be_pairs
+
+    @property
+    def may_be_pairs(self) -> bool:
+        """Whether all its numbers look like (1,2), as PostgreSQL writes a point."""
+        is_bracketed = self.shapes & NUMBERS == {BOOKED} and self.seen[BOOKED].text.startswith("(")
+        return is_bracketed and self.inner.keys() <= {COMMA, COMMA_OR_THOUSAND}
 
     @property
     def is_date(self) -> bool:
@@ -156,18 +163,26 @@ class Styles:
         columns: Collection[Column],
         notes: Notes,
         *,
+        types: Mapping[str, str],
         decimal: str | None,
         order: str | None,
         is_comma_likely: bool,
     ) -> None:
-        """`decimal`, `order`: what the caller said. `is_comma_likely`: semicolons separate the columns, and where that
-        is usual, so are decimal commas."""
+        """`types`, `decimal`, `order`: what the caller said. `is_comma_likely`: semicolons separate the columns, and
+        where that is usual, so are decimal commas."""
         self._decimal = decimal
         self._order = order
-        self._is_comma_likely = is_comma_likely
         self._notes = notes
-        self._decimals = _told(DECIMALS, (column for column in columns if column.is_number or column.units))
-        self._orders = _told(DATE_ORDERS, columns)
+        # In a column of text, 1,2 may be a list. That is a reason to ask, but not to read 1.250 as 1250.
+        sure = [
+            column
+            for column in columns
+            if types.get(column.name) not in {"text", "json"} and WORD not in column.seen and not column.may_be_pairs
+        ]
+        numeric = {column for column in columns if column.is_number or column.units or column.may_be_pairs}
+        self._is_comma_likely = is_comma_likely or _told(DECIMALS, numeric) == {","}
+        self._decimals = _told(DECIMALS, numeric.intersection(sure))
+        self._orders = _told(DATE_ORDERS, sure)
 
     def of(self, column: Column) -> Style:
         unit = next(iter(column.units), "") if not column.shapes & NUMBERS else ""

@@ -149,6 +149,7 @@ class TableSurvey:
         styles = Styles(
             columns,
             self._notes,
+            types=options.types,
             decimal=options.decimal,
             order=options.dates,
             is_comma_likely=self._is_comma_likely,

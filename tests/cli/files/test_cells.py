@@ -10,6 +10,7 @@ import pytest
 
 from raftdoc.cli.files.bad_file import BadFile, Unclear
 from raftdoc.cli.files.cells import BadCell, Style, reader_of
+from raftdoc.cli.files.columns import Column
 from raftdoc.cli.files.dialects import Row
 from raftdoc.cli.files.names import TYPES
 from raftdoc.cli.files.notes import Notes
@@ -97,6 +98,10 @@ def test_what_would_lose_something_or_is_something_else_stays_text(text: str) ->
         (["1 234,50", "987"], [1234.5, 987]),
         (["1.234.567", "1.234"], [1234567, 1234]),
         (["(8.50)", "9.50-", "1"], [-8.5, -9.5, 1]),
+        (["(8,50)", "1"], [-8.5, 1]),
+        (["(8.50)", "(1,234.50)"], [-8.5, -1234.5]),
+        # Without other numbers, these may be points or ranges.
+        (["(1,2)", "(1,20)", "(1,200)"], ["(1,2)", "(1,20)", "(1,200)"]),
         # What stands for nothing does so among numbers and dates.
         (["5", "n/a", "-", "#DIV/0!"], [5, None, None, None]),
         (["5", "Null"], [5, None]),
@@ -227,3 +232,28 @@ def test_numbers_with_one_unit_are_numbers_if_that_is_asked_for() -> None:
     assert values(["$5", "$1,250.75"], types={"a": "decimal"})[0][1] == {"$numberDecimal": "1250.75"}
     with pytest.raises(BadFile, match="line 3, column a: '500 g' has the unit 'g', and other cells have the unit 'kg'"):
         values(["12 kg", "500 g"], types={"a": "number"})
+
+
+@pytest.mark.parametrize(
+    ("cell", "others", "types"),
+    [
+        ("1.250", ["(1,2)", "(3,4)"], {}),
+        ("1.250", ["1,2", "3,4"], {"b": "text"}),
+        ("1.250", ["1,2", "all"], {}),
+        ("1,250", ["2.1", "beta"], {}),
+        ("05/03/2024", ["17/03/2024", "18/03/2024"], {"b": "text"}),
+        ("05/03/2024", ["17/03/2024", "call back"], {}),
+    ],
+)
+def test_a_column_of_text_does_not_decide_how_others_are_read(
+    cell: str, others: list[str], types: dict[str, str]
+) -> None:
+    with pytest.raises(Unclear, match=f"column a: {cell} may be"):
+        values([cell, cell], others, types=types)
+
+
+@pytest.mark.parametrize(("text", "number"), [("−5", -5), ("1 234.5", 1234.5), ("1’234", 1234), ("１．５", 1.5)])
+def test_a_column_that_is_called_like_dates_takes_numbers_as_people_write_them(text: str, number: float) -> None:
+    column = Column("time", id_marks="")
+    column.add(text, 2)
+    assert column.range == (number, number)
