@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
-from raftdoc.cli.files.cells import BadCell, Reader, Style, inferred, reader_of
+from raftdoc.cli.files.cells import ISO_DAY_CHARACTERS, BadCell, Reader, Style, inferred, reader_of
 from raftdoc.cli.files.columns import Column, Place, Styles
 from raftdoc.cli.files.notes import Hint, Notes
 from raftdoc.cli.files.shapes import (
@@ -68,13 +68,17 @@ def _typed(column: Column, kind: str, styles: Styles, notes: Notes, guesses: dic
     elif kind == "date":
         style = Style(order=styles.order_of(column))
     read = reader_of(kind, style)
-    for place in column.seen.values():
+    for shape, place in column.seen.items():
         try:
-            read(place.text)
+            value = read(place.text)
         except BadCell as error:
             # What is asked already needs no second message.
             if not notes.questions:
                 notes.fault(f"line {place.line}, column {column.name}: {error}")
+        else:
+            if kind == "date" and shape in NUMBERS | {CODE}:
+                day = value["$date"][:ISO_DAY_CHARACTERS]
+                notes.guess(f"column {column.name}: {place.text!r} was read as {day}, as spreadsheets count days")
     return read
 
 

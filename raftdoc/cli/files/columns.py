@@ -194,7 +194,7 @@ class Styles:
             return self._decimal
         own = _told(DECIMALS, (column,))
         if len(own) == 1 or place is None:
-            return next(iter(own), ".")
+            return "," if own == {","} else "."
         amount, _ = amount_of(as_typed(place.text))
         is_point = number_form(amount) == POINT_OR_THOUSAND
         if not own and len(self._decimals) == 1:

@@ -102,7 +102,8 @@ def plain_number(text: str, decimal: str) -> str | None:
     group = "." if decimal == "," else ","
     whole, mark, fraction = text.partition(decimal)
     groups = re.split(f"[{group}' ]", whole)
-    if len(groups) > 1 and (any(len(each) != 3 for each in groups[1:]) or len(groups[0].lstrip("+-")) not in {1, 2, 3}):
+    first = groups[0].lstrip("+-")
+    if len(groups) > 1 and (any(len(each) != 3 for each in groups[1:]) or len(first) not in {1, 2, 3} or first == "0"):
         return None
     return "".join(groups) + (f".{fraction}" if mark else "")
 

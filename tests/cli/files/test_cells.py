@@ -257,3 +257,18 @@ def test_a_column_that_is_called_like_dates_takes_numbers_as_people_write_them(t
     column = Column("time", id_marks="")
     column.add(text, 2)
     assert column.range == (number, number)
+
+
+@pytest.mark.parametrize("kind", ["number", "decimal"])
+@pytest.mark.parametrize(("text", "decimal"), [("0.125", ","), ("-0,125", "."), ("(0,125)", ".")])
+def test_no_mark_of_thousands_follows_a_zero(kind: str, text: str, decimal: str) -> None:
+    with pytest.raises(BadCell, match="is not a number with a decimal"):
+        reader_of(kind, Style(decimal))(text)
+
+
+def test_the_import_tells_that_it_reads_a_number_as_the_day_of_a_spreadsheet() -> None:
+    notes = Notes()
+    survey = TableSurvey(TableOptions(types={"year": "date"}), notes)
+    survey.look_over(iter([Row(1, ["year"]), Row(2, ["2024"])]), lambda count: None, is_comma_likely=False)
+    survey.settle()
+    assert notes.guesses == ["column year: '2024' was read as 1905-07-16, as spreadsheets count days"]
