@@ -8,7 +8,8 @@ from typing import Final
 
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 
-_TOKEN = re.compile(r"""[ \t\n\r]*+(?:("(?:[^"\\]++|\\.)*+")|([{\[])|([}\]])|([,:])|([-0-9a-zA-Z.+]++))""", re.DOTALL)
+_WORD: Final = r"-?[0-9]++(?:\.[0-9]++)?(?:[eE][+-]?[0-9]++)?|NaN|-?Infinity|true|false|null"
+_TOKEN = re.compile(rf"""[ \t\n\r]*+(?:("(?:[^"\\]++|\\.)*+")|([{{\[])|([}}\]])|([,:])|({_WORD}))""", re.DOTALL)
 _INTEGER = re.compile(r"-?[0-9]+")
 _INTEGER_LENGTH_MAX: Final = 20
 _INFINITIES: Final = (float("inf"), float("-inf"))
@@ -59,7 +60,8 @@ def find_fault(text: str, search_max: int, *, depth_max: int) -> str | None:
             is_name_next = False
         elif separator is not None:
             is_name_next = separator == ","
-        else:
+        elif len(text) <= search_max or match.end() + len("e+0") <= search_max:
+            # Otherwise the number may go on behind the end of the search.
             problem = _word_problem(word)
         if problem is not None:
             return _at(text, match.start(match.lastindex or 0), problem)

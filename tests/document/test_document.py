@@ -22,7 +22,7 @@ from raftdoc.document import (
     parse_name,
     with_id,
 )
-from raftdoc.document.strict_json import is_too_deep
+from raftdoc.document.strict_json import PLACE_SEARCH_MAX, is_too_deep
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, InvalidRequest, MalformedJson, TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_MAX, DOCUMENT_DEPTH_MAX, DOCUMENT_ID_BYTES_MAX
 
@@ -416,3 +416,16 @@ def test_names_of_types_that_are_not_kept_yet_are_reserved_by_name() -> None:
     with pytest.raises(InvalidName, match=r"'\$numberDouble' is reserved for NaN and infinite doubles") as caught:
         parse_document(b'{"a":{"$numberDouble":"NaN"}}')
     assert caught.value.pointer == "/a/$numberDouble"
+
+
+@pytest.mark.parametrize("word", ["9" * 20 + "-1", "550e8400-e29b-41d4-a716-446655440000", "-Infinity1", "NaN1"])
+def test_a_refused_number_with_more_behind_it_is_malformed(word: str) -> None:
+    with pytest.raises(MalformedJson, match="line 1, column 2"):
+        parse_json(f"[{word}]]".encode())
+
+
+@pytest.mark.parametrize("shift", range(30))
+def test_the_search_for_a_fault_may_end_within_a_number(shift: int) -> None:
+    text = "[" + " " * (PLACE_SEARCH_MAX - shift) + "-" + "9" * 20 + ".5e-3, NaN]"
+    with pytest.raises(MalformedJson, match="NaN is no JSON number"):
+        parse_json(text.encode())
