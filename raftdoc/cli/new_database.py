@@ -245,6 +245,8 @@ class NewDatabase:
         from raftdoc.client.errors import NotFound
 
         with suppress(NotFound):
+            # Safety: a late drop, schema or index would undo what the users of the database do next.
+            await self._shut_out_late_writes()
             await self._send_call("POST", "/rename", orjson.dumps({"to": self.name}))
         # If an answer was lost, it has its name already; if somebody has deleted it, this says so.
         named = await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)

@@ -313,6 +313,45 @@ def test_a_deletion_that_comes_once_more_does_not_take_a_new_index_away(
         client[name]["a"].insert_one({"mail": "ada"})
 
 
+def test_a_write_that_comes_once_more_does_nothing_when_the_database_has_its_name(
+    cluster: LocalCluster, client: Client
+) -> None:
+    """A node that hangs may have found the groups before the rename. Here the new name leads to them."""
+    index = {"name": "mail", "fields": {"mail": 1}, "unique": True}
+    collection = StoredCollection("a", 1, {"schema": {"required": ["mail"]}}, [index], 0, 0, "")
+    insert = parse_record(b'{"op":"delete","at":"0:1","collection":"b","_id":1}')
+    insert = insert._replace(operation="insert", document=b'{"_id":1}')
+
+    async def work(client: AsyncClient) -> None:
+        sent = []
+
+        class Recording:
+            async def call(self, method: str, path: str, *arguments: Any, **terms: Any) -> Any:
+                if method != "GET" and "/collections/" in path:
+                    sent.append(partial(client.call, method, path.replace(".restoring", ""), *arguments, **terms))
+                return await client.call(method, path, *arguments, **terms)
+
+        new = NewDatabase(cast("AsyncClient", Recording()), "named")
+        await new.create(0, {}, [], 1)
+        await new.send([insert])
+        await new.send([insert._replace(operation="delete")])
+        await new.check({})
+        await new.drop_others(["a"])
+        await new.complete([collection], Progress("records"))
+        await new.publish()
+        await client["named"]["a"].drop()
+        for name in "ab":
+            await client["named"][name].insert_one({"_id": 2})
+        for late in sent:
+            with suppress(NotFound):
+                await late()
+
+    _run(cluster, work)
+    assert _contents(client["named"]) == {"a": [{"_id": 2}], "b": [{"_id": 2}]}
+    # The schema and the index would each refuse it.
+    client["named"]["a"].insert_one({"_id": 3})
+
+
 def test_an_attempt_does_not_take_the_database_of_another_one_for_its_success(cluster: LocalCluster) -> None:
     async def work(client: AsyncClient) -> None:
         first, second = NewDatabase(client, "overtaken"), NewDatabase(client, "overtaken")
