@@ -12,7 +12,7 @@ from raftdoc.database.queries import Queries
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.writes.writes import Writes
-from raftdoc.ids import Index
+from raftdoc.ids import Index, revision
 from raftdoc.query.context import Budget
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_records import NO_ATTEMPT, attempt_of
@@ -43,8 +43,10 @@ class Restores:
         noted = await self._catalog.note_restore(request, database, note)
         attempt = attempt_of(note)
         if attempt not in (NO_ATTEMPT, request.attempt):
+            # One entry can hold the notes of two attempts.
+            position = revision(Index(noted.entry_index), noted.data)
             request.attempt = None
-            await self._tell_groups(request, database, commands.set_fence(attempt, noted.time_ms, noted.entry_index))
+            await self._tell_groups(request, database, commands.set_fence(attempt, noted.time_ms, position))
             request.attempt = attempt
         if above is not None:
             await self._tell_groups(request, database, commands.begin_restore(above))

@@ -163,7 +163,7 @@ def note_restore(target: CatalogSlice, command: Command) -> Outcome:
         return Outcome("database_not_found", time_ms=time_ms)
     options = known.options | {RESTORING: note}
     target.set_database(known._replace(options_json=encode_options(options)))
-    return Outcome(OK, time_ms=time_ms)
+    return Outcome(OK, data=target.staged.command, time_ms=time_ms)
 
 
 def forget_database(target: CatalogSlice, command: Command) -> Outcome:

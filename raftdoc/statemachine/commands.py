@@ -43,7 +43,7 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
     48  CLOSE_DATABASE      1    name
     49  RENAME_COLLECTION   2    name, new name, drops a collection that has it
     50  BEGIN_LIFE          2    how many entries may have been lost
-    51  SET_FENCE           2    attempt, log time in ms and index of its note in the catalog
+    51  SET_FENCE           2    attempt, log time in ms and position of its note in the catalog
     52  FENCED              2    attempt, an encoded command of 1-63: see `fences`
     64  INITIALISE          1    cluster id, cursor key
     65  REGISTER_NODE       1    id, store id, http, peer, host
@@ -532,9 +532,9 @@ def unfenced(command: bytes) -> bytes:
     return inner
 
 
-def set_fence(attempt: str, time_ms: int, index: int) -> bytes:
-    """Tell a group which attempt at a restore has its database since an entry of the catalog. Outcome: ok."""
-    return _encode(Op.SET_FENCE, None, attempt, time_ms, index, needs=2)
+def set_fence(attempt: str, time_ms: int, position: int) -> bytes:
+    """Tell a group which attempt at a restore has its database since a command of the catalog. Outcome: ok."""
+    return _encode(Op.SET_FENCE, None, attempt, time_ms, position, needs=2)
 
 
 def op_of(command: bytes) -> int:
@@ -924,7 +924,7 @@ def note_backup(database: str, since_ms: int, status: dict[str, Any]) -> bytes:
 def note_restore(database: str, note: dict[str, Any], *, attempt: str | None = None) -> bytes:
     """Say that a database is being restored, and how far that has come. RENAME_DATABASE ends it.
 
-    Outcome: ok; database_not_found.
+    Outcome: ok, with the number of this command in its entry; database_not_found.
     """
     return _encode(Op.NOTE_RESTORE, None, database, encode_options(note), *_of_attempt(attempt), needs=2)
 

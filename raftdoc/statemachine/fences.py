@@ -20,12 +20,12 @@ FENCE_NAME: Final = "fence"
 
 
 def set_fence(target: DatabaseSlice, command: Command) -> Outcome:
-    _, _, _, attempt, time_ms, index = command
+    _, _, _, attempt, time_ms, position = command
     staged = target.staged
     _, *since = _fence(target)
     # This command can be late too. The time comes first, because a recovery can set the index of the catalog back.
-    if [time_ms, index] > since:
-        staged.put_meta(staged.keys.meta(FENCE_NAME), msgpack.packb((attempt, time_ms, index)))
+    if [time_ms, position] > since:
+        staged.put_meta(staged.keys.meta(FENCE_NAME), msgpack.packb((attempt, time_ms, position)))
     return Outcome(OK, time_ms=staged.time_ms)
 
 
@@ -39,5 +39,5 @@ def do_fenced(target: DatabaseSlice, command: Command) -> Outcome:
 
 def _fence(target: DatabaseSlice) -> tuple[str | None, int, int]:
     stored = target.staged.get(target.staged.keys.meta(FENCE_NAME))
-    attempt, time_ms, index = (None, 0, 0) if stored is None else msgpack.unpackb(stored)
-    return attempt, time_ms, index
+    attempt, time_ms, position = (None, 0, 0) if stored is None else msgpack.unpackb(stored)
+    return attempt, time_ms, position

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from inspect import isawaitable
@@ -285,6 +286,22 @@ async def test_no_node_does_the_write_of_an_attempt_that_has_lost_the_database(p
                     await write(node, replace(world.request(), attempt="first"))
                 assert refusal.value.what == "database"
                 await write(node, replace(world.request(), attempt="second"))
+
+
+async def test_of_two_notes_in_one_entry_the_second_has_the_database() -> None:
+    """The first attempt has sent its note twice."""
+    async with World(1) as world:
+        node = world.database("n1")
+
+        def take(holder: str, attempt: str) -> Awaitable[None]:
+            return node.note_restore(replace(world.request(), attempt=holder), "new", {"attempt": attempt}, None)
+
+        await node.create_database(world.request(), "new", {})
+        await take("none", "b")
+        await asyncio.gather(take("none", "b"), take("b", "a"))
+        with pytest.raises(NotFound):
+            await node.create_collection(replace(world.request(), attempt="b"), "new", "c", {})
+        await node.create_collection(replace(world.request(), attempt="a"), "new", "c", {})
 
 
 async def test_checksums_are_those_of_the_documents_alone() -> None:
