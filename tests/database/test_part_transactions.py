@@ -808,16 +808,21 @@ async def test_what_a_lost_coordinator_has_left_is_ended_and_until_then_writes_w
     assert (await get(world, "n2", "accounts", NAMES[0]))["sum"] == START - 1
 
 
+@pytest.mark.parametrize("log_ahead_ms", [0, 3_600_000])
 async def test_a_follower_ends_what_is_left_if_its_leader_cannot_ask_the_home_group(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: World, monkeypatch: pytest.MonkeyPatch, log_ahead_ms: int
 ) -> None:
     monkeypatch.setattr(keeper, "FOLLOWER_DELAY_MS", 0)
     n1, n2, _ = world.ids
     record = world.processes[n1].directory.catalog.databases["bank"]
     for group, leader in {record.group: n1, **dict.fromkeys(record.parts, n2)}.items():
         await world.database(leader).transfer_leader(group, leader)
-    await prepared(world, NAMES[0])
-    world.hub.cut(n1, n2)
+    # All clocks are wrong alike, so no node notices it.
+    monkeypatch.setattr("raftdoc.node.node.WALL_CLOCK_SKEW_MS_MAX", 1 << 40)
+    with monkeypatch.context() as fast:
+        fast.setattr(world._clock, "wall_ms", lambda now=world._clock.wall_ms: now() + log_ahead_ms)
+        await prepared(world, NAMES[0])
+        world.hub.cut(n1, n2)
     await transfer(world, "n3", NAMES[0], NAMES[1], 1, world.request(timeout_ms=20_000))
     assert (await get(world, "n3", "accounts", NAMES[0]))["sum"] == START - 1
 

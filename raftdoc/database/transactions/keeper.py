@@ -7,7 +7,7 @@ committed, although it may not be visible in its group yet.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Coroutine, Sequence
+from collections.abc import Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -18,7 +18,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.router import Router
 from raftdoc.database.transactions.reading import see_committed
-from raftdoc.database.transactions.settler import LEFT_AFTER_MS, settle
+from raftdoc.database.transactions.settler import LEFT_AFTER_MS, end_prepared, settle
 from raftdoc.database.transactions.shared_reading import SharedReading
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, TRANSACTION_MS
@@ -26,6 +26,7 @@ from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.locks import patience_ms
 from raftdoc.statemachine.outcome import Outcome
 
 ROUND_INTERVAL_S: Final = 0.5
@@ -43,6 +44,8 @@ class TransactionKeeper:
         self._chores = chores
         self._reading = SharedReading(node.clock.now_ns)
         self._busy: set[GroupId] = set()
+        self._due_ns: dict[GroupId, dict[bytes, int]] = {}
+        """When a follower here ends each prepared transaction. Log time cannot tell: it may be ahead of all clocks."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_over = False
         road.open(DECISIONS, self._decisions_here)
@@ -51,13 +54,13 @@ class TransactionKeeper:
         """Look for transactions that are left in the groups of this node; runs until cancelled."""
         try:
             while True:
+                known, self._due_ns = self._due_ns, {}
                 for replica in list(self._node.replicas.values()):
                     machine = replica.machine
-                    if (
-                        not isinstance(machine, DatabaseMachine)
-                        or not machine.transactions
-                        or replica.group in self._busy
-                    ):
+                    if not isinstance(machine, DatabaseMachine) or not machine.transactions:
+                        continue
+                    self._due_ns[replica.group] = self._due_times(machine, known.get(replica.group, {}))
+                    if replica.group in self._busy:
                         continue
                     self._busy.add(replica.group)
                     self.begin(self._settle(replica.group, machine) if replica.is_leader else self._stand_in(replica))
@@ -123,16 +126,22 @@ class TransactionKeeper:
                 await settle(self.ask, group, owner.group, machine.transactions, time_ms, deadline_ns)
         self._busy.discard(group)
 
+    def _due_times(self, machine: DatabaseMachine, known: Mapping[bytes, int]) -> dict[bytes, int]:
+        """Return when a follower ends each transaction that is prepared now. `known` is the last round's result."""
+        due_ns = self._node.clock.now_ns() + (LEFT_AFTER_MS + FOLLOWER_DELAY_MS) * NS_PER_MS
+        return {id: known.get(id, due_ns + patience_ms(id) * NS_PER_MS) for id in machine.transactions.prepared()}
+
     async def _stand_in(self, replica: Replica) -> None:
         """End, on a follower, what the leader should have ended long ago."""
         group, owner = replica.group, self._directory.owner_of(replica.group)
-        time_ms = self._node.passed_time_ms() - FOLLOWER_DELAY_MS
-        if owner is not None and database_machine(replica).transactions.prepared(time_ms):
+        now_ns = self._node.clock.now_ns()
+        due = {id for id, due_ns in self._due_ns.get(group, {}).items() if due_ns <= now_ns}
+        if owner is not None and due:
             with self._chores.attempt("ending transactions", group):
-                deadline_ns = self._node.clock.now_ns() + STEP_TIMEOUT_MS * NS_PER_MS
+                deadline_ns = now_ns + STEP_TIMEOUT_MS * NS_PER_MS
                 # A replica that is stuck would ask again and again about what has ended.
                 left = database_machine(await self._router.read_barrier(group, deadline_ns)).transactions
-                await settle(self.ask, group, owner.group, left, time_ms, deadline_ns)
+                await end_prepared(self.ask, group, owner.group, sorted(due.intersection(left.prepared())), deadline_ns)
         self._busy.discard(group)
 
     async def _question(

@@ -39,7 +39,12 @@ async def settle(
         decided = [(id, groups) for id, groups in left.decided() if deadline_ms(id) - TRANSACTION_MS < old_ms]
         await _by_turns([partial(_finish, ask, home, id, groups, deadline_ns) for id, groups in decided])
     else:
-        await _by_turns([partial(_resolve, ask, group, home, id, deadline_ns) for id in left.prepared(old_ms)])
+        await end_prepared(ask, group, home, left.prepared(old_ms), deadline_ns)
+
+
+async def end_prepared(ask: Ask, group: GroupId, home: GroupId, ids: Sequence[bytes], deadline_ns: int) -> None:
+    """End these transactions in a part. Home aborts those that it has not decided. Raises as `settle` does."""
+    await _by_turns([partial(_resolve, ask, group, home, id, deadline_ns) for id in ids])
 
 
 async def _resolve(ask: Ask, group: GroupId, home: GroupId, id: bytes, deadline_ns: int) -> None:
