@@ -202,7 +202,12 @@ def newest(chains: Sequence[Chain]) -> Chain:
 
 
 def rank_of_base(
-    earlier: Sequence[Manifest], cluster: str, origin: str, positions: Mapping[str, int], least_ms: int | None
+    earlier: Sequence[Manifest],
+    cluster: str,
+    origin: str,
+    positions: Mapping[str, int],
+    collections: Iterable[StoredCollection],
+    least_ms: int | None,
 ) -> int:
     """Return the `rank_ms` of a new base that ends at `positions`. The `earlier` backups were there before it began.
 
@@ -216,9 +221,15 @@ def rank_of_base(
     if not earlier:
         return 0
     last = _latest(earlier)
-    progress = max([backup.progress for backup in earlier if backup.history == last.history])
-    is_same = (cluster, origin) == (last.cluster, last.origin) and sum(positions.values()) >= progress
-    return last.rank_ms if is_same else last.ranked_until_ms + 1
+    furthest = max([backup for backup in earlier if backup.history == last.history], key=lambda each: each.progress)
+    # After a loss, the log can by chance come just as far again.
+    is_unchanged = positions == furthest.positions and _digests(collections) == _digests(furthest.collections)
+    goes_on = is_unchanged or sum(positions.values()) > furthest.progress
+    return last.rank_ms if goes_on and (cluster, origin) == (last.cluster, last.origin) else last.ranked_until_ms + 1
+
+
+def _digests(collections: Iterable[StoredCollection]) -> dict[str, str]:
+    return {collection.name: collection.digest for collection in collections}
 
 
 def _latest(backups: Iterable[Manifest]) -> Manifest:

@@ -230,7 +230,7 @@ class Taking:
         if follows is None:
             assert earlier is not None
             origin, least_ms = self._origin, until_ms if earlier.unread else None
-            rank_ms = rank_of_base(earlier.backups, cluster, origin, end.positions, least_ms)
+            rank_ms = rank_of_base(earlier.backups, cluster, origin, end.positions, end.collections, least_ms)
         else:
             origin, rank_ms = follows.origin, follows.rank_ms
         return {

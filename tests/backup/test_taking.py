@@ -350,6 +350,16 @@ async def test_a_database_that_was_created_again_comes_back_also_if_it_has_come_
     assert archive.moment_at(None).chain.backups == (last,)
 
 
+async def test_a_recovered_database_comes_back_also_if_it_has_come_just_as_far(tmp_path: Path) -> None:
+    """The clocks were ahead before it lost the end of its log. Only its documents tell of the loss."""
+    archive = SmallArchive(Folder(tmp_path), step_ms=1_000_000, origin="7:0")
+    lost = archive.add(0, 2)._replace(position=(6 << REVISION_ORDINAL_BITS) - 1)
+    archive.target.write(f"shop/{lost.name}/{MANIFEST}", lost.encode())
+    last = await _take(archive, _Behind(5))
+    assert last.positions == lost.positions
+    assert archive.moment_at(None).chain.backups == (last,)
+
+
 def test_positions_do_not_decide_between_chains_that_do_not_name_their_database(tmp_path: Path) -> None:
     """The later one is of a database that was created again."""
     SmallArchive(Folder(tmp_path)).add(0, 5)
