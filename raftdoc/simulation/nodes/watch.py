@@ -128,6 +128,13 @@ class Watch:
             return False
         return self._is_catalog_settled() and all(self._is_alike(group) for group in self.groups())
 
+    def are_transactions_over(self) -> bool:
+        """Return whether no replica waits for the decision about a transaction."""
+        machines = [
+            each.machine for process in self._world.processes.values() for each in process.node.replicas.values()
+        ]
+        return not any(isinstance(machine, DatabaseMachine) and machine.transactions.prepared() for machine in machines)
+
     def states(self) -> list[object]:
         """Return every node's view of every group, for people who look for an error."""
         found: list[object] = []

@@ -248,6 +248,8 @@ class World:
             while not await client.read_all():
                 self._check()
                 require(self.loop.now_ns < stop_ns, "I16: reads of parts are not answered", *self.watch.states())
+        # A feed tells of a committed transaction only when its part has finished it.
+        await self._until("I16: transactions stay open", self.watch.are_transactions_over, SETTLED_WITHIN_NS)
         for reader in self._all_readers:
             await reader.drain()
         if self.plan.has_index:
