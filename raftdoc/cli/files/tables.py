@@ -25,7 +25,7 @@ from raftdoc.cli.files.paths import check_paths, lists_of, make_list, path_of
 
 ROWS_BETWEEN_LOOKS: Final = 10_000
 STRAYS_MAX: Final = 1000
-"""Then something else is wrong than some rows."""
+"""Then something else is wrong than some rows. Comments do not count."""
 ID: Final = "_id"
 
 Look = Callable[[int], None]
@@ -94,6 +94,7 @@ class TableSurvey:
         id_at = names.index(ID) if ID in names else None
         last, is_after_gap = header.line, False
         strays: list[_Stray] = []
+        misfit_count = 0
         for count, row in enumerate(chain(first, rows)):
             cells = row.cells
             if row.line <= header.line:
@@ -105,7 +106,10 @@ class TableSurvey:
                 cells = fitted(cells, len(columns))
                 if len(cells) != len(columns):
                     strays.append(_Stray(row, is_after_gap))
-                    if len(strays) == STRAYS_MAX:
+                    misfit_count += not (len(row.cells) == 1 and is_comment(row))
+                    if misfit_count == STRAYS_MAX:
+                        # Safety: the rest is not looked over. So these rows are faults, not notes below the table.
+                        last = row.line
                         break
                     continue
             last, is_after_gap = row.line, False
