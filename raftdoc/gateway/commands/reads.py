@@ -210,16 +210,18 @@ class Reads:
         if pipeline and STAGE in pipeline[0]:
             return await self._watch(command, collection, pipeline)
         pipeline, output = self._outputs.split(command, pipeline)
+        size = _size(command.cursor_options())
         found = await self._aggregated(command, collection, pipeline)
         if output is not None:
             await self._outputs.write(command, output, found)
-            found = []
+            # Safety: a size of 0 keeps a cursor. If the node has no room for that, a driver sends the command again.
+            found, size = [], None
         namespace = command.namespace(collection or "$cmd.aggregate")
         return await self._cursors.open(
             command,
             namespace,
             _Held(self, found, command.request.caller).fetch,
-            _size(command.cursor_options()),
+            size,
             held_bytes=sum(map(len, found)),
         )
 
