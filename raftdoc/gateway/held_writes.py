@@ -76,7 +76,8 @@ class HeldWrites:
 
     async def _found(self, transaction: Transaction, command: Command, collection: str, wanted: Wanted) -> list[bytes]:
         """Return the documents that are meant, as the transaction sees them."""
-        body: dict[str, Any] = {"filter": wanted.filter, "limit": ATOMIC_STEPS_MAX if wanted.multi else 1}
+        # A full page does not tell whether another document matches.
+        body: dict[str, Any] = {"filter": wanted.filter, "limit": ATOMIC_STEPS_MAX + 1 if wanted.multi else 1}
         if wanted.sort:
             body["sort"] = wanted.sort
         id = named_id(wanted.filter)
@@ -94,7 +95,7 @@ class HeldWrites:
             return []
         finally:
             transaction.note_read(collection, wanted.filter, request)
-        if wanted.multi and page.after is not None:
+        if wanted.multi and (page.after is not None or len(page.documents) > ATOMIC_STEPS_MAX):
             unit = f"documents, or {LIST_BYTES_MAX // MIB} MiB of them"
             raise TooLarge("what a transaction changes", limit=ATOMIC_STEPS_MAX, unit=unit)
         return page.documents

@@ -865,3 +865,19 @@ async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_m
         await session.start_transaction()
         with pytest.raises(OperationFailure, match="4096 documents, or 16 MiB of them"):
             await shop.scans.delete_many({}, session=session)
+
+
+async def test_one_command_may_change_as_many_documents_as_the_limit_says(
+    client: Any, shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.gateway.held_writes.ATOMIC_STEPS_MAX", 3)
+    # A query looks only a little beyond a full page.
+    await shop.scans.insert_many([{"_id": number, "n": number} for number in range(3000)])
+    async with client.start_session() as session:
+        for too_many in ({"$lt": 4}, {"$gte": 2996}):
+            await session.start_transaction()
+            with pytest.raises(OperationFailure, match="limit of 3 documents"):
+                await shop.scans.delete_many({"n": too_many}, session=session)
+            await session.abort_transaction()
+        await session.with_transaction(lambda _: shop.scans.delete_many({"n": {"$lt": 3}}, session=session))
+    assert await shop.scans.count_documents({}) == 2997
