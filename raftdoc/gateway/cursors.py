@@ -122,7 +122,8 @@ class Cursors:
         killed = [id for id in ids if self._find(command, id) is not None]
         for id in killed:
             self._close(id)
-        return killed, [id for id in ids if id not in killed]
+        gone = set(killed)
+        return killed, [id for id in ids if id not in gone]
 
     def close_unsent(self, answer: dict[str, Any]) -> None:
         """Forget the cursor of an answer that cannot be sent: its next batch would leave these documents out."""
