@@ -36,6 +36,8 @@ END_TIMEOUT_S: Final = 300.0
 """One moment over all parts needs a quick answer of every leader. Busy ones may need many tries."""
 ENDS_MAX: Final = 10
 """How many states are asked for at most, if collections are dropped all the time."""
+YOUNG_COLLECTIONS: Final = 16
+"""The indexes of so many collections are read and checked before those of the older ones."""
 INFOS_MAX: Final = 10
 """How often a database is asked for, if its group is too slow to tell the settings of its change log."""
 CHECK_TIMEOUT_S: Final = 600.0
@@ -374,6 +376,17 @@ class Taking:
             digests,
         ):
             return End(state, positions, time_ms, known.collections, self._changes)
+        # A temporary collection may live for a shorter time than it takes to read the indexes of all others.
+        by_age = sorted(found, key=lambda info: info["id"], reverse=True)
+        stored = await self._stored(by_age[:YOUNG_COLLECTIONS]) | await self._stored(by_age[YOUNG_COLLECTIONS:])
+        return End(state, positions, time_ms, tuple(stored[info["name"]] for info in found), self._changes)
+
+    async def _stored(self, found: list[dict[str, Any]]) -> dict[str, StoredCollection]:
+        """Return listed collections with their indexes, by name.
+
+        Raises:
+            NotFound: one was dropped or replaced since it was listed.
+        """
         collections = [
             StoredCollection(
                 info["name"],
@@ -388,7 +401,7 @@ class Taking:
         ]
         if collections:
             await self._check_names(collections)
-        return End(state, positions, time_ms, tuple(collections), self._changes)
+        return {each.name: each for each in collections}
 
     async def _check_names(self, collections: list[StoredCollection]) -> None:
         """Raise NotFound if another collection has taken one of these names: the indexes may be that one's."""
