@@ -87,7 +87,7 @@ def _inferring(column: Column, styles: Styles, guesses: dict[str, str]) -> Reade
     shapes, style = column.shapes, Style()
     if shapes == {WORD}:
         _tell(column, {NULL}, style, guesses)
-        return _text_or_null
+        return _json_or_word if column.is_text else _text_or_null
     convert: set[str] = {*ALWAYS}
     told: set[str] = set()
     if column.is_number:
@@ -107,6 +107,11 @@ def _inferring(column: Column, styles: Styles, guesses: dict[str, str]) -> Reade
 
     known = lru_cache(CELLS_KEPT)(read)
     return lambda text: known(text) if len(text) <= CHARACTERS_MAX else read(text)
+
+
+def _json_or_word(text: str) -> object:
+    """Read a cell of a column that was not looked over to its end. An export writes lists and dates as JSON."""
+    return inferred(text, JSON, Style()) if text.startswith(("{", "[")) else _text_or_null(text)
 
 
 def _tell(column: Column, shapes: Collection[str], style: Style, guesses: dict[str, str]) -> None:
