@@ -385,3 +385,37 @@ def test_a_join_by_equality_gets_only_what_it_finds(numbers: Pair) -> None:
     numbers.many.sent_bytes = 0
     assert numbers.check("aggregate", {"pipeline": pipeline}) == ['{"_id":3,"j":114}']
     assert numbers.many.sent_bytes < 114 * 150 + 5000
+
+
+RAND = {"$rand": {}}
+HALF = {"$match": {"$expr": {"$lt": [RAND, 0.5]}}}
+
+
+def results(database: Database, *pipeline: Body) -> list[Body]:
+    return list(map(orjson.loads, ask(database, "aggregate", {"pipeline": list(pipeline)}).documents))
+
+
+def test_a_joined_document_needs_luck_only_once(numbers: Pair) -> None:
+    union = {"$unionWith": {"coll": "c", "pipeline": [HALF]}}
+    # The context has always the same seed.
+    assert 350 < len(results(numbers.many, {"$match": {"_id": -1}}, union)) < 450
+
+
+@pytest.mark.parametrize("stage", [HALF, {"$sample": {"size": 5}}, {"$facet": {"r": [{"$set": {"r": RAND}}]}}])
+def test_a_join_by_chance_draws_again_for_each_document(numbers: Pair, stage: Body) -> None:
+    join = {"$lookup": {"from": "c", "pipeline": [stage], "as": "j"}}
+    for database in (numbers.one, numbers.many):
+        first, second = results(database, {"$limit": 2}, join)
+        assert first["j"] != second["j"]
+
+
+def test_the_merge_draws_other_numbers_than_the_parts(numbers: Pair) -> None:
+    found = results(numbers.many, {"$set": {"a": RAND}}, {"$skip": 0}, {"$set": {"b": RAND}})
+    assert len({document[name] for document in found for name in "ab"}) == 1600
+
+
+def test_an_expression_of_a_join_does_not_fail_at_a_document_that_is_not_joined(numbers: Pair) -> None:
+    inner = [{"$match": {"$expr": {"$divide": [1, "$a"]}}}]
+    join = {"$lookup": {"from": "c", "localField": "a", "foreignField": "a", "pipeline": inner, "as": "j"}}
+    (found,) = results(numbers.many, {"$match": {"a": 3}}, join)
+    assert [other["a"] for other in found["j"]] == [3]

@@ -122,6 +122,7 @@ def _build_rand(spec: Value, scope: Scope, pointer: str) -> Code:
         raise fault('$rand has no operands: write {"$rand": {}}', pointer, 10065)
     if spec:
         raise fault('$rand has no operands: write {"$rand": {}}', pointer, 3040501)
+    scope.reading.draw_count += 1
     return Code(lambda frame: (frame[CONTEXT_SLOT].draw() >> 11) / _MANTISSA)
 
 

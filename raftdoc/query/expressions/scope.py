@@ -72,12 +72,14 @@ class FrameSize:
 class Reading:
     """State that all expressions of one specification share while it is parsed."""
 
-    __slots__ = ("_folding", "part_count")
+    __slots__ = ("_folding", "draw_count", "part_count")
 
     def __init__(self) -> None:
         self._folding: Context | None = None
         self.part_count = 0
         """The size of the expressions that were parsed so far."""
+        self.draw_count = 0
+        """The number of `$rand` and `$sample` that were parsed so far."""
 
     @property
     def folding(self) -> Context:

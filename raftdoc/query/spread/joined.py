@@ -17,6 +17,7 @@ from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.context import Context
+from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spread.rows import check_memory, merged, rows_of
 from raftdoc.query.spread.share import Needed, ShareAnswer
@@ -72,7 +73,8 @@ def run_with_joins(
             held = yield from _held(documents, stage.pointer)
             documents = paced(held, context)
             if len(reads[stage.collection]) == 1:
-                reads[stage.collection].append((yield from _equal(held, *stage.fields)))
+                # First, because an expression may fail at a document that is not joined.
+                reads[stage.collection].insert(0, (yield from _equal(held, *stage.fields)))
                 reads[stage.collection] = [{"$and": reads[stage.collection]}]
             if not held:
                 reads = {}
@@ -123,12 +125,13 @@ def _filter_of(pipeline: Runnable | None) -> JsonValue:
 
 
 def _valid(filter: JsonValue) -> JsonValue:
-    """Return a filter, or {} if it is not one by itself."""
+    """Return a filter, or {} if it is not one by itself, or if it draws: the merge applies it a second time."""
+    reading = Reading()
     try:
-        parse_filter(filter)
+        parse_filter(filter, reading=reading)
     except InvalidQuery:
         return {}
-    return filter
+    return {} if reading.draw_count else filter
 
 
 def _held(documents: Items, pointer: str) -> Generator[None, None, list[Document]]:

@@ -75,8 +75,8 @@ class Shared:
         now, seed = self.value.moment
 
         def at_the_moment(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
-            # Each part draws other numbers.
-            context.now, context.seed = now, seed + part
+            # Each part draws other numbers than the others, and than the merge.
+            context.now, context.seed = now, seed + 1 + part
             return work(reader, context)
 
         return at_the_moment

@@ -1,7 +1,7 @@
 """`$lookup` and `$unionWith`: documents of other collections of the same database.
 
 A join by equality finds the documents by an index (see `reads.by_index`), or reads the other collection once into a
-hash table, within the stage's memory. A pipeline that does not use the document runs only once.
+hash table, within the stage's memory. A pipeline that does not use the document, or chance, runs only once.
 """
 
 from __future__ import annotations
@@ -87,6 +87,8 @@ class Lookup:
     own: Runnable | None
     """The `$documents` of the pipeline. It is removed from the pipeline if its documents are joined by fields."""
     pointer: str
+    draws: bool = False
+    """Whether the result of the pipeline depends on chance."""
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
         source = _Source(self, context)
@@ -127,7 +129,7 @@ class _Source:
     def of(self, document: Document) -> Items:
         """Return the documents that are joined to a document."""
         stage = self.stage
-        if stage.pipeline is not None and stage.fields is None and not stage.let:
+        if stage.pipeline is not None and stage.fields is None and not stage.let and not stage.draws:
             yield from self._fixed(stage.pipeline)
             return
         source: Iterable[Document | None] = ()
@@ -263,13 +265,14 @@ def build_lookup(spec: Value, pointer: str, setting: Setting) -> Lookup:
     fields = None
     if local is not None and foreign is not None:
         fields = parse_path(local, f"{pointer}/localField"), parse_path(foreign, f"{pointer}/foreignField")
-    pipeline, own = None, None
+    pipeline, own, draw_count = None, None, setting.reading.draw_count
     if stages is not None:
         pipeline = _parse_inner(stages, f"{pointer}/pipeline", setting, {name for name, _ in let}, collection)
         if fields is not None and pipeline.is_source:
             own, pipeline = pipeline.split()
     assert target is not None
-    return Lookup(parse_path(target, f"{pointer}/as"), collection, fields, let, pipeline, own, pointer)
+    draws = setting.reading.draw_count > draw_count
+    return Lookup(parse_path(target, f"{pointer}/as"), collection, fields, let, pipeline, own, pointer, draws)
 
 
 def _parse_inner(

@@ -202,6 +202,7 @@ def build_sample(spec: Value, pointer: str, setting: Setting) -> Sample:
         size = _sample_size(value, f"{pointer}/size")
     if size is None:
         raise fault("$sample needs the member size", pointer, 28749)
+    setting.reading.draw_count += 1
     return Sample(size, pointer)
 
 
