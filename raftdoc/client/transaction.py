@@ -47,6 +47,9 @@ from raftdoc.wire.reads import read_by
 
 Body = dict[str, Any]
 
+LISTED_BYTES_MAX: Final = 256 * 1024
+"""Of the ids of updated documents in the checks of one run. Later checks cover more documents instead."""
+
 
 class Run:
     """One run of a function: what it has read, and what it is to write."""
@@ -58,6 +61,7 @@ class Run:
         self.options = options
         self._deadline_s = deadline_s
         self.checks: dict[bytes, Body] = {}
+        self._listed_bytes = 0
         self.writes: list[Body] = []
         self.moment_count = 0
         """Of how many moments the reads are: two need not be of the same, nor need the parts of a database."""
@@ -84,6 +88,25 @@ class Run:
     def check(self, **members: Json) -> None:
         check = self.plain(members)
         self.checks[orjson.dumps(check)] = check
+
+    def widened(self, filter: Body, ids: list[Json]) -> Body:
+        """Return the filter to check for a query that has seen held updates of the documents with these ids.
+
+        Safety: a check judges the stored documents, and the query has judged the updated ones. If another client takes
+        `qty` from 5 to 2, neither matches `qty < 0`, but after a held `$inc` of -3 the result is another one. So these
+        documents pass every condition. Those on `_id` stay, in their order: they chose the parts that were asked.
+        """
+        conditions: list[Body] = []
+        for name, value in filter.items():
+            if name in ("_id", "$comment"):
+                conditions.append({name: value})
+            elif name in ("$and", "$or"):
+                conditions.append({name: [self.widened(each, ids) for each in value]})
+            elif filter.get("_id") not in ids:
+                self._listed_bytes += len(orjson.dumps(ids))
+                if self._listed_bytes <= LISTED_BYTES_MAX:
+                    conditions.append({"$or": [{name: value}, {"_id": {"$in": ids}}]})
+        return {"$and": conditions} if len(conditions) > 1 else next(iter(conditions), {})
 
     def hold(self, collection: str, operation: Operation) -> None:
         """Keep a write for the end.
@@ -146,8 +169,10 @@ class Question:
         if self._is_checked:
             self._is_checked = False
             *_, collection, _ = path.split("/")
+            run, updates = self._run, [write for write in self._pending or () if "update" in write]
             for name, filter in read_by(collection, orjson.loads(details["body"])):
-                self._run.check(collection=name, filter=filter, since=index)
+                ids = [write["update"]["_id"] for write in updates if write["collection"] == name]
+                run.check(collection=name, filter=run.widened(filter, ids) if ids else filter, since=index)
 
     def stream(
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any

@@ -1,0 +1,88 @@
+"""A query that has seen an update of its transaction depends on that document, with a driver and with the client."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from world import World
+
+from raftdoc.api.server import HttpServer
+from raftdoc.api.settings import HttpSettings
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.database import AsyncDatabase
+from raftdoc.client.transaction import AsyncTransaction
+from raftdoc.telemetry.metrics import Registry
+
+TAKE = {"$inc": {"qty": -3}}
+SHORT = {"qty": {"$lt": 0}}
+OTHERS = "abcdef"
+FILTERS: list[dict[str, Any]] = [
+    SHORT,
+    {"_id": "ink", **SHORT},
+    {"$and": [{"_id": {"$in": ["ink"]}}, SHORT]},
+    {"$and": [{"_id": "ink"}], "_id": {"$in": ["ink", *OTHERS]}, **SHORT},
+    {"$or": [{"_id": "ink", **SHORT}]},
+    {"$nor": [{"qty": {"$gte": 0}}], "name": {"$not": {"$regex": "x"}}, "$comment": "short"},
+]
+
+
+@pytest_asyncio.fixture(params=[{}, {"parts": 3}], ids=["one part", "three parts"])
+async def shop(request: Any, world: World) -> AsyncIterator[AsyncDatabase]:
+    await world.database("n1").create_database(world.request(), "shop", request.param)
+    server = HttpServer(world.database("n1"), HttpSettings(), Registry(), world.members["n1"].fatal.append)
+    await server.start("127.0.0.1", 0)
+    async with AsyncClient([f"http://127.0.0.1:{server.port}"]) as own:
+        # Without old documents, the first run would be refused in any case.
+        await own["shop"].keep_changes(old=True)
+        await own["shop"]["stock"].insert_many([{"_id": id, "qty": 5} for id in ("ink", "pen", *OTHERS)])
+        yield own["shop"]
+    await server.close(drain_s=5)
+
+
+async def counts_of_runs(shop: AsyncDatabase, filter: dict[str, Any], taken_meanwhile: str) -> list[int]:
+    counts: list[int] = []
+
+    async def buy(txn: AsyncTransaction) -> None:
+        for id in ("ink", *OTHERS):
+            txn["stock"].update_one({"_id": id}, TAKE)
+        counts.append(await txn["stock"].count_documents(filter))
+        if len(counts) == 1:
+            await shop["stock"].update_one({"_id": taken_meanwhile}, TAKE)
+
+    await shop.transaction(buy)
+    return counts
+
+
+@pytest.mark.parametrize("filter", FILTERS)
+async def test_a_change_of_an_updated_document_has_the_function_run_again(shop: AsyncDatabase, filter: Any) -> None:
+    """The stored document goes from 5 to 2, so it never matches."""
+    assert await counts_of_runs(shop, filter, "ink") == [0, 1]
+
+
+@pytest.mark.parametrize("filter", FILTERS)
+async def test_a_change_of_another_document_does_not(shop: AsyncDatabase, filter: Any) -> None:
+    assert await counts_of_runs(shop, filter, "pen") == [0]
+
+
+async def test_the_change_is_noticed_if_the_checks_have_no_room_for_the_ids(
+    shop: AsyncDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.client.transaction.LISTED_BYTES_MAX", 0)
+    assert await counts_of_runs(shop, {"$or": [SHORT, {"qty": 99}]}, "ink") == [0, 1]
+
+
+async def test_a_driver_runs_its_function_again_too(shop: AsyncDatabase, client: Any) -> None:
+    stock, counts = client.shop.stock, list[int]()
+
+    async def buy(session: Any) -> None:
+        await stock.update_one({"_id": "ink"}, TAKE, session=session)
+        counts.append(await stock.count_documents(SHORT, session=session))
+        if len(counts) == 1:
+            await stock.update_one({"_id": "ink"}, TAKE)
+
+    async with client.start_session() as session:
+        await session.with_transaction(buy)
+    assert counts == [0, 1]
