@@ -65,6 +65,14 @@ def keyed_request(command: Command, content: object, position: int = 0) -> Reque
     return request
 
 
+def timed_id() -> DocumentId:
+    """Return a new id that begins with the time: programs sort and expire documents by that.
+
+    An upsert of one document can take another one in each attempt, because its remembered outcome names the first.
+    """
+    return {"$oid": str(ObjectId())}
+
+
 def object_id(command: Command, position: int) -> DocumentId:
     """Return the id of a document that has none: a retry names the same.
 
@@ -72,5 +80,5 @@ def object_id(command: Command, position: int) -> DocumentId:
     """
     key = None if command.is_in_transaction else key_of(command, position)
     if key is None:
-        return {"$oid": str(ObjectId())}
+        return timed_id()
     return {"$oid": blake2b(key.encode(), digest_size=OBJECT_ID_BYTES).hexdigest()}

@@ -113,6 +113,25 @@ async def test_an_upsert_names_the_same_document(twice: Retries, orders: Any) ->
     assert await orders.find({}).to_list() == [{"_id": answer["upserted"][0]["_id"], "name": "tea", "qty": 1}]
 
 
+@pytest.mark.parametrize("update", [{"$inc": {"qty": 1}}, [{"$set": {"qty": 1}}], {"qty": 1}])
+@pytest.mark.parametrize(("parts", "is_whole"), [(1, False), (3, False), (3, True)])
+async def test_the_id_of_an_upsert_tells_when_it_was_made(
+    twice: Retries, orders: Any, world: World, parts: int, is_whole: bool, update: Any
+) -> None:
+    """The filter never matches, so each retry tries to create a document too."""
+    await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+    if is_whole:
+        await world.database("n1").create_collection(world.request(), "shop", "orders", {"whole": True})
+    ids, start = [], bson.ObjectId().generation_time
+    for _ in range(3):
+        answer = await twice(update="orders", updates=[{"q": {"qty": 0}, "u": update, "upsert": True}] * 2)
+        ids += [each["_id"] for each in answer["upserted"]]
+        answer = await twice(findAndModify="orders", query={"qty": 0}, update=update, upsert=True, new=True)
+        ids.append(answer["value"]["_id"])
+    assert await orders.find({}).sort("_id").to_list() == [{"_id": id, "qty": 1} for id in sorted(ids)]
+    assert all(start <= id.generation_time <= bson.ObjectId().generation_time for id in ids)
+
+
 def test_a_find_and_modify_says_the_same_on_every_node() -> None:
     """Its key is for what it says, so this cannot be in the order of a set, which each process has in its own way."""
     asked: dict[str, Any] = {name: {} for name in MODIFY_FIELDS}

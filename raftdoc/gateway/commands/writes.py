@@ -19,7 +19,7 @@ from raftdoc.gateway.failures import MISSING_FIELD, UNKNOWN_FIELD, CommandRefuse
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.hints import in_order
 from raftdoc.gateway.inserts import Inserts
-from raftdoc.gateway.retries import keyed_request, object_id
+from raftdoc.gateway.retries import keyed_request, object_id, timed_id
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.statements import Result, Statements, Want, describe_failure
 from raftdoc.gateway.transactions import Transactions
@@ -114,7 +114,7 @@ class Writes:
             sort=in_order(asked.get("sort"), asked.get("hint")) or None,
             projection=asked.get("fields") or None,
             answer=Answer.AFTER if command.flag("new") else Answer.BEFORE,
-            new_id=object_id(command, 0),
+            new_id=timed_id(),
             bytes_max=self._bytes_max,
         )
         wanted = _collated(_with_values(wanted, command.variables(self._database.wall_ms())), command.collation())
@@ -166,7 +166,7 @@ def wanted_update(command: Command, bytes_max: int, variables: Variables, asked:
         sort=None if is_multi else in_order(asked.get("sort"), asked.get("hint")),
         upsert=flag_of(asked, "upsert"),
         multi=is_multi,
-        new_id=object_id(command, position),
+        new_id=object_id(command, position) if is_multi else timed_id(),
         bytes_max=bytes_max,
     )
     return _collated(_with_values(wanted, variables), Collation(asked.get("collation")))
