@@ -143,7 +143,7 @@ class Collation:
         """Refuse an update that compares texts by itself, or that makes a document of a text that is not exact."""
         if self.is_simple:
             return
-        if isinstance(update, list) or array_filters or (isinstance(update, dict) and update.keys() & _COMPARING):
+        if isinstance(update, list) or array_filters or (isinstance(update, dict) and _compares(update)):
             _refuse("with a collation, an update cannot compare texts itself")
         if upsert and self._ignores_case:
             _refuse("with a collation without letter case, an update cannot be an upsert")
@@ -173,6 +173,13 @@ class Collation:
 
 AS_STORED: Final = Collation(None)
 """By code point, as all else is compared."""
+
+
+def _compares(update: dict[str, JsonValue]) -> bool:
+    """Return whether the operators of an update may compare texts."""
+    pushes = update.get("$push")
+    sorts = isinstance(pushes, dict) and any(isinstance(each, dict) and "$sort" in each for each in pushes.values())
+    return sorts or bool(update.keys() & _COMPARING) or _has_text([update.get("$min"), update.get("$max")])
 
 
 def _without_case(text: str) -> str:

@@ -109,3 +109,12 @@ def test_distinct_keeps_texts_that_a_filter_tells_apart() -> None:
     assert not found({"a": "MASSE"}, {"a": "Maße"})
     values = ["MASSE", "Masse", "Maße", "maße", "ΟΔΟΣ", "οδος"]
     assert Collation(WITHOUT_CASE).different(values) == ["MASSE", "Maße", "ΟΔΟΣ"]
+
+
+async def test_an_update_does_not_order_texts_by_their_code_points(orders: Any) -> None:
+    await orders.insert_one({"_id": 1, "sku": "apple", "n": 1})
+    for update in ({"$max": {"sku": "Zoo"}}, {"$min": {"sku": "Zoo"}}, {"$push": {"l": {"$each": ["a"], "$sort": 1}}}):
+        with pytest.raises(OperationFailure, match="collation"):
+            await orders.update_one({}, update, collation=WITHOUT_CASE)
+    await orders.update_one({}, {"$max": {"n": 2}, "$push": {"l": "a"}}, collation=WITHOUT_CASE)
+    assert await orders.find_one({}) == {"_id": 1, "sku": "apple", "n": 2, "l": ["a"]}
