@@ -19,7 +19,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import check_bindable
 from raftdoc.query.expressions.expression import evaluate, parse_expression
 
-_PIPELINES: Final = {"$lookup": "pipeline", "$unionWith": "pipeline"}
+_PIPELINES: Final = {"$lookup": "pipeline", "$unionWith": "pipeline", "$merge": "whenMatched"}
 """Stages with a pipeline inside, and the member that has it."""
 _LOGIC: Final = frozenset({"$and", "$or", "$nor"})
 
@@ -41,6 +41,10 @@ class Variables:
     def in_filter(self, filter: Any) -> Any:
         """Return a filter without references to the variables."""
         return _in_filter(filter, self._values) if self._values else filter
+
+    def in_projection(self, projection: Any) -> Any:
+        """Return a projection without references to the variables."""
+        return _in_expression(projection, self._values) if self._values else projection
 
     def in_pipeline(self, pipeline: Any) -> Any:
         """Return a pipeline without references to the variables."""
@@ -96,7 +100,7 @@ def _in_expression(spec: Any, values: Mapping[str, Any]) -> Any:
 
 def _in_operator(name: str, argument: Any, values: Mapping[str, Any]) -> Any:
     """Return the argument of an operator; what it binds is its own."""
-    if name == "$literal":
+    if name in ("$literal", "$elemMatch"):
         return argument
     if not isinstance(argument, dict):
         return _in_expression(argument, values)

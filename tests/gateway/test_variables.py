@@ -73,3 +73,19 @@ def test_pipelines_inside_have_them_too(variables: Variables) -> None:
 def test_what_is_no_constant_is_refused(let: Any) -> None:
     with pytest.raises(RaftdocError):
         Variables(let, Context(now=EPOCH))
+
+
+async def test_a_projection_has_them_too(orders: Any) -> None:
+    await orders.insert_one({"_id": 1, "qty": 2, "tags": ["a", "$$x"]})
+    shown = {"_id": 0, "total": {"$multiply": ["$qty", "$$x"]}, "tags": {"$elemMatch": {"$eq": "$$x"}}}
+    expected = {"total": 6, "tags": ["$$x"]}
+    assert await orders.find_one({}, shown, let=LET) == expected
+    assert await orders.find_one_and_delete({}, shown, let=LET) == expected
+
+
+async def test_the_variables_of_a_merge_hide_them(orders: Any) -> None:
+    await orders.insert_one({"_id": 1, "qty": 2})
+    update = [{"$set": {"own": "$$x", "outer": "$$this"}}]
+    merge = {"into": "orders", "let": {"x": {"$add": ["$qty", "$$x"]}}, "whenMatched": update}
+    await orders.aggregate([{"$merge": merge}], let=LET)
+    assert await orders.find_one({}) == {"_id": 1, "qty": 2, "own": 5, "outer": 1}

@@ -91,17 +91,20 @@ class Reads:
 
     def find(self, command: Command) -> Answer:
         collection = command.collection()
-        filter_ = command.json("filter")
+        filter_, projection = command.json("filter"), command.json("projection")
         if "let" in command.body:
-            filter_ = command.variables(self._database.wall_ms()).in_filter(filter_)
+            variables = command.variables(self._database.wall_ms())
+            filter_, projection = variables.in_filter(filter_), variables.in_projection(projection)
         limit = command.integer("limit", 0)
         id = _id_alone(command, filter_)
         if id is not None and "collation" not in command.body and self._transactions.around(command) is None:
             return self._find_by_id(command, collection, id)
-        return self._find(command, collection, filter_, limit)
+        return self._find(command, collection, filter_, projection, limit)
 
-    async def _find(self, command: Command, collection: str, filter_: JsonValue, limit: int) -> Body:
-        collation, projection = command.collation(), command.json("projection")
+    async def _find(
+        self, command: Command, collection: str, filter_: JsonValue, projection: JsonValue, limit: int
+    ) -> Body:
+        collation = command.collation()
         collation.check_projection(projection)
         body: dict[str, Any] = {
             "filter": collation.filter(filter_),

@@ -136,7 +136,12 @@ def asked_to_modify(command: Command) -> Body:
 
 def _with_values(wanted: Wanted, variables: Variables) -> Wanted:
     """Return what is wanted with the values of the variables of its command in their places."""
-    return replace(wanted, filter=variables.in_filter(wanted.filter), update=variables.in_pipeline(wanted.update))
+    return replace(
+        wanted,
+        filter=variables.in_filter(wanted.filter),
+        update=variables.in_pipeline(wanted.update),
+        projection=variables.in_projection(wanted.projection),
+    )
 
 
 def _collated(wanted: Wanted, collation: Collation) -> Wanted:
