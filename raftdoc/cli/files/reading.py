@@ -233,7 +233,9 @@ class _Files:
             return _Plan(kind, encoding)
         with open_input(name) as source:
             text = text_of(source.file, encoding)
-            dialect = dialect_of(text, options.table.delimiter, is_tabs=kind == "tsv", notes=self._notes)
+            dialect = dialect_of(
+                text, options.table.delimiter, header=options.table.header, is_tabs=kind == "tsv", notes=self._notes
+            )
         with open_input(name) as self._source:
             rows = text_rows(text_of(self._source.file, encoding), dialect)
             layout = self._survey.look_over(rows, look, is_comma_likely=dialect.delimiter == ";")

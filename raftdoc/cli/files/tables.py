@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import chain, dropwhile, islice
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -80,6 +80,8 @@ class TableSurvey:
     def look_over(self, rows: Iterator[Row], look: Look, *, is_comma_likely: bool) -> Layout | None:
         """Take note of all rows of a file; return where its table is, or None if it has none."""
         self._is_comma_likely |= is_comma_likely
+        top = self._options.header or 1
+        rows = dropwhile(lambda row: row.line < top or all(map(is_blank, row.cells)), rows)
         first = list(islice(rows, LINES_LOOKED_AT))
         header = self._header(first)
         if header is None:
@@ -124,6 +126,8 @@ class TableSurvey:
         return Layout(header, self._aside(strays, names, last))
 
     def _header(self, first: Sequence[Row]) -> Header | None:
+        if not first and (self._options.header or 1) > 1:
+            raise BadFile(f"--header {self._options.header} is below the last row of the file")
         if self._options.columns is None:
             return find_header(first, self._options.header, self._notes)
         check_names(self._options.columns, "--columns")

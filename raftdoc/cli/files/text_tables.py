@@ -5,21 +5,34 @@ from __future__ import annotations
 import csv
 import io
 from collections.abc import Iterator
-from itertools import islice
+from itertools import dropwhile, islice
 
 from raftdoc.cli.files.bad_file import BadFile
-from raftdoc.cli.files.dialects import FIELD_CHARACTERS_MAX, LINES_LOOKED_AT, SPREADSHEET_HINT, Dialect, Row, detect
+from raftdoc.cli.files.dialects import (
+    FIELD_CHARACTERS_MAX,
+    LINES_LOOKED_AT,
+    SEPARATORS,
+    SPREADSHEET_HINT,
+    Dialect,
+    Row,
+    detect,
+)
 from raftdoc.cli.files.notes import Notes
 
 
-def dialect_of(file: io.BufferedReader, delimiter: str | None, *, is_tabs: bool, notes: Notes) -> Dialect:
-    """Return how the columns of a text are separated. `delimiter`: what the caller says."""
-    first = list(islice(io.TextIOWrapper(file, "utf-8", newline=""), LINES_LOOKED_AT))
-    if first and (hint := _hint_of(first[0])):
+def dialect_of(
+    file: io.BufferedReader, delimiter: str | None, *, header: int | None, is_tabs: bool, notes: Notes
+) -> Dialect:
+    """Return how the columns of a text are separated. `delimiter`, `header`: what the caller says."""
+    text = io.TextIOWrapper(file, "utf-8", newline="")
+    first = text.readline()
+    if hint := _hint_of(first):
         return Dialect(delimiter or hint, has_blanks=False)
     if delimiter is not None:
         return Dialect(delimiter, has_blanks=False)
-    return detect(first, default="\t" if is_tabs else ",", notes=notes)
+    lines = islice(_with_first(first, text), (header or 1) - 1, None)
+    table = dropwhile(lambda line: not line.strip(" \r\n" + "".join(SEPARATORS)), lines)
+    return detect(list(islice(table, LINES_LOOKED_AT)), default="\t" if is_tabs else ",", notes=notes)
 
 
 def text_rows(file: io.BufferedReader, dialect: Dialect) -> Iterator[Row]:

@@ -242,3 +242,17 @@ def test_a_long_cell_does_not_hide_the_separator(tmp_path: Path) -> None:
     csv.field_size_limit(128 * 1024)
     path = written(tmp_path, "a.csv", f"ink;{'x' * 140_000}\npen;y\n")
     assert [row["name"] for row in read(path, columns=("name", "text"))] == ["ink", "pen"]
+
+
+@pytest.mark.parametrize("above", [20, 30, 100])
+@pytest.mark.parametrize("separator", ",;")
+def test_the_names_may_stand_far_down(tmp_path: Path, above: int, separator: str) -> None:
+    table = f"a{separator}b\n1{separator}2\n"
+    assert read(written(tmp_path, "a.csv", "a note\n" * above + table), header=above + 1) == [{"a": "1", "b": "2"}]
+    for empty in ("\n", f"{separator}\n"):
+        assert read(written(tmp_path, "a.csv", empty * above + table)) == [{"a": "1", "b": "2"}]
+
+
+def test_a_header_below_the_last_row_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(BadFile, match="--header 5 is below the last row"):
+        read(written(tmp_path, "a.csv", "a,b\n1,2\n"), header=5)
