@@ -33,6 +33,10 @@ _LETTERS: Final = re.compile(r"[^\W\d_]+")
 _FOREIGN: Final = re.compile(r"[^\x00-\x7f\s]{3,}")
 _INSIDE: Final = re.compile(r"(?<=[^\W\d_])[^\x00-\x7f\w’·–—](?=[^\W\d_])|[²³¹ªº¼½¾](?=[^\W\d_])")
 """Signs that do not stand between letters."""
+_USUAL: Final = re.compile(
+    r"(?<![^\W\d_])(?:[cdkm]?m[²³]\b|[Nn]\.?º(?![^\W\d_])|µ[A-Za-z]{1,3}\b)|(?<=\d)[ºª]|[\xa0\xb4]"
+)
+"""Signs that do stand beside letters: in units and ordinal numbers, a no-break space, an accent as an apostrophe."""
 
 
 class Reading(NamedTuple):
@@ -67,6 +71,7 @@ def example_of(readings: Sequence[Reading]) -> list[str]:
 
 
 def _is_plausible(text: str) -> bool:
+    text = _USUAL.sub(" ", text)
     if any(unicodedata.category(character) in {"Cc", "Cf", "Co", "Cn"} for character in filter(_is_foreign, text)):
         return False
     if _INSIDE.search(text) or any(len(re.findall(r"\W", run)) > 1 for run in _FOREIGN.findall(text)):

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from raftdoc.cli.files.bad_file import BadFile
+from raftdoc.cli.files.bad_file import BadFile, Unclear
 from raftdoc.cli.files.outputs import open_output, write_documents
 from raftdoc.cli.files.sources import CHUNK_BYTES, open_input
 from raftdoc.limits import MIB
@@ -161,3 +161,13 @@ def test_a_line_of_several_reads_counts_once(tmp_path: Path) -> None:
     text = "{}".ljust(2 * CHUNK_BYTES + 1) + '\n{"city":"서울"}'
     with pytest.raises(BadFile, match="line 2 is not UTF-8; a word may be"):
         read(written(tmp_path, "a.ndjson", text.encode("cp949")))
+
+
+@pytest.mark.parametrize("cell", ["80 m²", "3 cm³", "Nº 5", "1ºA", "2ª", "5 µg", "Jean\xa0Paul", "O\xb4Brien"])
+def test_usual_signs_do_not_rule_out_western_europe(tmp_path: Path, cell: str) -> None:
+    path = written(tmp_path, "a.csv", f"a,b\n{cell},Köln\n".encode("cp1252"))
+    try:
+        found = read(path)
+    except Unclear as error:
+        found = read(path, encoding=error.questions[0].answer[1])
+    assert found == [{"a": cell, "b": "Köln"}]
