@@ -170,6 +170,7 @@ class Styles:
     ) -> None:
         """`types`, `decimal`, `order`: what the caller said. `is_comma_likely`: semicolons separate the columns, and
         where that is usual, so are decimal commas."""
+        self._types = types
         self._decimal = decimal
         self._order = order
         self._notes = notes
@@ -190,9 +191,15 @@ class Styles:
 
     def decimal_of(self, column: Column) -> str:
         place = column.find((POINT_OR_THOUSAND, COMMA_OR_THOUSAND))
-        if self._decimal is not None:
-            return self._decimal
         own = _told(DECIMALS, (column,))
+        if self._decimal is not None:
+            # A column with a type refuses cells with the other mark.
+            if place is None or not own or self._decimal in own or column.name in self._types:
+                return self._decimal
+            self._notes.guess(
+                f"column {column.name}: {place.text!r} was read with a decimal {'comma' if ',' in own else 'point'} "
+                "despite --decimal, as other cells of it have one"
+            )
         if len(own) == 1 or place is None:
             return "," if own == {","} else "."
         amount, _ = amount_of(as_typed(place.text))

@@ -256,3 +256,13 @@ def test_the_names_may_stand_far_down(tmp_path: Path, above: int, separator: str
 def test_a_header_below_the_last_row_is_refused(tmp_path: Path) -> None:
     with pytest.raises(BadFile, match="--header 5 is below the last row"):
         read(written(tmp_path, "a.csv", "a,b\n1,2\n"), header=5)
+
+
+def test_a_column_that_shows_its_decimal_mark_keeps_it(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.csv", "price;degrees\n1.250;52.52\n2;13.405\n")
+    assert read(path, infer=True, decimal=",") == [{"price": 1250, "degrees": 52.52}, {"price": 2, "degrees": 13.405}]
+    assert noted(path, infer=True, decimal=",").guesses == [
+        "column degrees: '13.405' was read with a decimal point despite --decimal, as other cells of it have one"
+    ]
+    with pytest.raises(Unclear, match="is not a number with a decimal comma"):
+        read(path, types={"degrees": "number"}, decimal=",")
