@@ -69,6 +69,8 @@ _ISO_DATE: Final = re.compile(
     re.ASCII,
 )
 """The most usual dates are seen quickly."""
+_SPAN: Final = re.compile(r" \d\d?:\d\d ?-\d\d:\d\d\Z", re.ASCII)
+"""The end of 2024-03-05 09:00-10:00. Programs write a T or seconds before a zone."""
 _MARKS: Final = re.compile(r"[+(]?[0-9][0-9 .,:;/'()+-]*", re.ASCII)
 _SEPARATORS: Final = frozenset("\x1c\x1d\x1e\x1f\x85\u2028\u2029")
 """Python takes them for white space, but no program pads a cell with them."""
@@ -93,6 +95,8 @@ def _shape_of(text: str) -> str:
     text = as_typed(text.strip())
     if not text:
         return BLANK
+    if ":" in text and _SPAN.search(text):
+        return WORD
     first = text[0]
     if first in DIGITS or (first in "-.+(" and text not in NOTABLE_WORDS):
         if match := _ISO_DATE.fullmatch(text):

@@ -266,3 +266,10 @@ def test_a_column_that_shows_its_decimal_mark_keeps_it(tmp_path: Path) -> None:
     ]
     with pytest.raises(Unclear, match="is not a number with a decimal comma"):
         read(path, types={"degrees": "number"}, decimal=",")
+
+
+@pytest.mark.parametrize("span", ["2024-03-05 09:00-10:00", "05.03.2024 9:00-16:30"])
+def test_the_end_of_a_span_is_no_time_zone(tmp_path: Path, span: str) -> None:
+    path = written(tmp_path, "a.csv", f"a,b,c\n{span},2024-03-05T09:00-10:00,2024-03-05 09:00:00-10:00\n")
+    moments = {"b": {"$date": "2024-03-05T09:00-10:00"}, "c": {"$date": "2024-03-05T09:00:00-10:00"}}
+    assert read(path, infer=True) == [{"a": span, **moments}]
