@@ -178,7 +178,9 @@ class Styles:
         sure = [
             column
             for column in columns
-            if types.get(column.name) not in {"text", "json"} and WORD not in column.seen and not column.may_be_pairs
+            if types.get(column.name) not in {"text", "json"}
+            and not column.shapes & {WORD, MARKS}
+            and not column.may_be_pairs
         ]
         numeric = {column for column in columns if column.is_number or column.units or column.may_be_pairs}
         self._is_comma_likely = is_comma_likely or _told(DECIMALS, numeric) == {","}

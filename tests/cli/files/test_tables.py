@@ -273,3 +273,9 @@ def test_the_end_of_a_span_is_no_time_zone(tmp_path: Path, span: str) -> None:
     path = written(tmp_path, "a.csv", f"a,b,c\n{span},2024-03-05T09:00-10:00,2024-03-05 09:00:00-10:00\n")
     moments = {"b": {"$date": "2024-03-05T09:00-10:00"}, "c": {"$date": "2024-03-05T09:00:00-10:00"}}
     assert read(path, infer=True) == [{"a": span, **moments}]
+
+
+def test_versions_do_not_tell_the_order_of_dates(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.csv", "version,day\n2.1.14,05/03/2024\n2.1.3,06/03/2024\n")
+    with pytest.raises(Unclear, match="05/03/2024 may be"):
+        read(path, infer=True)
