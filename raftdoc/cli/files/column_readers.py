@@ -27,7 +27,7 @@ from raftdoc.cli.files.shapes import (
     is_padding,
     shape_of,
 )
-from raftdoc.cli.files.written_dates import MOMENT, SHORT_YEAR, of_serial
+from raftdoc.cli.files.written_dates import CENTURY_BEGINS, MOMENT, SHORT_YEAR, of_serial
 from raftdoc.cli.files.written_numbers import CODE, COMMA, SPACED, as_typed, number_of
 
 ALWAYS: Final = frozenset({BLANK, NULL, BOOLEAN, JSON, MOMENT})
@@ -79,6 +79,11 @@ def _typed(column: Column, kind: str, styles: Styles, notes: Notes, guesses: dic
             if kind == "date" and shape in NUMBERS | {CODE}:
                 day = value["$date"][:ISO_DAY_CHARACTERS]
                 notes.guess(f"column {column.name}: {place.text!r} was read as {day}, as spreadsheets count days")
+            elif kind.startswith("date") and shape == SHORT_YEAR:
+                notes.guess(
+                    f"column {column.name}: {place.text!r} was read as {value['$date'][:ISO_DAY_CHARACTERS]}, as years "
+                    f"with two digits are taken for {1900 + CENTURY_BEGINS} to {1999 + CENTURY_BEGINS}"
+                )
     return read
 
 

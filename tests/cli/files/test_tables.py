@@ -279,3 +279,11 @@ def test_versions_do_not_tell_the_order_of_dates(tmp_path: Path) -> None:
     path = written(tmp_path, "a.csv", "version,day\n2.1.14,05/03/2024\n2.1.3,06/03/2024\n")
     with pytest.raises(Unclear, match="05/03/2024 may be"):
         read(path, infer=True)
+
+
+@pytest.mark.parametrize("kind", ["date", "date-mdy"])
+def test_the_century_of_a_short_year_is_told(tmp_path: Path, kind: str) -> None:
+    path = written(tmp_path, "a.csv", "name,born\nAda,3/25/65\n")
+    assert noted(path, types={"born": kind}).guesses == [
+        "column born: '3/25/65' was read as 2065-03-25, as years with two digits are taken for 1969 to 2068"
+    ]
