@@ -297,7 +297,9 @@ def _kind_of(file: io.BufferedReader, name: str, options: ReadOptions) -> str:
     head = file.peek(4)
     if head.startswith((ZIP_MAGIC, OLD_EXCEL_MAGIC)) or (head and kind == "excel"):
         return "excel"
-    if head.startswith(PARQUET_MAGIC) or kind == "parquet":
+    # A column may have this name. In Parquet, a field of Thrift follows it.
+    magic = PARQUET_MAGIC + b"\x15" if kind in SEPARATORS else PARQUET_MAGIC
+    if head.startswith(magic) or kind == "parquet":
         return "parquet"
     if not head:
         return EMPTY

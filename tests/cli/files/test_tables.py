@@ -287,3 +287,7 @@ def test_the_century_of_a_short_year_is_told(tmp_path: Path, kind: str) -> None:
     assert noted(path, types={"born": kind}).guesses == [
         "column born: '3/25/65' was read as 2065-03-25, as years with two digits are taken for 1969 to 2068"
     ]
+
+
+def test_a_column_may_have_the_name_that_parquet_begins_with(tmp_path: Path) -> None:
+    assert read(written(tmp_path, "a.csv", "PAR1,PAR2\n1,2\n")) == [{"PAR1": "1", "PAR2": "2"}]
