@@ -29,6 +29,7 @@ _LAST_COMMA: Final = re.compile(r",(?=\s*[\]}])")
 _CUT_NUMBER: Final = re.compile(r"(?:\.|[eE][+-]?)?\Z")
 """What the decoder leaves of a text that ends within a number."""
 LINE_COMMENTS: Final = (b"//", b"#")
+MEMBER_ADVICE: Final = "If a list in it has the documents, name that list with --member"
 
 
 def record_of(text: bytes, line: int) -> Record:
@@ -214,7 +215,13 @@ class _Values:
     def _document(self) -> Record:
         if self._next() != "{":
             raise BadFile(f"line {self._here()}: a document must be a JSON object, not {self._shown()}")
-        return record_of(*self._value())
+        text, line = self._value()
+        try:
+            return record_of(text, line)
+        except BadFile as error:
+            if len(text) <= DOCUMENT_BYTES_CEILING:
+                raise
+            raise BadFile(f"{error}. {MEMBER_ADVICE}") from None
 
     def _value(self) -> tuple[bytes, int]:
         """Return the text of the next value, and its line; go behind it."""
@@ -253,6 +260,10 @@ class _Values:
     def _fault(self, error: ValueError) -> BadFile:
         if not isinstance(error, json.JSONDecodeError):
             return BadFile(f"line {self._here()}: {error}")
+        if len(self._text) - self._at >= TEXT_BYTES_MAX and error.pos - self._at > DOCUMENT_BYTES_CEILING:
+            # The reading has stopped within the value, which may be valid.
+            limit = f"the limit of {DOCUMENT_BYTES_CEILING} bytes"
+            return BadFile(f"line {self._here()}: the document is over {limit}. {MEMBER_ADVICE}")
         self._at = error.pos
         return BadFile(f"line {self._here()} is not JSON: {error.msg}, at {self._shown()}")
 

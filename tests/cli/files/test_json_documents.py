@@ -199,3 +199,10 @@ def test_a_fault_in_the_last_read_of_an_array_has_its_own_line(tmp_path: Path) -
     good = '{"a":1},\n' * 20
     with pytest.raises(BadFile, match="line 22 is not JSON: Expecting value, at 'oops"):
         read(written(tmp_path, "a.json", "[\n" + good + '{"a":oops},\n' + good * 2 + "]"))
+
+
+@pytest.mark.parametrize("mebibytes", [17, 55])
+def test_a_large_object_gets_the_advice_to_name_its_list(tmp_path: Path, mebibytes: int) -> None:
+    path = written(tmp_path, "a.json", json.dumps({"features": [{"a": "x" * 2**20}] * mebibytes}, indent=1))
+    with pytest.raises(BadFile, match=r"line 1: .* over the limit .* --member"):
+        read(path)
