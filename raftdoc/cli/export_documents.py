@@ -33,7 +33,7 @@ CALL_TIMEOUT_S: Final = 60.0
 FORMATS: Final = ("ndjson", "json", "csv", "tsv", "parquet")
 DESCRIPTION = """\
 Writes NDJSON, a JSON array, CSV, TSV or Parquet, as the name of the file says. All but Parquet can be compressed
-(.gz, .zst). A name that ends in a slash is a folder of Parquet files, which several processes write at once.
+(.gz, .zst, .bz2, .xz). A name that ends in a slash is a folder of Parquet files, which several processes write at once.
 
   raftdoc export shop orders orders.ndjson.zst
   raftdoc export shop orders - --format ndjson --filter '{"state": "open"}'

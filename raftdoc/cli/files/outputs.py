@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import bz2
 import errno
 import fcntl
 import gzip
+import lzma
 import os
 import shutil
 import stat
@@ -153,6 +155,9 @@ def _compressed(raw: IO[bytes], name: str) -> Iterator[IO[bytes]]:
     elif name.endswith(".zst"):
         with zstandard.ZstdCompressor(write_checksum=True).stream_writer(raw, closefd=False) as writer:
             yield cast("IO[bytes]", writer)
+    elif name.endswith((".bz2", ".xz")):
+        with bz2.open(raw, "wb") if name.endswith(".bz2") else lzma.open(raw, "wb") as packed:
+            yield cast("IO[bytes]", packed)
     else:
         yield raw
 

@@ -171,3 +171,13 @@ def test_usual_signs_do_not_rule_out_western_europe(tmp_path: Path, cell: str) -
     except Unclear as error:
         found = read(path, encoding=error.questions[0].answer[1])
     assert found == [{"a": cell, "b": "Köln"}]
+
+
+@pytest.mark.parametrize(("ending", "decompress"), [("xz", lzma.decompress), ("bz2", bz2.decompress)])
+def test_an_export_has_the_compression_of_its_name(
+    tmp_path: Path, ending: str, decompress: Callable[[bytes], bytes]
+) -> None:
+    path = tmp_path / f"a.ndjson.{ending}"
+    with open_output(str(path)) as file:
+        write_documents(file, "ndjson", [{"a": 1}], None)
+    assert decompress(path.read_bytes()) == b'{"a":1}\n'
