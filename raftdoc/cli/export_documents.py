@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import shlex
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
@@ -23,7 +24,7 @@ from raftdoc.cli.connection import add_connection, client_of, options_of, refusa
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.names import SEPARATORS, STANDARD, format_of, is_device, output_name
 from raftdoc.cli.progress import Progress
-from raftdoc.errors import shown
+from raftdoc.errors import MalformedJson, shown
 
 if TYPE_CHECKING:
     from raftdoc.client.blocking import Cursor
@@ -165,6 +166,8 @@ def _to_folder(arguments: argparse.Namespace, fields: list[str] | None) -> int:
 
 def _fault(arguments: argparse.Namespace, kind: str | None, fields: list[str] | None, *, is_folder: bool) -> str | None:
     """Return the error in the arguments, if any."""
+    from raftdoc.document import parse_json
+
     if is_folder and kind != "parquet":
         return f"{arguments.file} is a folder, which takes Parquet only: name a file for {kind}"
     if kind is None:
@@ -176,9 +179,9 @@ def _fault(arguments: argparse.Namespace, kind: str | None, fields: list[str] | 
     if fields is not None and not all(fields):
         return f"--fields must be names with commas between them, not {shown(arguments.fields)}"
     try:
-        is_object = isinstance(json.loads(arguments.filter or "{}"), dict)
-    except ValueError as error:
-        return f"--filter is not valid JSON: {error}"
+        is_object = isinstance(parse_json(os.fsencode(arguments.filter or "{}")), dict)
+    except MalformedJson as error:
+        return f"--filter is not valid JSON: {error.detail}"
     return None if is_object else "--filter must be a JSON object"
 
 

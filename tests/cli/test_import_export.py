@@ -524,3 +524,10 @@ def test_a_folder_of_parquet_does_not_mix_databases_that_swap_their_names(
         client.drop_database(name)
     assert (code, list(tmp_path.iterdir())) == (1, [])
     assert "was replaced during the export" in capsys.readouterr().err
+
+
+def test_a_filter_with_a_name_twice_is_refused(raftdoc_cluster: LocalCluster) -> None:
+    filter = '{"age": {"$gt": 18}, "age": {"$lt": 65}}'
+    done = raftdoc(raftdoc_cluster, "export", "d", "c", "-", "--format", "json", "--filter", filter)
+    assert done.returncode == 2
+    assert 'the name "age" stands twice' in done.stderr
