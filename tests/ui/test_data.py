@@ -139,7 +139,7 @@ def test_what_users_stored_stays_text(look: Look, raftdoc_database: Any) -> None
     things = raftdoc_database.collection("things")
     things.put(evil, {evil: evil, "list": [evil], "inner": {"<b>": evil}})
     page = look.at(f"data/{raftdoc_database.name}/things")
-    page.get_by_role("button", name=evil).click()
+    page.locator("tbody").get_by_role("button", name=evil).click()
     expect(page.get_by_role("heading", name=evil)).to_be_visible()
     for address in ("data/{}/things?view=json", "query/{}/things", "live/{}/things", "data/{}/things?tab=rules"):
         look.at(address.format(raftdoc_database.name))

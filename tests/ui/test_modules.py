@@ -705,3 +705,12 @@ def test_rows_with_the_same_key_all_stay_when_the_page_is_drawn_anew(run: Any) -
     }"""
     rounds = [["a1", "a2", "b1"], ["a1", "a2", "b1"], ["b1", "a1", "a2", "a3"], ["a2"], ["a1", "a2"]]
     assert run("core/dom.js", drawn, rounds) == rounds
+
+
+def test_a_field_with_a_dot_in_its_name_is_a_column(run: Any) -> None:
+    columns = """async (m, text) => {
+        const fields = new m.Fields();
+        fields.learn([(await import("/ui/core/json.js")).parse(text)]);
+        return fields.columns().map(({path}) => path);
+    }"""
+    assert run("core/fields.js", columns, '{"No.": 1, "address": {"city": "Bonn"}}') == ["No.", "address"]

@@ -5,6 +5,7 @@
  * @typedef {"string" | "number" | "boolean" | "null" | "object" | "array" | "$date" | "$oid" | "$binary" | "$numberDecimal"} Type
  * @typedef {object} Field
  * @property {string} path
+ * @property {number} depth 1 at the top level, where a name may have a dot too
  * @property {number} count documents that have it
  * @property {Map<Type, number>} types
  * @property {Map<Type, number>} comparedTypes of what a filter compares: in place of a list, its elements
@@ -77,7 +78,7 @@ export class Fields {
     let field = this.all.get(path);
     if (!field) {
       if (this.all.size >= FIELDS_MAX) return;
-      field = { path, count: 0, types: new Map(), comparedTypes: new Map(), values: new Map(), width: 0 };
+      field = { path, depth, count: 0, types: new Map(), comparedTypes: new Map(), values: new Map(), width: 0 };
       this.all.set(path, field);
     }
     if (!seen.has(path)) field.count++;
@@ -114,6 +115,6 @@ export class Fields {
 
   /** The members of the top level, in the order in which documents have them. */
   columns() {
-    return [...this.all.values()].filter(({ path }) => !path.includes("."));
+    return [...this.all.values()].filter(({ depth }) => depth === 1);
   }
 }
