@@ -714,3 +714,22 @@ def test_a_field_with_a_dot_in_its_name_is_a_column(run: Any) -> None:
         return fields.columns().map(({path}) => path);
     }"""
     assert run("core/fields.js", columns, '{"No.": 1, "address": {"city": "Bonn"}}') == ["No.", "address"]
+
+
+@pytest.mark.parametrize(
+    ("typed", "offer"),
+    [
+        ("fir", '"First Name"'),
+        ('{"fir', '"First Name"'),
+        ('"First Name" = ', "Ada"),
+        ("born = ", "1969-12-31T00:00:00.000Z"),
+    ],
+)
+def test_completion_offers_what_a_filter_can_have(run: Any, typed: str, offer: str) -> None:
+    offers = """async (m, text, typed) => {
+        const fields = new (await import("/ui/core/fields.js")).Fields();
+        fields.learn([(await import("/ui/core/json.js")).parse(text)]);
+        return m.complete(typed, fields).offers.map(({text}) => text);
+    }"""
+    document = '{"First Name": "Ada", "born": {"$date": {"$numberLong": "-86400000"}}}'
+    assert run("core/filter.js", offers, document, typed) == [offer]

@@ -33,6 +33,7 @@ const OPERATORS = /** @type {const} */ ({
 const TOKEN = /\s*(?:("(?:[^"\\]|\\.)*"?|'(?:[^'\\]|\\.)*'?)|(!=|>=|<=|[=<>(),])|([^\s=<>!(),"']+|!))/y;
 const DATE = /^\d{4}-\d\d-\d\d(?:T\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:\d\d)?)?$/;
 const NUMBER = /^-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?$/;
+const BARE = /^[^\s=<>!(),"']+$/;
 const WORD = /^(?:null|true|false)$/;
 
 /** @typedef {{text: string, begin: number, end: number, kind: "quoted" | "sign" | "word"}} Token */
@@ -214,7 +215,7 @@ export function complete(text, fields) {
   const typed = word?.text.toLowerCase() ?? "";
   const last = before[before.length - 1]?.text.toLowerCase();
   const isStart = last === undefined || ["and", "or", "not"].includes(last) || (last === "(" && before[before.length - 2]?.text !== "in");
-  if (isStart) return { begin, offers: matching(fieldOffers(fields), typed) };
+  if (isStart) return { begin, offers: matching(fieldOffers(fields).map(({ text: name, note }) => ({ text: BARE.test(name) ? name : JSON.stringify(name), note })), typed) };
   if (last === "exists" || last === "missing") return { begin, offers: matching(JOINERS, typed) };
   const operated = Object.hasOwn(OPERATORS, last) ? before[before.length - 2]?.text : listed(before);
   if (operated) return { begin, offers: matching(valueOffers(operated, fields), typed) };
@@ -252,15 +253,16 @@ function typeName(type) {
 
 /** @param {string} path @param {import("./fields.js").Fields} fields */
 function valueOffers(path, fields) {
-  const field = fields.all.get(path);
+  const field = fields.all.get(path.replace(/^["']|["']$/g, ""));
   return [...(field?.values.values() ?? [])].map((value) => ({ text: typedValue(value), note: "" })).sort((one, other) => (one.text < other.text ? -1 : 1));
 }
 
 /** Write a value as it is typed in a filter. @param {any} value */
 export function typedValue(value) {
   const tag = tagOf(value);
-  const text = String(tag ? value.get(tag) : value);
-  const isBare = /^[^\s=<>!(),"']+$/.test(text) && ![WORD, NUMBER, DATE].some((other) => other.test(text));
+  const inner = tag ? value.get(tag) : value;
+  const text = String(tag === "$date" && inner instanceof Map ? new Date(Number(inner.get("$numberLong"))).toJSON() : inner);
+  const isBare = BARE.test(text) && ![WORD, NUMBER, DATE].some((other) => other.test(text));
   return typeof value === "string" && !isBare ? JSON.stringify(text) : text;
 }
 
