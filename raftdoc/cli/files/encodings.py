@@ -51,7 +51,9 @@ def readings_of(lines: Sequence[bytes]) -> list[Reading]:
     first."""
     data = b"\n".join(lines)
     found: dict[str, Reading] = {}
-    for encodings in (ENCODINGS, RARE):
+    # The no-break space of Windows is the á of DOS.
+    may_be_dos = re.search(rb"[A-Za-z]\xa0[a-z]", data) is not None
+    for encodings in ([*ENCODINGS, "cp850"] if may_be_dos else ENCODINGS, RARE):
         for encoding in encodings if not found else ():
             try:
                 text = data.decode(encoding)
@@ -65,7 +67,7 @@ def readings_of(lines: Sequence[bytes]) -> list[Reading]:
 
 def example_of(readings: Sequence[Reading]) -> list[str]:
     """Return a word as each of these readings has it: one that tells them apart, if they differ."""
-    words = zip(*(re.split(r"[\s,;|\"]+", reading.text) for reading in readings), strict=False)
+    words = zip(*(re.split(r"[\s,;|\"]+", reading.text, flags=re.ASCII) for reading in readings), strict=False)
     odd = [each for each in words if not all(word.isascii() for word in each)]
     return [word[:WORD_CHARACTERS_SHOWN] for word in max(odd, key=lambda each: (len(set(each)), len(each[0])))]
 

@@ -181,3 +181,13 @@ def test_an_export_has_the_compression_of_its_name(
     with open_output(str(path)) as file:
         write_documents(file, "ndjson", [{"a": 1}], None)
     assert decompress(path.read_bytes()) == b'{"a":1}\n'
+
+
+def test_a_no_break_space_may_be_all_that_is_not_ascii(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.csv", b"a;b\nink;1\xa0234,50\n")
+    assert read(path, infer=True) == [{"a": "ink", "b": 1234.5}]
+
+
+def test_a_no_break_space_within_a_word_may_be_a_letter_of_dos(tmp_path: Path) -> None:
+    with pytest.raises(Unclear, match="'Málaga' in cp850"):
+        read(written(tmp_path, "a.csv", "a,b\nMálaga,1\n".encode("cp850")))
