@@ -184,8 +184,8 @@ class Styles:
         ]
         numeric = {column for column in columns if column.is_number or column.units or column.may_be_pairs}
         self._is_comma_likely = is_comma_likely or _told(DECIMALS, numeric) == {","}
-        self._decimals = _told(DECIMALS, numeric.intersection(sure))
-        self._orders = _told(DATE_ORDERS, sure)
+        self._decimals = _told(DECIMALS, numeric) if _told(DECIMALS, numeric.intersection(sure)) else set()
+        self._orders = _told(DATE_ORDERS, columns) if _told(DATE_ORDERS, sure) else set()
 
     def of(self, column: Column) -> Style:
         unit = next(iter(column.units), "") if not column.shapes & NUMBERS else ""

@@ -272,3 +272,10 @@ def test_the_import_tells_that_it_reads_a_number_as_the_day_of_a_spreadsheet() -
     survey.look_over(iter([Row(1, ["year"]), Row(2, ["2024"])]), lambda count: None, is_comma_likely=False)
     survey.settle()
     assert notes.guesses == ["column year: '2024' was read as 1905-07-16, as spreadsheets count days"]
+
+
+def test_a_column_with_words_can_put_in_doubt_what_others_tell() -> None:
+    with pytest.raises(Unclear, match="column a"):
+        values(["1.250", "1"], ["0.5", "1"], ["1,5", "k.A."], is_comma_likely=True)
+    with pytest.raises(Unclear, match="column a"):
+        values(["05/03/2024", ""], ["03/17/2024", ""], ["17/03/2024", "soon"])
