@@ -12,9 +12,12 @@ from world import World
 
 from raftdoc.database.requests import Request
 from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import InvalidRequest, NotFound, SchemaViolation, UpgradeUnfinished
+from raftdoc.limits import MIB
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
+from raftdoc.statemachine.update_steps import STEPS_MAX, Mode, insert
 
 QTY = {"properties": {"qty": {"type": "integer", "minimum": 0}}}
 TOLD = "/qty must be at least 0, not -1"
@@ -119,3 +122,16 @@ async def test_beside_older_nodes_there_are_no_rules() -> None:
         await database.create_collection(world.request(), "shop", "c", {})
         with pytest.raises(UpgradeUnfinished):
             await database.set_collection(world.request(), "shop", "c", {"schema": QTY})
+
+
+@pytest.mark.parametrize("mode", Mode)
+async def test_a_bulk_over_parts_counts_a_violation_once(mode: Mode) -> None:
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 2})
+        await database.create_collection(world.request(), "shop", "c", {"schema": QTY, "on_violation": "warn"})
+        documents = [body(str(number), qty=number - 1) for number in range(4 * STEPS_MAX)]
+        items = [BulkItem(id, insert(id, text), None, len(text)) for id, text in documents]
+        request = world.request(timeout_ms=60_000)
+        await database.write_bulk(request, "shop", "c", items, mode=mode, bytes_max=MIB)
+        assert request.violations == (1, TOLD)

@@ -60,7 +60,7 @@ class JoinedBulks:
         for position, chunk in enumerate(chunks):
             key, left, number = chunk_key(request.idempotency, position, whole), chunk, 0
             while left:
-                asked = replace(request, idempotency=key, indexes=())
+                asked = replace(request, idempotency=key, indexes=(), violations=None)
                 try:
                     request.check_wanted()
                     outcome = await self._write_chunk(asked, database, collection, left, mode, bytes_max)
