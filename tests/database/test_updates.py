@@ -693,3 +693,14 @@ async def test_a_query_goes_by_the_time_that_most_nodes_have(world: World, monke
     asked = Asked.of(parse_count({"filter": is_ahead}), count_work)
     found = await world.database("n1").run_query(world.request(), "shop", "c", asked, max_time_ms=None)
     assert found.members == {"count": 0}
+
+
+@pytest.mark.parametrize("field", ["_id", "n"])
+async def test_atomic_upserts_at_the_same_time_all_change_one_document(world: World, field: str) -> None:
+    """An upsert that came second kept the empty result of its index, and tried to insert until its deadline."""
+    await world.database("n1").create_collection(world.request(), "shop", "c", {})
+    await world.database("n1").create_index(world.request(), "shop", "c", {"fields": {"n": 1}, "unique": True})
+    await fill(world, MANY)
+    wanted = {"filter": {field: -1}, "update": {"$inc": {"qty": 1}}, "upsert": True, "multi": True, "atomic": True}
+    await asyncio.gather(*[change(world, new_id=id, **wanted) for id in "abc"])
+    assert [document["qty"] for document in (await documents(world)).values() if "qty" in document] == [3]

@@ -480,6 +480,7 @@ class UpdateTask:
             else:
                 return self._count(outcome)
             # Another write came between: nothing was done, and nothing is decided.
+            self._search.restart()
 
     async def _all_steps(self) -> list[Step]:
         try:
