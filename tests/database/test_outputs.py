@@ -612,3 +612,13 @@ async def test_a_merge_into_large_documents_builds_no_more_than_a_step_can_write
     assert len(made) <= store.read_count <= 2 * len(made)
     body = {"filter": {"n": 2}, "projection": {"_id": 1}}
     assert len((await find(world.database("n1"), world.request(), "shop", "report", body))[0]) == len(made)
+
+
+@pytest.mark.parametrize("options", [{}])
+@pytest.mark.parametrize("root", ["$$new", {"$mergeObjects": ["$$ROOT", "$$new"]}])
+async def test_the_update_of_a_merge_sees_no_id_that_the_pipeline_has_not_returned(world: World, root: Any) -> None:
+    await add_index(world)
+    await put(world, {"_id": "b", "sku": 7})
+    stage = {"$merge": {"into": "report", "on": "sku", "whenMatched": [{"$replaceWith": root}]}}
+    await write(world, stage, [{"sku": 7, "n": 5}])
+    assert (await report(world))[1] == {"_id": "b", "sku": 7, "n": 5}

@@ -47,6 +47,8 @@ class Made(NamedTuple):
     """All attempts write the documents in this order."""
     id: DocumentId
     text: bytes
+    has_own_id: bool
+    """False: the id was created for the case that the document is inserted."""
 
 
 def verbs_of(output: Output) -> tuple[Verb, ...]:
@@ -206,7 +208,7 @@ class Merging:
         if output.matched == "keepExisting":
             return None
         old = orjson.loads(stored.body)
-        new = document_of({"_id": old["_id"], **self._merged(old, orjson.loads(made.text))}, bytes_max=self._bytes_max)
+        new = document_of({"_id": old["_id"], **self._merged(old, made)}, bytes_max=self._bytes_max)
         if new.id is None or id_key(new.id) != id_key(old["_id"]):
             at = f"{output.pointer}/whenMatched"
             raise UpdateRefused("whenMatched cannot change the _id", pointer=at, mongo_code=IMMUTABLE_FIELD)
@@ -214,9 +216,11 @@ class Merging:
         step = store(id_key(new.id), new.normal, expected=stored.revision)
         return BulkItem(new.id, step, None, len(new.normal))
 
-    def _merged(self, old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
+    def _merged(self, old: dict[str, Any], made: Made) -> dict[str, Any]:
         """Return what a document becomes that is there."""
-        matched = self._output.matched
+        matched, new = self._output.matched, orjson.loads(made.text)
+        if not made.has_own_id:
+            del new["_id"]
         if isinstance(matched, Change):
             context = Context(now=self._now, seed=self._seeds.draw())
             values = {name: evaluate(expression, new, context) for name, expression in matched.let}

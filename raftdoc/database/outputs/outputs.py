@@ -322,7 +322,8 @@ async def _made(
             raise DuplicateKey(detail, key=encode_json({"_id": id}).decode())
         number = seen[key] = seen.get(key, -1) + 1
         digest = blake2b(key, digest_size=16).digest()
-        made[digest[0]].append(Made(_FIRST + digest + number.to_bytes(4, "big"), id, with_id(parsed.normal, id)))
+        place = _FIRST + digest + number.to_bytes(4, "big")
+        made[digest[0]].append(Made(place, id, with_id(parsed.normal, id), has_own_id=parsed.id is not None))
         byte_count += len(text)
         if byte_count >= SLICE_BYTES:
             byte_count = 0
