@@ -622,3 +622,13 @@ async def test_the_update_of_a_merge_sees_no_id_that_the_pipeline_has_not_return
     stage = {"$merge": {"into": "report", "on": "sku", "whenMatched": [{"$replaceWith": root}]}}
     await write(world, stage, [{"sku": 7, "n": 5}])
     assert (await report(world))[1] == {"_id": "b", "sku": 7, "n": 5}
+
+
+@pytest.mark.parametrize("options", [{}])
+@pytest.mark.parametrize("on", [["_id.day"], ["_id.day", "_id.sku"]])
+async def test_a_merge_finds_documents_by_members_of_their_ids(world: World, on: list[str]) -> None:
+    database, id = world.database("n1"), {"day": 1, "sku": 7}
+    await database.create_collection(world.request(), "shop", "sums", {})
+    await database.create_index(world.request(), "shop", "sums", {"fields": dict.fromkeys(on, 1), "unique": True})
+    await write(world, {"$merge": {"into": "sums", "on": on, "whenMatched": ADD}}, [{"_id": id, "n": 1}] * 2)
+    assert (await find(database, world.request(), "shop", "sums", {}))[0] == [{"_id": id, "n": 2}]

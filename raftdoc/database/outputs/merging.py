@@ -170,7 +170,7 @@ class Merging:
 
     async def _find(self, filter: JsonValue, limit: int = 1) -> list[dict[str, Any]]:
         output = self._output
-        shown = {"_id": 1, **{".".join(path): 1 for path in output.on}}
+        shown = {"_id": 1, **{".".join(path): 1 for path in output.on if path[0] != "_id"}}
         body = {"filter": filter, "projection": shown, "limit": limit}
         found, _ = await find(self._store, self._step(), output.database, output.collection, body)
         return found
