@@ -632,3 +632,29 @@ async def test_a_merge_finds_documents_by_members_of_their_ids(world: World, on:
     await database.create_index(world.request(), "shop", "sums", {"fields": dict.fromkeys(on, 1), "unique": True})
     await write(world, {"$merge": {"into": "sums", "on": on, "whenMatched": ADD}}, [{"_id": id, "n": 1}] * 2)
     assert (await find(database, world.request(), "shop", "sums", {}))[0] == [{"_id": id, "n": 2}]
+
+
+class Busy:
+    """A database that notes the size of each step. A rival changes the document "a" before a step of several has it."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.sizes: list[int] = []
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._world.database("n1"), name)
+
+    async def commit_transaction(self, *arguments: Any, **options: Any) -> Any:
+        ids = [write.item.id for write in arguments[3]]
+        self.sizes.append(len(ids))
+        if "a" in ids and len(ids) > 1:
+            await put(self._world, {"_id": "a", "n": len(self.sizes)})
+        return await self._world.database("n1").commit_transaction(*arguments, **options)
+
+
+async def test_the_steps_of_a_merge_grow_again_behind_a_busy_document(world: World) -> None:
+    store, made = Busy(world), [{"_id": id, "seen": True} for id in ("a", *range(500))]
+    await write(world, {"$merge": "report"}, made, store=store, request=world.request(timeout_ms=60_000))
+    found, _ = await find(world.database("n1"), world.request(), "shop", "report", {"limit": 1000})
+    assert [document["seen"] for document in found] == [True] * len(made)
+    assert len(store.sizes) < 40

@@ -111,7 +111,7 @@ class Outputs:
     async def _merge(self, progress: Progress, made: list[Made], merging: Merging) -> None:
         await merging.check_index()
         places = [each.place for each in made]
-        count, refused = MERGED_AT_ONCE, b""
+        count, count_max, refused = MERGED_AT_ONCE, MERGED_AT_ONCE, b""
         while (start := bisect_right(places, progress.place)) < len(made):
             step, writes = await merging.step(_step(made[start : start + count]))
             if not writes:
@@ -125,7 +125,7 @@ class Outputs:
                     raise
                 # Safety: not every refusal uses up its key, and other attempts look no further than a free one.
                 await progress.find_again()
-                count = len(step) // 2
+                count = count_max = len(step) // 2
             except (PreconditionFailed, NotFound, DuplicateKey) as error:
                 if not _is_overtaken(error, merging.index):
                     raise
@@ -136,6 +136,8 @@ class Outputs:
                     refused = step[0].place
                 # Somebody has changed one of the documents since it was read. The fewer there are, the rarer is that.
                 count = max(1, len(step) // 2)
+            else:
+                count = min(2 * count, count_max)
 
     # $out -----------------------------------------------------------------------------------------
 
