@@ -658,3 +658,12 @@ async def test_the_steps_of_a_merge_grow_again_behind_a_busy_document(world: Wor
     found, _ = await find(world.database("n1"), world.request(), "shop", "report", {"limit": 1000})
     assert [document["seen"] for document in found] == [True] * len(made)
     assert len(store.sizes) < 40
+
+
+async def test_documents_that_come_several_times_share_their_steps_and_keep_their_order(world: World) -> None:
+    store, made = Busy(world), [{"_id": id, "n": [number]} for id in range(50) for number in range(3)]
+    stage = {"$merge": {"into": "lists", "whenMatched": [{"$set": {"n": {"$concatArrays": ["$n", "$$new.n"]}}}]}}
+    await write(world, stage, made, store=store, request=world.request(timeout_ms=60_000))
+    found, _ = await find(world.database("n1"), world.request(), "shop", "lists", {})
+    assert [document["n"] for document in found] == [[0, 1, 2]] * 50
+    assert store.sizes == [50] * 3

@@ -44,6 +44,8 @@ SLICE_COUNT: Final = 500
 BULK_COUNT: Final = 4000
 """Writes that are handed on at once."""
 _FIRST: Final = b"\0"
+_ROUND: Final = slice(1, 5)
+"""The bytes of a place that count the earlier documents with the same key."""
 
 
 class Outputs:
@@ -298,6 +300,8 @@ async def _made(
 ) -> list[Made]:
     """Return the documents as they are stored, in the order in which all attempts write them.
 
+    They come in rounds: the first document of each key, then the second one of each, and so on.
+
     Raises:
         DuplicateKey: $out has two with one id.
     """
@@ -324,18 +328,19 @@ async def _made(
             raise DuplicateKey(detail, key=encode_json({"_id": id}).decode())
         number = seen[key] = seen.get(key, -1) + 1
         digest = blake2b(key, digest_size=16).digest()
-        place = _FIRST + digest + number.to_bytes(4, "big")
+        place = _FIRST + number.to_bytes(4, "big") + digest
         made[digest[0]].append(Made(place, id, with_id(parsed.normal, id), has_own_id=parsed.id is not None))
         byte_count += len(text)
         if byte_count >= SLICE_BYTES:
             byte_count = 0
             await asyncio.sleep(0)
-    ordered: list[Made] = []
+    rounds: dict[bytes, list[Made]] = {}
     for some in made:
         # Nothing else runs while a list is sorted.
-        ordered += sorted(some)
+        async for each in _paced(sorted(some)):
+            rounds.setdefault(each.place[_ROUND], []).append(each)
         await asyncio.sleep(0)
-    return ordered
+    return [each for name in sorted(rounds) for each in rounds[name]]
 
 
 async def _paced(items: Iterable[T]) -> AsyncIterator[T]:
@@ -347,12 +352,11 @@ async def _paced(items: Iterable[T]) -> AsyncIterator[T]:
 
 
 def _step(made: Sequence[Made]) -> Sequence[Made]:
-    """Return the first documents, as many as one step can have: no two that find the same one."""
+    """Return the first documents, as many as one step can have. In one round, no two find the same one."""
     byte_count = 0
     for position, each in enumerate(made):
         byte_count += len(each.text)
-        is_same = position > 0 and each.place[:-4] == made[position - 1].place[:-4]
-        if is_same or (position and byte_count > MERGED_BYTES_AT_ONCE):
+        if each.place[_ROUND] != made[0].place[_ROUND] or (position and byte_count > MERGED_BYTES_AT_ONCE):
             return made[:position]
     return made
 
