@@ -124,3 +124,15 @@ async def test_retry_of_an_out_in_several_steps_doubles_no_document_while_the_fi
     answers = await asyncio.gather(*attempts)
     assert [answer.status for answer in answers] == [200, 200]
     assert [document["qty"] for document in await report(sales)] == list(range(6))
+
+
+async def test_the_lookup_tells_a_merge_that_stopped_halfway_as_unfinished(sales: Api) -> None:
+    """A 404 would tell the caller to send it under a new key, which adds twice."""
+    lookup = "/v1/dbs/shop/requests/k"
+    stages = [{"$set": {"_id": "$sku"}}, {"$merge": {"into": "report", "whenMatched": "fail"}}]
+    assert (await sales("GET", lookup)).status == 404
+    assert (await run(sales, *stages, Idempotency_Key="k")).json()["outcome"] == "unknown"
+    answer = await sales("GET", lookup)
+    assert answer.status == 200
+    told = answer.json()
+    assert (told["key"], told["outcome"], told["state"], told["answer"]) == ("k", "unknown", "unfinished", None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import nullcontext
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -16,7 +17,7 @@ from world import LateClock, World
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.outputs.asked import split_output
 from raftdoc.database.outputs.outputs import Outputs
-from raftdoc.database.outputs.progress import Written
+from raftdoc.database.outputs.progress import Written, unfinished_fate
 from raftdoc.database.requests import Request
 from raftdoc.database.store import find, get
 from raftdoc.database.updates.plan import Wanted
@@ -667,3 +668,16 @@ async def test_documents_that_come_several_times_share_their_steps_and_keep_thei
     found, _ = await find(world.database("n1"), world.request(), "shop", "lists", {})
     assert [document["n"] for document in found] == [[0, 1, 2]] * 50
     assert store.sizes == [50] * 3
+
+
+async def test_a_merge_is_unfinished_from_its_first_step_that_was_not_refused(world: World) -> None:
+    stage = {"$merge": {"into": "report", "whenMatched": ADD}}
+    look_up = partial(world.database("n1").request_outcome, world.request(timeout_ms=60_000), "shop")
+    with pytest.raises(DeadlineExceeded):
+        await write(world, stage, MADE, key="k", store=Shaky(Busy(world), 1, lose))
+    assert await unfinished_fate(look_up, "k") is None
+    with pytest.raises(DeadlineExceeded):
+        await write(world, stage, MADE, key="k", store=Shaky(world.database("n1"), 1, lose))
+    fate = await unfinished_fate(look_up, "k")
+    assert fate is not None
+    assert not fate.is_finished

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import orjson
@@ -20,9 +21,10 @@ from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.settings import HttpSettings
 from raftdoc.database.access.permits import reads_all, require_whole
 from raftdoc.database.files.layout import file_of
+from raftdoc.database.outputs.progress import unfinished_fate
 from raftdoc.database.request_fates import OWN_ANSWER, Fate
 from raftdoc.database.requests import DatabaseInfo
-from raftdoc.errors import InvalidRequest, shown
+from raftdoc.errors import InvalidRequest, NotFound, shown
 from raftdoc.ids import Index
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 
@@ -133,7 +135,14 @@ class Catalog:
 
     async def _request(self, call: Call, database: str | None) -> Response:
         key = _key(call.parameters[-1])
-        fate = await self._backend.request_outcome(call.request, database, key)
+        look_up = partial(self._backend.request_outcome, call.request, database)
+        try:
+            fate = await look_up(key)
+        except NotFound as error:
+            begun = await unfinished_fate(look_up, key) if database and error.what == "request" else None
+            if begun is None:
+                raise
+            fate = begun
         return json_response(_told(fate._replace(key=key)))
 
     def _made(self, call: Call, shown: dict[str, Any], outcome: Outcome) -> Response:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -12,15 +12,15 @@ import orjson
 
 from raftdoc.database.outcomes import applied, error_of
 from raftdoc.database.outputs.asked import Output
-from raftdoc.database.request_fates import Fate
+from raftdoc.database.request_fates import UNFINISHED, Fate
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, fate_of
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.document import encode_json
-from raftdoc.errors import KeyReused, OutcomeUnknown, RaftdocError
+from raftdoc.errors import KeyReused, NotFound, OutcomeUnknown, RaftdocError
 from raftdoc.limits import NS_PER_S
 from raftdoc.pauses import doubled
-from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.requests import PART_MARK
 
 ALL: Final = b"\xff"
@@ -225,4 +225,26 @@ class Progress:
 
     def _key(self, number: int) -> Idempotency | None:
         key = self._request.idempotency
-        return None if key is None else key._replace(key=f"{key.key}{PART_MARK}{number}")
+        return None if key is None else key._replace(key=_step_key(key.key, number))
+
+
+async def unfinished_fate(look_up: Callable[[str], Awaitable[Fate]], key: str) -> Fate | None:
+    """Return the fate of a pipeline that has done a step under a key; None if no pipeline has.
+
+    Call it if nothing is remembered under the key itself, which a pipeline uses only when all its steps are done.
+    """
+    number = 1
+    try:
+        while not (step := await look_up(_step_key(key, number))).outcome.is_ok:
+            number += 1
+    except NotFound:
+        return None
+    # Other kinds of requests derive the same keys.
+    data = step.outcome.data
+    if not isinstance(data, dict) or "place" not in orjson.loads(data.get("answer") or b"{}"):
+        return None
+    return Fate(key, Outcome(UNFINISHED, time_ms=step.outcome.time_ms), step.expires_ms)
+
+
+def _step_key(key: str, number: int) -> str:
+    return f"{key}{PART_MARK}{number}"
