@@ -409,3 +409,25 @@ def test_the_coordinator_knows_every_refusal_that_the_state_machine_does_not_rem
     assert undecided <= set(BEFORE_WRITES)
     # Only a PREPARE is told that its group is busy.
     assert undecided - {BUSY} | codes_in("requests", records) == UNSETTLED
+
+
+@pytest.mark.parametrize(("count", "wait_ms", "aborted"), [(500, 1500, 1), (4096, 5000, 0), (4096, 9000, 1)])
+async def test_a_large_transaction_has_more_time_from_its_first_attempt(count: int, wait_ms: int, aborted: int) -> None:
+    """Its deadline has no room for several attempts, and a retry knows nothing of them."""
+    world = World(1)
+    world.loop.close()
+    codes = []
+
+    async def ask(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        if commands.op_of(command) == Op.DECIDE:
+            for part in (world.groups[A], world.groups[B]):
+                await settle(ask, part.group, HOME, part.machine.transactions, part.time_ms + wait_ms, 0)
+        outcome = world.groups[group].apply(command)
+        codes.append(outcome.code)
+        return outcome
+
+    coordinator = Coordinator(ask, lambda work: work.close(), time.monotonic_ns, world.wall_ms, Random(1))
+    writes = [("slots", update_steps.insert(id, with_id(b"{}", id))) for id in range(count)]
+    work = divided([], writes, [A, B] * (count // 2), "t", ask)
+    decided = await coordinator.commit(work, time.monotonic_ns() + PATIENCE_NS)
+    assert (decided.outcome.code, codes.count(ABORTED)) == ("ok", aborted)

@@ -47,6 +47,10 @@ Safety: nothing is refused until each group has confirmed that it has its docume
 request is divided in a wrong way, one part may have them all, and may have done it under the same key."""
 SLOW_COUNT_MAX: Final = 4
 """With that, an attempt may take half of TRANSACTION_MS."""
+QUICK_STEP_COUNT: Final = 512
+"""The number of checks and writes that a busy machine prepares within a second."""
+FIRST_SLOW_COUNT_MAX: Final = 3
+"""If the coordinator dies, the locks of a first attempt stay for 8 s at most: less than a request waits by default."""
 WAIT_S_MIN: Final = 0.002
 WAIT_S_MAX: Final = 0.05
 REPEATED_BYTES_MAX: Final = 64 * KIB
@@ -118,7 +122,7 @@ class Coordinator:
             DeadlineExceeded: its `outcome` says whether the transaction may still be committed.
             RaftdocError: a group does not answer.
         """
-        attempt, slow_count, log_ms, is_unsettled = 0, 0, 0, False
+        attempt, slow_count, log_ms, is_unsettled = 0, _first_slow_count(work), 0, False
         try:
             while True:
                 try:
@@ -271,6 +275,15 @@ class Coordinator:
         if self._now_ns() + int(delay_s * NS_PER_S) >= deadline_ns:
             raise DeadlineExceeded(f"the deadline passed; the last attempt failed: {reason}", outcome="not_applied")
         await asyncio.sleep(delay_s)
+
+
+def _first_slow_count(work: Work) -> int:
+    """Return how often the time for the first attempt is doubled.
+
+    The deadline of a large transaction has no room for several attempts, and its retry begins with the first again.
+    """
+    step_count = sum([len(part.checks) + len(part.writes) for part in (work.own, *work.parts.values())])
+    return min((step_count // QUICK_STEP_COUNT).bit_length(), FIRST_SLOW_COUNT_MAX)
 
 
 def _rank(refusal: Outcome) -> int:

@@ -1,8 +1,8 @@
 """Ends transactions over several groups whose coordinator is gone: the leader of each group does it for its own locks.
 
 The coordinator of a transaction normally finishes it within milliseconds. So only what is left after a second is
-touched here; after more, where earlier attempts took too long (`locks.patience_ms`). Nothing is kept in memory, so any
-new leader can continue.
+touched here; after more, if it is large or earlier attempts took too long (`locks.patience_ms`). Nothing is kept in
+memory, so any new leader can continue.
 """
 
 from __future__ import annotations
