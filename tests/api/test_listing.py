@@ -171,3 +171,10 @@ async def test_accept_chooses_the_form(shop: Api) -> None:
     ):
         assert (await shop("GET", DOCS, Accept=accepted))["Content-Type"] == kind
     assert (await shop("GET", DOCS, Accept="text/csv")).code == "not_acceptable"
+
+
+async def test_the_trailer_tells_the_costs_of_all_pages(shop: Api, backend: FakeBackend) -> None:
+    await fill(shop)
+    backend.page_bytes_max = 50
+    *documents, end = (await shop("GET", DOCS, Accept=NDJSON)).lines()
+    assert end["$end"]["stats"]["docs_examined"] >= len(documents) == 25

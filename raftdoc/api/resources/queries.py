@@ -175,9 +175,11 @@ class Queries:
 
         A later page that fails ends the list with `$error` in the place of the trailer.
         """
-        count = 0
+        count = documents_examined = keys_examined = 0
         while True:
             count += len(page.documents)
+            documents_examined += page.stats.documents_examined
+            keys_examined += page.stats.keys_examined
             yield b"".join([document + b"\n" for document in page.documents])
             if page.after is None or count >= query.limit:
                 break
@@ -191,7 +193,8 @@ class Queries:
             except RaftdocError as error:
                 yield orjson.dumps({"$error": describe(error)}) + b"\n"
                 return
-        yield self._trailer(call, count, self._cursor(scope, page), page.stats)
+        stats = Stats(documents_examined, keys_examined, page.stats.index_name)
+        yield self._trailer(call, count, self._cursor(scope, page), stats)
 
     def _whole(self, call: Call, answer: FindAnswer) -> Reply:
         if accepted_media(call.fields, MEDIA) == NDJSON_TYPE:
