@@ -252,8 +252,8 @@ class Archive:
     def collections_at(self, moment: Moment) -> tuple[StoredCollection, ...]:
         """Return the collections of a moment, with the names that they had.
 
-        Options and indexes are those of the end of the last backup. What was dropped in it after the moment has those
-        of its beginning, also if there is another collection of this name at the end.
+        Options and indexes are those of the end of `Moment.covered_by`. What was dropped in it after the moment has
+        those of its beginning, also if there is another collection of this name at the end.
 
         Raises:
             ArchiveFault: a file is damaged.
@@ -261,17 +261,24 @@ class Archive:
         *earlier, last = moment.chain.backups
         kept = {collection.id for collection in last.collections}
         # Without a time, the moment is one at which a backup ended: nothing is dropped behind it.
-        if moment.until_ms is None or not earlier or kept.issuperset([each.id for each in earlier[-1].collections]):
+        if moment.until_ms is None or not earlier:
             return moment.collections
+        is_in_last = moment.covered_by is last
+        if is_in_last and kept.issuperset([each.id for each in earlier[-1].collections]):
+            return moment.collections
+        changed: set[str] = set()
         there = {collection.name: collection for collection in earlier[-1].collections}
         for _, records in self.records(Chain((last,)), moment):
             for record in records:
+                changed.add(record.to or record.collection)
                 if record.operation == "drop":
                     there.pop(record.collection, None)
                 elif record.operation == "rename" and record.collection in there:
                     there[record.to] = there.pop(record.collection)
-        found = {collection.name: collection for collection in moment.collections}
-        found |= {name: each._replace(name=name) for name, each in there.items() if each.id not in kept}
+        found = {each.name: each for each in moment.collections if is_in_last or each.name in changed}
+        found |= {
+            name: each._replace(name=name) for name, each in there.items() if not is_in_last or each.id not in kept
+        }
         return tuple(found.values())
 
     def newest_first(self, moment: Moment) -> Iterator[tuple[Manifest, StoredFile, Iterator[Record]]]:

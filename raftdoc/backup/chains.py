@@ -167,6 +167,13 @@ class Moment(NamedTuple):
         return self.until_ms is None or time_ms <= self.until_ms or time_ms <= backup.from_ms
 
     @property
+    def covered_by(self) -> Manifest:
+        """The backup whose settings count. At the end of one, the next only adds changes of the same millisecond."""
+        *earlier, last = self.chain.backups
+        is_end = earlier and self.until_ms == earlier[-1].until_ms < last.until_ms
+        return earlier[-1] if is_end else last
+
+    @property
     def collections(self) -> tuple[StoredCollection, ...]:
         """The collections as they are at the end of the last backup, with the names that they had at this moment."""
         last = self.chain.backups[-1]

@@ -117,7 +117,7 @@ async def restore(
     progress.say("comparing")
     await new.check({name: str(total) for name, total in totals.items()})
     await new.complete([_without_later_expiry(each, moment) for each in collections], progress)
-    await new.keep_changes(moment.chain.backups[-1].changes)
+    await new.keep_changes(moment.covered_by.changes)
     await (new.give_up() if is_drill else new.publish())
     return Restored(sum(total.count for total in totals.values()), goal.time_ms)
 

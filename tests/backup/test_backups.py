@@ -140,7 +140,8 @@ def test_an_index_of_a_later_moment_deletes_nothing_that_comes_back(
     shop["orders"].insert_one({"_id": 1, "at": {"$date": "2020-01-01T00:00:00Z"}})
     shop["orders"].create_index({"left": 1}, expire_after_s=60)
     assert run("create", shop.name, str(tmp_path))[0] == 0
-    moment_ms = Archive(Folder(tmp_path), shop.name).chains()[0][0].until_ms
+    # Within the next backup: at the end of this one, the indexes are known.
+    moment_ms = Archive(Folder(tmp_path), shop.name).chains()[0][0].until_ms + 1
     shop["orders"].create_index({"at": 1}, expire_after_s=60)
     wait_until(lambda: shop["orders"].get(1) is None, "the order expires")
     assert run("create", shop.name, str(tmp_path))[0] == 0
