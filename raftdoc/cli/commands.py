@@ -155,3 +155,17 @@ def period_ms(text: str) -> int:
     if not period:
         raise argparse.ArgumentTypeError(f"it must be a time such as 30d, 12h, 15m or 30s, not {shown(text)}")
     return period
+
+
+def whole_object(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
+    """Return an object of JSON that a user has typed, for `object_pairs_hook`.
+
+    Raises:
+        ValueError: it has a name twice. Python would keep only the last, and a filter would match too much.
+    """
+    members: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in members:
+            raise ValueError(f'the name "{name}" stands twice in one object')
+        members[name] = value
+    return members

@@ -11,6 +11,8 @@ from __future__ import annotations
 import json
 from typing import Any, NamedTuple
 
+from raftdoc.cli.commands import whole_object
+
 JSON_STARTS = '{["'
 
 
@@ -78,8 +80,9 @@ def _skip_space(line: str, position: int) -> int:
 
 
 def _json(line: str, position: int) -> tuple[Any, int]:
+    decoder = json.JSONDecoder(object_pairs_hook=whole_object, parse_constant=_no_number)
     try:
-        value, stop = json.JSONDecoder(parse_constant=_no_number).raw_decode(line, position)
+        value, stop = decoder.raw_decode(line, position)
     except ValueError as error:
         detail = error.msg if isinstance(error, json.JSONDecodeError) else str(error)
         at = error.pos if isinstance(error, json.JSONDecodeError) else position

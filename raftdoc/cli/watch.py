@@ -8,7 +8,15 @@ import os
 import time
 from typing import TYPE_CHECKING, Any
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, EXIT_USAGE, Subparsers, add_command, complain, require_output
+from raftdoc.cli.commands import (
+    EXIT_BAD_NEWS,
+    EXIT_USAGE,
+    Subparsers,
+    add_command,
+    complain,
+    require_output,
+    whole_object,
+)
 from raftdoc.cli.connection import add_connection, client_of, refusal
 
 if TYPE_CHECKING:
@@ -46,7 +54,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     require_output()
     try:
-        filter = json.loads(arguments.filter or "null")
+        filter = json.loads(arguments.filter or "null", object_pairs_hook=whole_object)
     except ValueError as error:
         complain(f"--filter is not valid JSON: {error}")
         return EXIT_USAGE

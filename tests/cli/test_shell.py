@@ -260,3 +260,8 @@ def test_what_is_wrong_is_said_and_how_to_go_on(raftdoc_cluster: LocalCluster, l
     done = shell(raftdoc_cluster, line)
     assert done.returncode == 1
     assert said in done.stderr
+
+
+def test_a_filter_that_names_a_field_twice_does_not_lose_a_condition() -> None:
+    with pytest.raises(BadLine, match='the name "qty" stands twice'):
+        cut('delete orders {"qty": {"$gt": 2}, "qty": {"$lt": 5}}')

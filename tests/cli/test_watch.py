@@ -64,3 +64,9 @@ def test_a_change_that_nobody_took_comes_again(capsys: pytest.CaptureFixture[str
     with pytest.raises(KeyboardInterrupt):
         print_changes(cast("Any", Changes()), show)
     assert capsys.readouterr() == ("enter\n", "raftdoc: go on with --since=t1\n")
+
+
+def test_a_filter_that_names_a_field_twice_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    # In a list, so that the command asks no node if it overlooks the name.
+    assert main(["watch", "shop", "orders", "--filter", '[{"qty": 1, "qty": 2}]']) == 2
+    assert 'the name "qty" stands twice' in capsys.readouterr().err

@@ -6,6 +6,7 @@ import argparse
 import json
 from typing import Any
 
+from raftdoc.cli.commands import whole_object
 from raftdoc.errors import shown
 
 FORM = "VERBS@DATABASE/COLLECTION, such as read,write@shop/orders* or read@shop, or VERBS such as monitor"
@@ -21,7 +22,7 @@ def parse_grant(text: str) -> dict[str, Any]:
     """Return a grant as the HTTP interface has it. Text that begins with `{` is one already."""
     if text.startswith("{"):
         try:
-            grant: dict[str, Any] = json.loads(text)
+            grant: dict[str, Any] = json.loads(text, object_pairs_hook=whole_object)
         except ValueError as error:
             raise argparse.ArgumentTypeError(f"{shown(text)} is not valid JSON: {error}") from None
         return grant
