@@ -21,7 +21,7 @@ from raftdoc.cli.commands import (
     require_input,
 )
 from raftdoc.cli.connection import add_connection, client_of, unavailable
-from raftdoc.cli.shell_elsewhere import here
+from raftdoc.cli.shell_elsewhere import hint
 from raftdoc.cli.shell_words import BadLine, cut, is_open
 
 if TYPE_CHECKING:
@@ -116,8 +116,8 @@ def _run(session: ShellSession, line: str) -> bool:
 
     try:
         # Before the line is cut: what other shells take is no JSON.
-        if translated := here(line):
-            raise BadLine(f"in this shell, that is: {translated}")
+        if answer := hint(line):
+            raise BadLine(answer)
         if parts := cut(line):
             print(run_line(session, parts))
     except BadLine as error:

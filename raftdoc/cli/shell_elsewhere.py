@@ -53,6 +53,7 @@ METHODS: Final = {
     "dropIndex": "drop-index",
     "drop_index": "drop-index",
 }
+OF_FIRST_MATCH: Final = frozenset({"update", "updateOne", "update_one", "deleteOne", "delete_one"})
 OF_DATABASES: Final = {
     "dropDatabase": "drop-database NAME",
     "getCollectionNames": "collections",
@@ -77,7 +78,7 @@ _BARE_NAME: Final = re.compile(r"([{,]\s*)([A-Za-z_$][\w$.]*)\s*:")
 
 
 def here(line: str) -> str | None:
-    """Return the command that does the same as a line of another shell, or None if the line is not known."""
+    """Return the command that comes nearest to a line of another shell, or None if the line is not known."""
     line = line.strip()
     if match := _SHOW.fullmatch(line):
         return SHOWN.get(match[1].lower())
@@ -91,6 +92,16 @@ def here(line: str) -> str | None:
     if match := _SQL.fullmatch(line):
         return OF_SQL[match[1].lower()]
     return None
+
+
+def hint(line: str) -> str | None:
+    """Return what to answer to a line of another shell, or None if the line is not known."""
+    command = here(line)
+    if command is None:
+        return None
+    if (match := _METHOD.fullmatch(line.strip())) and match[3] in OF_FIRST_MATCH:
+        return f"this shell changes ALL documents that match. To change only one, filter by its _id in: {command}"
+    return f"in this shell, that is: {command}"
 
 
 def _json(arguments: str) -> str:

@@ -265,3 +265,12 @@ def test_what_is_wrong_is_said_and_how_to_go_on(raftdoc_cluster: LocalCluster, l
 def test_a_filter_that_names_a_field_twice_does_not_lose_a_condition() -> None:
     with pytest.raises(BadLine, match='the name "qty" stands twice'):
         cut('delete orders {"qty": {"$gt": 2}, "qty": {"$lt": 5}}')
+
+
+@pytest.mark.parametrize(
+    ("call", "is_warned"),
+    [("deleteOne({a: 1})", True), ("update({}, {$set: {a: 1}})", True), ("deleteMany({a: 1})", False)],
+)
+def test_a_write_to_the_first_match_is_not_called_the_same_as_one_to_all(call: str, *, is_warned: bool) -> None:
+    done = raftdoc("shell", "-c", f"db.orders.{call}")
+    assert (done.returncode, "ALL documents that match" in done.stderr) == (1, is_warned)
