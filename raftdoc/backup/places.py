@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from raftdoc.backup.schedule import PLACES
+from raftdoc.backup.schedule import PLACES, STORES
 from raftdoc.backup.target import Folder, Target
 from raftdoc.errors import InvalidRequest
 
@@ -28,6 +28,9 @@ def open_place(place: str, key_file: Path | None = None, *, is_new: bool = False
     elif URL.match(place):
         scheme = place.partition(":")[0]
         raise InvalidRequest(f"the place must be {PLACES}, not {scheme}://")
+    elif is_new and (not place or place.startswith(tuple(f"{store}:" for store in STORES))):
+        # A script has an unset variable, or has taken the URL for a path, which loses a slash.
+        raise InvalidRequest(f"the place must be {PLACES}, not {place!r}")
     else:
         folder = Path(place)
         if is_new:

@@ -36,6 +36,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def schedule(arguments: argparse.Namespace) -> int:
     """Set, end or show schedules."""
     periods = {name: period for name in PERIODS if (period := getattr(arguments, name)) is not None}
+    if arguments.place == "":
+        arguments.command_parser.error("the place is empty: name a folder, or the URL of a store")
     if (arguments.off or periods) and (arguments.off == bool(arguments.place) or not arguments.database):
         arguments.command_parser.error("name the database, and either a place or --off")
     with client_of(arguments) as client:

@@ -59,3 +59,13 @@ def test_a_file_that_the_place_does_not_hand_out_is_not_called_lost(
     assert main(["backup", "verify", str(tmp_path)]) == 1
     told = capsys.readouterr().err
     assert ("SlowDown" in told, "are not verified" in told, "nothing back" in told) == (True, True, False)
+
+
+@pytest.mark.parametrize("place", ["", "s3:/bucket/backups", "gs:bucket"])
+def test_a_slip_in_a_script_does_not_put_backups_into_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(InvalidRequest, match="the place must be"):
+        open_place(place, is_new=True)
+    assert list(tmp_path.iterdir()) == []

@@ -41,3 +41,10 @@ def test_a_new_schedule_is_not_told_to_work_before_it_does(
     monkeypatch.setattr(backup_scheduling, "LOOK_S", 0)
     assert main(["backup", "schedule", "--url=http://127.0.0.1:9", "shop", "/b"]) == code
     assert says in "".join(capsys.readouterr())
+
+
+def test_an_empty_place_does_not_only_show_the_schedules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setattr(Client, "backups", lambda _: [])
+    with pytest.raises(SystemExit, match="2"):
+        main(["backup", "schedule", "shop", ""])
