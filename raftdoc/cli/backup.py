@@ -378,6 +378,9 @@ def _prune(arguments: argparse.Namespace) -> int:
     count = prune(archive, listing, time.time_ns() // 1_000_000, arguments.keep)
     complain(*listing.faults)
     print(f"{arguments.database}: {counted(count, 'backup')} deleted")
+    if not listing.chains:
+        complain(f"there is no backup of {archive.database} in {archive.target} that can be used")
+        return EXIT_BAD_NEWS
     return 0
 
 

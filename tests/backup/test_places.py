@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.backup.places import open_place
+from raftdoc.backup.sealed import KEY_BYTES, Sealed
 from raftdoc.backup.target import Folder
 from raftdoc.cli.main import main
 from raftdoc.errors import InvalidRequest
@@ -69,3 +70,12 @@ def test_a_slip_in_a_script_does_not_put_backups_into_the_working_directory(
     with pytest.raises(InvalidRequest, match="the place must be"):
         open_place(place, is_new=True)
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("database", "says"), [("shpo", "there is no backup of shpo"), ("shop", "is encrypted")])
+def test_prune_fails_if_it_finds_no_backup_that_it_can_use(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], database: str, says: str
+) -> None:
+    SmallArchive(Sealed(Folder(tmp_path), bytes(KEY_BYTES))).add(0, 5)
+    assert main(["backup", "prune", database, str(tmp_path), "--keep=1d"]) == 1
+    assert says in capsys.readouterr().err
