@@ -70,7 +70,7 @@ def add_parser(commands: Subparsers) -> None:
     parser.add_argument(
         "--restart",
         action="store_true",
-        help="start from the beginning, although an import of this file was interrupted",
+        help="start from the beginning, although an import of this file was interrupted; its documents stay",
     )
     parser.add_argument(
         "--keep", action="store_true", help="continue, although the file has changed since the interruption"
@@ -173,14 +173,13 @@ def _create(arguments: argparse.Namespace, source: Reading, notes: Notes) -> int
     from raftdoc.client.errors import RaftdocError, Unreachable
 
     tally = Tally(notes)
-    again = "run the same command again: it continues there"
     try:
         asyncio.run(_send(arguments, source, tally))
     except Unclear as error:
         ask(error)
         return EXIT_USAGE
     except (BadFile, OSError) as error:
-        there = f"{tally.summary()}, from the lines before it: correct the file, then {again}"
+        there = f"{tally.summary()}, from the lines before it: correct the file, then {_next_step(arguments, tally)}"
         complain(*tally.faults, str(error), there if tally.done else "nothing was created")
         return EXIT_USAGE
     except CannotGoOn as error:
@@ -188,13 +187,13 @@ def _create(arguments: argparse.Namespace, source: Reading, notes: Notes) -> int
         return EXIT_USAGE
     except Unreachable as error:
         if tally.done:
-            complain(f"{tally.done} documents are done; {again}")
+            complain(f"{tally.done} documents are done; {_next_step(arguments, tally)}")
         return unavailable(error)
     except RaftdocError as error:
-        complain(refusal(arguments, error), f"{tally.done} documents are done; {again}")
+        complain(refusal(arguments, error), f"{tally.done} documents are done; {_next_step(arguments, tally)}")
         return EXIT_BAD_NEWS
     except KeyboardInterrupt:
-        complain(f"interrupted after {tally.done} documents: {again}")
+        complain(f"interrupted after {tally.done} documents: {_next_step(arguments, tally)}")
         raise
     finally:
         # Also of an import that breaks off: the one that goes on is not told of them again.
@@ -207,6 +206,17 @@ def _create(arguments: argparse.Namespace, source: Reading, notes: Notes) -> int
     advise(notes.hints, "--drop", is_alone=tally.is_alone, has_rules=tally.has_rules)
     print(tally.summary())
     return EXIT_BAD_NEWS if tally.refused or tally.is_other else 0
+
+
+def _next_step(arguments: argparse.Namespace, tally: Tally) -> str:
+    """Return what the caller of an import that broke off should do, so that no document is there twice."""
+    if tally.is_complete:
+        return f"the import is complete ({tally.summary()}), and the same command may begin a new one"
+    if arguments.drop:
+        return "run the same command again: it drops the collection, and starts again"
+    if arguments.restart and tally.has_begun:
+        return "run the command again without --restart: it continues there"
+    return "run the same command again: it continues there"
 
 
 async def _send(arguments: argparse.Namespace, source: Reading, tally: Tally) -> None:

@@ -78,6 +78,10 @@ class Tally:
     """The collection has indexes or a schema, which a drop would delete."""
     is_other: bool = False
     """The collection does not have what the file has; a fault says why."""
+    has_begun: bool = False
+    """The run has its mark, so a later command can continue it."""
+    is_complete: bool = False
+    """Every document has its result, and the mark may be gone."""
     skipped: int = 0
     """Documents at the start of the file that the caller wanted to be passed over."""
     faults: list[str] = field(default_factory=list)
@@ -159,6 +163,7 @@ class Import:
             await self._check_ids(first)
             known_by = source_of(self._collection, place or new_key(), [record.text for record in first])
             run = await self._runs.begin(known_by, self._policy)
+            self._tally.has_begun = True
             if first[0].id is None and (name := _name_of_ids(first)):
                 hint = Hint("each document got a new _id", ("--id", name), "takes its values instead", is_better=False)
                 self._tally.notes.hints.append(hint)
@@ -215,6 +220,7 @@ class Import:
             self._tally.faults.append(f"{self._collection} was not dropped, because there is nothing in its place")
 
     async def _finish(self, run: Run) -> None:
+        self._tally.is_complete = True
         await self._runs.end(run)
         if self._tally.earlier and not self._is_upsert:
             there, wanted = await self._runs.document_count(), self._tally.done - self._tally.refused
@@ -222,7 +228,8 @@ class Import:
                 self._tally.is_other = True
                 self._tally.faults.append(
                     f"{self._collection} has {there} documents, but the import had created {wanted}: some were "
-                    "deleted after the interruption. Use --restart to create all again"
+                    "deleted after the interruption. Use --drop to delete the collection and start again, or "
+                    "--restart to import the whole file again beside what is there"
                 )
 
     async def _send_rest(

@@ -1,0 +1,69 @@
+"""A caller who believes what `raftdoc import` says loses nothing, and doubles nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftdoc.cli.import_runs import Run, Runs
+from raftdoc.cli.main import main
+from raftdoc.client.blocking import Client, Collection
+from raftdoc.client.errors import Unavailable
+from raftdoc.testing import LocalCluster
+
+pytestmark = pytest.mark.processes
+DATABASE = "advice"
+
+
+@dataclass
+class Importer:
+    url: str
+    folder: Path
+    rows: Collection[dict[str, Any]]
+    capsys: pytest.CaptureFixture[str]
+
+    def run(self, text: str, *options: str, name: str = "a.ndjson") -> str:
+        """Import a file with this text, and return all that the command says."""
+        (self.folder / name).write_text(text)
+        main(["import", "--url", self.url, DATABASE, self.rows.name, str(self.folder / name), *options])
+        return "".join(self.capsys.readouterr())
+
+
+@pytest.fixture
+def importer(raftdoc_cluster: LocalCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Importer]:
+    with Client(raftdoc_cluster.urls) as client:
+        rows: Collection[dict[str, Any]] = client.create_database(DATABASE).collection("rows")
+        yield Importer(raftdoc_cluster.urls[0], tmp_path, rows, capsys)
+        client.drop_database(DATABASE)
+
+
+def numbered(name: str) -> str:
+    """Return more documents than one batch has."""
+    return "".join(f'{{"{name}":{number}}}\n' for number in range(1100))
+
+
+@pytest.mark.parametrize("option", ["--restart", "--drop"])
+def test_the_advice_after_an_interruption_doubles_nothing(importer: Importer, option: str) -> None:
+    said = importer.run(numbered("n") + "{", option)
+    again = importer.run(numbered("n"), *([] if f"without {option}" in said else [option]))
+    assert len(importer.rows.find().to_list()) == 1100
+    assert ("it continues there" in said) == ("created earlier" in again)
+
+
+def test_an_import_that_breaks_off_behind_its_last_document_is_not_to_be_repeated(
+    importer: Importer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    end = Runs.end
+
+    async def end_without_answer(runs: Runs, run: Run) -> None:
+        await end(runs, run)
+        raise Unavailable("the answer was lost")
+
+    monkeypatch.setattr(Runs, "end", end_without_answer)
+    said = importer.run('{"n":1}\n{"n":2}\n')
+    assert "it continues there" not in said
+    assert "the import is complete (2 created)" in said
