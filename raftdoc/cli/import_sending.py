@@ -87,8 +87,12 @@ class Tally:
     faults: list[str] = field(default_factory=list)
 
     @property
+    def written(self) -> int:
+        return self.created + self.replaced + self.earlier
+
+    @property
     def done(self) -> int:
-        return self.created + self.replaced + self.earlier + self.refused
+        return self.written + self.refused
 
     def note_violations(self, header: str | None) -> None:
         if header is not None and (told := VIOLATIONS.fullmatch(header)):
@@ -180,7 +184,7 @@ class Import:
             )
             await self._finish(run)
             if self._tally.notes.hints:
-                self._tally.is_alone = await self._runs.document_count() <= self._tally.done
+                self._tally.is_alone = await self._runs.document_count() <= self._tally.written
                 self._tally.has_rules = await self._has_rules()
 
     async def _check_ids(self, batch: Sequence[Record]) -> None:
@@ -223,7 +227,7 @@ class Import:
         self._tally.is_complete = True
         await self._runs.end(run)
         if self._tally.earlier and not self._is_upsert:
-            there, wanted = await self._runs.document_count(), self._tally.done - self._tally.refused
+            there, wanted = await self._runs.document_count(), self._tally.written
             if there < wanted:
                 self._tally.is_other = True
                 self._tally.faults.append(

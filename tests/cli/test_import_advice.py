@@ -67,3 +67,9 @@ def test_an_import_that_breaks_off_behind_its_last_document_is_not_to_be_repeate
     said = importer.run('{"n":1}\n{"n":2}\n')
     assert "it continues there" not in said
     assert "the import is complete (2 created)" in said
+
+
+def test_the_advice_to_drop_warns_of_older_documents_that_have_the_ids_of_the_file(importer: Importer) -> None:
+    importer.rows.put("a", {"note": "is not in the file"})
+    said = importer.run("_id,price\na,3\nb,4\n", name="a.csv")
+    assert "--drop deletes the older documents" in said
