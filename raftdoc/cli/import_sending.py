@@ -68,6 +68,10 @@ class Tally:
     earlier: int = 0
     """Done by the run when it was begun, or by another process that is at it."""
     refused: int = 0
+    kept: int = 0
+    """Left out because of --keep: the collection has a different document with the same `_id`."""
+    kept_place: str = ""
+    """Where one of them stands in the file."""
     violating: int = 0
     """Written although they break the schema. An answer that is repeated under its key does not tell them."""
     violation: str = ""
@@ -92,7 +96,7 @@ class Tally:
 
     @property
     def done(self) -> int:
-        return self.written + self.refused
+        return self.written + self.refused + self.kept
 
     def note_violations(self, header: str | None) -> None:
         if header is not None and (told := VIOLATIONS.fullmatch(header)):
@@ -113,6 +117,8 @@ class Tally:
         parts += [f"{self.replaced} replaced"] if self.replaced else []
         parts += [f"{self.earlier} were created earlier by the same import"] if self.earlier else []
         parts += [f"{self.refused} refused"] if self.refused else []
+        if self.kept:
+            parts.append(f"{self.kept} left out because a different document has the _id (such as {self.kept_place})")
         parts += self.notes.left_out()
         return ", ".join(parts)
 
@@ -175,7 +181,7 @@ class Import:
             await self._send(run, 0, skip, first)
             if run.is_old and self._tally.earlier and await self._runs.document_count() == 0:
                 # Everything that the run had created was deleted since, so it starts again.
-                self._tally.earlier = self._tally.refused = 0
+                self._tally.earlier = self._tally.refused = self._tally.kept = 0
                 self._tally.faults.clear()
                 run = await self._runs.begin(known_by, Policy.RESTART)
                 await self._send(run, 0, skip, first)
@@ -314,7 +320,29 @@ class Import:
             if DIFFERING not in self._tally.faults:
                 self._tally.faults.append(DIFFERING)
         self._is_catching_up = self._is_catching_up and (is_replayed or bool(there))
-        self._count(batch, results, is_replayed=is_replayed)
+        self._count(batch, results, await self._kept(batch, results), is_replayed=is_replayed)
+
+    async def _kept(self, batch: Sequence[Record], results: Sequence[OperationResult]) -> set[bytes]:
+        """Return the texts of those documents in whose place --keep leaves a different one with the same `_id`."""
+        from raftdoc.client.errors import AccessDenied
+
+        if self._policy != Policy.KEEP:
+            return set()
+        ids = {
+            record.text: record.id
+            for record, result in zip(batch, results, strict=True)
+            if record.id is not None and _is_same_id(result.error or {})
+        }
+        collection = self._client.database(self._database).collection(self._collection)
+        try:
+            found = {id_key(each["_id"]): each for each in await collection.get_many(ids.values())} if ids else {}
+        except AccessDenied:
+            return set()
+        return {
+            text
+            for text, id in ids.items()
+            if (stored := found.get(id_key(id))) and not is_same_json({"_id": id} | orjson.loads(text), stored)
+        }
 
     async def _has(self, documents: Mapping[Any, bytes]) -> bool:
         """Return whether the documents that were created earlier under these ids are the same."""
@@ -372,10 +400,15 @@ class Import:
             return record.text
         return b'{"replace":{"_id":' + orjson.dumps(record.id) + b',"document":' + record.text + b',"upsert":true}}'
 
-    def _count(self, batch: Sequence[Record], results: Sequence[OperationResult], *, is_replayed: bool) -> None:
+    def _count(
+        self, batch: Sequence[Record], results: Sequence[OperationResult], kept: set[bytes], *, is_replayed: bool
+    ) -> None:
         tally, keeps = self._tally, self._policy == Policy.KEEP
         for record, result in zip(batch, results, strict=True):
-            if result.error is not None and (keeps or record.id is None) and _is_same_id(result.error):
+            if record.text in kept:
+                tally.kept += 1
+                tally.kept_place = tally.kept_place or record.place
+            elif result.error is not None and (keeps or record.id is None) and _is_same_id(result.error):
                 # An id that was made belongs to a place in this run: it was created before, and the key is forgotten.
                 tally.earlier += 1
             elif result.error is not None:

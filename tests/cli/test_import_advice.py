@@ -73,3 +73,12 @@ def test_the_advice_to_drop_warns_of_older_documents_that_have_the_ids_of_the_fi
     importer.rows.put("a", {"note": "is not in the file"})
     said = importer.run("_id,price\na,3\nb,4\n", name="a.csv")
     assert "--drop deletes the older documents" in said
+
+
+def test_keep_tells_of_lines_whose_id_another_document_has(importer: Importer) -> None:
+    importer.rows.insert_many([{"_id": "old", "n": 1}, {"_id": "other"}])
+    importer.run(numbered("_id") + "{")
+    said = importer.run(numbered("_id") + '{"_id":"old","n":2}\n{"_id":7,"n":2}\n', "--keep")
+    assert importer.rows.get("old") == {"_id": "old", "n": 1}
+    assert "100 created, 1000 were created earlier by the same import, 2 left out" in said
+    assert "line 1101" in said
