@@ -47,8 +47,10 @@ from raftdoc.wire.reads import read_by
 
 Body = dict[str, Any]
 
-LISTED_BYTES_MAX: Final = 256 * 1024
-"""Of the ids of updated documents in the checks of one run. Later checks cover more documents instead."""
+LISTED_BYTES_MAX: Final = 4096
+"""Of the ids in one check. No list of this length exceeds the limits of a filter, whatever its ids are."""
+RANGES: Final = frozenset({"$gt", "$gte", "$lt", "$lte", "$ne", "$nin", "$regex", "$options", "$regularExpression"})
+"""A query that has only these operators for `_id` asks all parts, unless it compares with null."""
 
 
 class Run:
@@ -61,7 +63,8 @@ class Run:
         self.options = options
         self._deadline_s = deadline_s
         self.checks: dict[bytes, Body] = {}
-        self._listed_bytes = 0
+        self._seen: dict[str, tuple[str, dict[bytes, Json]]] = {}
+        """By collection: the state of the first query that has seen held updates, and the ids that all have seen."""
         self.writes: list[Body] = []
         self.moment_count = 0
         """Of how many moments the reads are: two need not be of the same, nor need the parts of a database."""
@@ -89,24 +92,38 @@ class Run:
         check = self.plain(members)
         self.checks[orjson.dumps(check)] = check
 
-    def widened(self, filter: Body, ids: list[Json]) -> Body:
-        """Return the filter to check for a query that has seen held updates of the documents with these ids.
+    def check_query(self, collection: str, filter: Body, index: str, updated: list[Json]) -> None:
+        """Have the commit check a query that has seen held updates of the documents with the ids `updated`.
 
         Safety: a check judges the stored documents, and the query has judged the updated ones. If another client takes
-        `qty` from 5 to 2, neither matches `qty < 0`, but after a held `$inc` of -3 the result is another one. So these
-        documents pass every condition. Those on `_id` stay, in their order: they chose the parts that were asked.
+        `qty` from 5 to 2, neither matches `qty < 0`, but after a held `$inc` of -3 the result is another one. So every
+        change of these documents counts. The filter must not grow for that, because it may be at its limits.
         """
-        conditions: list[Body] = []
-        for name, value in filter.items():
-            if name in ("_id", "$comment"):
-                conditions.append({name: value})
-            elif name in ("$and", "$or"):
-                conditions.append({name: [self.widened(each, ids) for each in value]})
-            elif filter.get("_id") not in ids:
-                self._listed_bytes += len(orjson.dumps(ids))
-                if self._listed_bytes <= LISTED_BYTES_MAX:
-                    conditions.append({"$or": [{name: value}, {"_id": {"$in": ids}}]})
-        return {"$and": conditions} if len(conditions) > 1 else next(iter(conditions), {})
+        named = filter.get("_id")
+        if not isinstance(named, dict | None):
+            updated = [id for id in updated if _may_be_same(id, named)]
+        if updated and filter.keys() - {"_id"}:
+            if naming := _naming(filter):
+                # The index names only the parts of these ids, so a check of other documents would never hold.
+                filter = naming
+            else:
+                _, ids = self._seen.setdefault(collection, (index, {}))
+                ids.update({orjson.dumps(id): id for id in updated})
+        self.check(collection=collection, filter=filter, since=index)
+
+    def all_checks(self) -> list[Body]:
+        """Return the checks of the reads, and those of the updated documents that queries have seen."""
+        checks = list(self.checks.values())
+        for collection, (index, ids) in self._seen.items():
+            listed: list[Json] = []
+            left_bytes = 0
+            for text, id in ids.items():
+                if len(text) > left_bytes:
+                    listed, left_bytes = [], LISTED_BYTES_MAX
+                    checks.append({"collection": collection, "filter": {"_id": {"$in": listed}}, "since": index})
+                listed.append(id)
+                left_bytes -= len(text)
+        return checks
 
     def hold(self, collection: str, operation: Operation) -> None:
         """Keep a write for the end.
@@ -120,6 +137,21 @@ class Run:
         if not request.is_line:
             raise InvalidUse("a write of a transaction must name its document: {'_id': ...}; read it first")
         self.writes.append({"collection": collection, request.kind: self.plain(request.members)})
+
+
+def _naming(filter: Body) -> Body:
+    """Return only those conditions of a filter that may name the ids of its documents, in their order."""
+    kept: Body = {}
+    for name, value in filter.items():
+        if name == "$and" and (inner := [each for each in map(_naming, value) if each]):
+            kept[name] = inner
+        elif name == "_id" and not _is_range(value):
+            kept[name] = value
+    return kept
+
+
+def _is_range(condition: Json) -> bool:
+    return isinstance(condition, dict) and set() < condition.keys() <= RANGES and None not in condition.values()
 
 
 class Question:
@@ -172,7 +204,7 @@ class Question:
             run, updates = self._run, [write for write in self._pending or () if "update" in write]
             for name, filter in read_by(collection, orjson.loads(details["body"])):
                 ids = [write["update"]["_id"] for write in updates if write["collection"] == name]
-                run.check(collection=name, filter=run.widened(filter, ids) if ids else filter, since=index)
+                run.check_query(name, filter, index, ids)
 
     def stream(
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
@@ -361,7 +393,7 @@ class Attempts:
         if is_named:
             options, kept = options.changed({"idempotency_key": self._key()}), {RETURNED: answer}
         try:
-            await commit(self._caller, self._database, options, run.writes, list(run.checks.values()), answer=kept)
+            await commit(self._caller, self._database, options, run.writes, run.all_checks(), answer=kept)
         except TransactionConflict as conflict:
             self._run_count += 1
             await self._rest(conflict)
@@ -393,7 +425,7 @@ class Attempts:
             if not run.checks or run.moment_count < 2:
                 return False
             options = run.left().changed({"idempotency_key": None})
-            await commit(self._caller, self._database, options, [], list(run.checks.values()))
+            await commit(self._caller, self._database, options, [], run.all_checks())
         except TransactionConflict as conflict:
             await self._rest(conflict)
             return True

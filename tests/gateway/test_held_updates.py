@@ -86,3 +86,48 @@ async def test_a_driver_runs_its_function_again_too(shop: AsyncDatabase, client:
     async with client.start_session() as session:
         await session.with_transaction(buy)
     assert counts == [0, 1]
+
+
+def nested(depth: int) -> dict[str, Any]:
+    return {"$or": [nested(depth - 1)], "name": None} if depth else SHORT
+
+
+@pytest.mark.parametrize(
+    ("count", "filter"),
+    [
+        (350, {**SHORT, "name": None, "price": None}),
+        (1100, SHORT),
+        (1, {"$or": [{"qty": -number} for number in range(400)]}),
+        (1, nested(30)),
+    ],
+    ids=["three conditions", "many ids", "long filter", "deep filter"],
+)
+async def test_the_checks_stay_within_the_limits_of_a_filter(shop: AsyncDatabase, count: int, filter: Any) -> None:
+    """Another client changes the last updated document in the first run, and an unrelated one in each run."""
+    ids, counts = [{"$oid": f"{number:024x}"} for number in range(count)], list[int]()
+    await shop["stock"].insert_many([{"_id": id, "qty": 5} for id in ids])
+
+    async def buy(txn: AsyncTransaction) -> None:
+        for id in ids:
+            txn["stock"].update_one({"_id": id}, TAKE)
+        counts.append(await txn["stock"].count_documents(filter))
+        await shop["stock"].update_one({"_id": "pen"}, {"$inc": {"qty": 1}})
+        if len(counts) == 1:
+            await shop["stock"].update_one({"_id": ids[-1]}, TAKE)
+
+    await shop.transaction(buy)
+    assert counts == [0, 1]
+
+
+async def test_a_query_after_each_of_many_updates_does_not_depend_on_other_documents(shop: AsyncDatabase) -> None:
+    runs: list[None] = []
+
+    async def fill(txn: AsyncTransaction) -> None:
+        assert not runs
+        runs.append(None)
+        for number in range(60):
+            txn["stock"].update_one({"_id": f"{number:0200}"}, TAKE, upsert=True)
+            await txn["stock"].count_documents(SHORT)
+        await shop["stock"].update_one({"_id": "pen"}, TAKE)
+
+    await shop.transaction(fill)
