@@ -184,8 +184,8 @@ class Question:
             if self._pending and _is_of_held_write(error):
                 # The query was not done, and not every part was asked: there is nothing to check.
                 run.refusal = run.refusal or error
-            elif isinstance(error, NotFound) and error.as_of is not None:
-                # The function may take that for an answer: there is nothing.
+            elif isinstance(error, NotFound | InvalidRequest) and error.as_of is not None:
+                # The function may take that for an answer: there is nothing, or an expression fails at a document.
                 self._check(path, details, error.as_of)
             raise
         index = answer.fields.get("Raftdoc-Index", "")

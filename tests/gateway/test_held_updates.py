@@ -13,6 +13,7 @@ from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.database import AsyncDatabase
+from raftdoc.client.errors import InvalidRequest
 from raftdoc.client.transaction import AsyncTransaction
 from raftdoc.telemetry.metrics import Registry
 
@@ -131,3 +132,30 @@ async def test_a_query_after_each_of_many_updates_does_not_depend_on_other_docum
         await shop["stock"].update_one({"_id": "pen"}, TAKE)
 
     await shop.transaction(fill)
+
+
+async def test_a_query_that_failed_at_a_document_depends_on_it(shop: AsyncDatabase) -> None:
+    await shop["stock"].put("ink", {"qty": 0})
+
+    async def report(txn: AsyncTransaction) -> str:
+        txn["stock"].put("pen", {"qty": 1})
+        try:
+            await txn["stock"].aggregate([{"$set": {"share": {"$divide": [1, "$qty"]}}}])
+        except InvalidRequest:
+            await shop["stock"].put("ink", {"qty": 5})
+            return "sold out"
+        return "in stock"
+
+    assert await shop.transaction(report) == "in stock"
+
+
+async def test_a_query_that_is_not_valid_leaves_nothing_to_check(shop: AsyncDatabase) -> None:
+    async def buy(txn: AsyncTransaction) -> None:
+        txn["stock"].update_one({"_id": "ink"}, TAKE)
+        with pytest.raises(InvalidRequest):
+            await txn["stock"].count_documents({"$and": 1})
+        with pytest.raises(InvalidRequest):
+            await txn["stock"].find_one(SHORT, hint="missing")
+
+    await shop.transaction(buy)
+    assert await shop["stock"].get("ink") == {"_id": "ink", "qty": 2}
