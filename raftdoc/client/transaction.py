@@ -233,9 +233,11 @@ class AsyncTransactionCollection:
             run.check(collection=self.name, id=id, absent=True)
         else:
             run.check(collection=self.name, id=id, etag=found.revision)
-        if any(self._is_of(write, run.plain(id)) for write in run.writes):
+        if own := [write for write in run.writes if self._is_of(write, run.plain(id))]:
+            # Safety: an upsert may meet a document that has come since, and that is absent again at the commit.
+            is_query = found is None and any(write.get("update", {}).get("upsert") for write in own)
             # All writes are seen: one of them may have made room for another, in a unique index.
-            documents = await self._ask(tuple(run.writes)).get_many([id])
+            documents = await self._ask(None if is_query else tuple(run.writes)).get_many([id])
             return documents[0] if documents else None
         return None if found is None else found.document
 

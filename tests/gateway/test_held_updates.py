@@ -159,3 +159,23 @@ async def test_a_query_that_is_not_valid_leaves_nothing_to_check(shop: AsyncData
 
     await shop.transaction(buy)
     assert await shop["stock"].get("ink") == {"_id": "ink", "qty": 2}
+
+
+async def test_get_does_not_keep_a_document_that_came_and_went_under_a_held_upsert(
+    shop: AsyncDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`get` asks twice. Another client creates the document in between, and deletes it afterwards."""
+
+    async def get_many(collection: Any, ids: Any) -> Any:
+        monkeypatch.undo()
+        await shop["stock"].put("nib", {"qty": 5})
+        found = await collection.get_many(ids)
+        await shop["stock"].delete("nib")
+        return found
+
+    async def buy(txn: AsyncTransaction) -> Any:
+        txn["stock"].update_one({"_id": "nib"}, TAKE, upsert=True)
+        return await txn["stock"].get("nib")
+
+    monkeypatch.setattr("raftdoc.client.collection.AsyncCollection.get_many", get_many)
+    assert await shop.transaction(buy) == await shop["stock"].get("nib") == {"_id": "nib", "qty": -3}
