@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -179,3 +180,29 @@ async def test_get_does_not_keep_a_document_that_came_and_went_under_a_held_upse
 
     monkeypatch.setattr("raftdoc.client.collection.AsyncCollection.get_many", get_many)
     assert await shop.transaction(buy) == await shop["stock"].get("nib") == {"_id": "nib", "qty": -3}
+
+
+async def buy_in_one_run(shop: AsyncDatabase, filter: dict[str, Any]) -> None:
+    counts: list[int] = []
+
+    async def buy(txn: AsyncTransaction) -> None:
+        assert not counts, "the commit was refused although nobody else wrote"
+        counts.append(await txn["stock"].count_documents(filter))
+        for id in ("ink", *OTHERS):
+            txn["stock"].update_one({"_id": id}, TAKE)
+        counts.append(await txn["stock"].count_documents({**filter, **SHORT}))
+
+    await shop.transaction(buy)
+
+
+async def test_the_commit_checks_only_the_parts_that_a_query_has_asked(shop: AsyncDatabase) -> None:
+    for condition in (
+        {"$in": ["ink"], "$regex": "I", "$options": "i"},
+        {"$eq": "ink", "$not": {"$regex": "x"}},
+        {"$in": []},
+        {"$gt": None},
+        {"$gte": "ink", "$lte": "ink"},
+        {"$exists": False},
+        re.compile("^ink$"),
+    ):
+        await buy_in_one_run(shop, {"_id": condition})

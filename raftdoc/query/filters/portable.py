@@ -7,7 +7,7 @@ or an update that has one is evaluated on the node that received the request, an
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, assert_never
+from typing import Any, Final, assert_never
 
 from raftdoc.document.value import JsonValue
 from raftdoc.query.filters.ast import (
@@ -31,6 +31,8 @@ from raftdoc.query.filters.ast import (
     TypeIs,
 )
 from raftdoc.query.filters.filter import parse_filter
+
+_NAMING: Final = frozenset({"$eq", "$in", "$all"})
 
 
 def is_portable(node: Node) -> bool:
@@ -63,5 +65,11 @@ def _conditions(filter: Any) -> Iterator[dict[str, JsonValue]]:
         if name == "$and":
             for part in value:
                 yield from _conditions(part)
+        elif name == "_id" and isinstance(value, dict) and value.keys() & _NAMING:
+            # These operators have chosen the parts that a query asked, so they must not go with a pattern beside them.
+            for operator in sorted(value.keys() & _NAMING):
+                yield {name: {operator: value[operator]}}
+            if rest := {operator: value[operator] for operator in value if operator not in _NAMING}:
+                yield {name: rest}
         else:
             yield {name: value}
