@@ -10,6 +10,7 @@ import pytest
 import pytest_asyncio
 from world import World
 
+from raftdoc.access.grants import Grant, Verb
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.client.client import AsyncClient
@@ -17,6 +18,8 @@ from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.errors import InvalidRequest
 from raftdoc.client.transaction import AsyncTransaction
 from raftdoc.telemetry.metrics import Registry
+
+from .users import PASSWORD, add_user
 
 TAKE = {"$inc": {"qty": -3}}
 SHORT = {"qty": {"$lt": 0}}
@@ -206,3 +209,16 @@ async def test_the_commit_checks_only_the_parts_that_a_query_has_asked(shop: Asy
         re.compile("^ink$"),
     ):
         await buy_in_one_run(shop, {"_id": condition})
+
+
+@pytest.mark.parametrize("sight", [{"_id": {"$in": ["ink", *OTHERS]}}, {"name": None}])
+async def test_a_grant_does_not_lead_the_checks_to_other_parts(shop: AsyncDatabase, world: World, sight: Any) -> None:
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=(Grant("shop", "stock", {Verb.READ: sight, Verb.WRITE: sight}),))
+    server = HttpServer(world.database("n1"), HttpSettings(), Registry(), world.members["n1"].fatal.append)
+    await server.start("127.0.0.1", 0)
+    async with AsyncClient([f"http://127.0.0.1:{server.port}"], user="bob", password=PASSWORD) as bob:
+        assert await counts_of_runs(bob["shop"], SHORT, "ink") == [0, 1]
+        for id in ("ink", "pen"):
+            await buy_in_one_run(bob["shop"], {"_id": id})
+    await server.close(drain_s=5)

@@ -39,7 +39,7 @@ from raftdoc.errors import KeyExpired, Moved, PreconditionFailed, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.spread.targets import parts_for
+from raftdoc.query.spread.targets import choices_of_parts
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.checks import CheckKind, placed
 from raftdoc.statemachine.commands import Part
@@ -221,9 +221,9 @@ class GroupTransactions:
         """Return what each group has to check and to write."""
         checked: dict[GroupId, list[int]] = {}
         written: dict[GroupId, list[int]] = {}
-        for position, (collection, id, (kind, condition, _)) in enumerate(checks):
+        for position, (collection, id, (kind, condition, since)) in enumerate(checks):
             if kind == CheckKind.SINCE:
-                for place in self._read(database, collection, condition):
+                for place in self._read(database, collection, condition, dict(since)):
                     checked.setdefault(place.group, []).append(position)
             else:
                 checked.setdefault(self._group(database, collection, id), []).append(position)
@@ -237,13 +237,18 @@ class GroupTransactions:
             for group in sorted({*checked, *written})
         }
 
-    def _read(self, database: str, collection: str, condition: bytes | None) -> Sequence[Place]:
+    def _read(
+        self, database: str, collection: str, condition: bytes | None, token: Container[GroupId]
+    ) -> Sequence[Place]:
         """Return the places that a query with this filter has asked: its token names no others."""
         places = self._places.all(database, collection)
         if condition is None or len(places) < 2:
             return places
         parts = numbered(places, self._places.spread(database, collection))
-        return [places[part] for part in parts_for(parse_filter(orjson.loads(condition), "/filter"), parts)]
+        # The filter of a grant stands in front here. It may name ids too, but the query has not gone by them.
+        choices = [*choices_of_parts(parse_filter(orjson.loads(condition), "/filter"), parts)]
+        asked = next((each for each in choices if all(places[part].group in token for part in each)), choices[0])
+        return [places[part] for part in asked]
 
     def _group(self, database: str, collection: str, id: DocumentId | None) -> GroupId:
         assert id is not None, collection

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.spread.share import Parts
@@ -11,13 +13,12 @@ ID_PATH = ("_id",)
 
 def parts_for(filter: Filter, parts: Parts) -> list[int]:
     """Return the parts to ask: those of the ids that a filter fixes, or all. There is always one that can refuse."""
-    keys = _fixed_ids(filter)
-    return list(range(parts.count)) if keys is None else sorted(set(map(parts.part_of, keys))) or [0]
+    return next(choices_of_parts(filter, parts))
 
 
-def _fixed_ids(filter: Filter) -> list[bytes] | None:
-    """Return the id keys that a matching document can have. None: any."""
+def choices_of_parts(filter: Filter, parts: Parts) -> Iterator[list[int]]:
+    """Yield the parts of each condition that fixes ids, and then all. Each choice has every document that matches."""
     for condition in conjunction_of(filter.root).conditions:
         if condition.path == ID_PATH and all(interval.is_point for interval in condition.intervals):
-            return [interval.low.key for interval in condition.intervals]
-    return None
+            yield sorted({parts.part_of(interval.low.key) for interval in condition.intervals}) or [0]
+    yield list(range(parts.count))
