@@ -1,0 +1,194 @@
+"""A committed transaction has read and written the same as its function does alone at the moment of the commit.
+
+A seed makes a function, and writes of other clients between the steps of its first run. A twin database gets those
+writes first, and then the function. For a longer search, widen `SEEDS`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from random import Random
+from typing import Any, NamedTuple
+
+import pytest
+import pytest_asyncio
+from pymongo.errors import OperationFailure
+from world import World
+
+from raftdoc.api.server import HttpServer
+from raftdoc.api.settings import HttpSettings
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import InvalidRequest, NotFound, RaftdocError
+from raftdoc.telemetry.metrics import Registry
+
+SEEDS = (*range(10), 62, 209, 234, 279, 333, 396)
+"""The single ones have a query that sees a held update, or that fails at a document."""
+NAMES = ("stock", "spare")
+IDS = ("a/1", "b/1", "e/1", "a/2")
+BY_ID = {"$sort": {"_id": 1}}
+FAILED = "failed"
+
+
+class Step(NamedTuple):
+    collection: str
+    method: str
+    arguments: list[Any]
+    options: dict[str, Any]
+
+
+def some_filter(random: Random, depth: int = 0) -> dict[str, Any]:
+    number, ids = random.randrange(4), random.sample(IDS, 2)
+    if depth < 2 and random.random() < 0.25:
+        return {random.choice(["$and", "$or", "$nor"]): [some_filter(random, depth + 1) for _ in range(2)]}
+    of_id = random.choice([ids[0], {"$in": ids}, {"$gt": ids[0]}, {"$ne": ids[0]}, {"$in": ids, "$regex": "1"}])
+    conditions: list[dict[str, Any]] = [{"qty": number}, {"qty": {"$gt": number}}, {"qty": number + 10}]
+    conditions += [{"qty": {"$gt": number + 10}}, {"$expr": {"$lt": ["$qty", number]}}, {}]
+    return ({"_id": of_id} if random.random() < 0.3 else {}) | random.choice(conditions)
+
+
+def some_read(random: Random) -> Step:
+    name, other = random.choices(NAMES, [5, 1])[0], random.choice(NAMES)
+    filter, inner = some_filter(random), [{"$match": some_filter(random)}, BY_ID]
+    join = {"from": other, "localField": "qty", "foreignField": "qty", "pipeline": inner, "as": "same"}
+    # The division fails at some documents, and the function catches that.
+    stages = [{"$lookup": join}, {"$unionWith": {"coll": other, "pipeline": inner}}]
+    stages += [{"$set": {"share": {"$divide": [6, "$qty"]}}}]
+    order = {"sort": [("qty", -1), ("_id", 1)], "limit": random.randrange(1, 5)}
+    steps = [
+        Step(name, "get", [random.choice(IDS)], {}),
+        Step(name, "find", [filter, random.choice([None, {"_id": 1}])], order),
+        Step(name, "count_documents", [filter], {}),
+        Step(name, "distinct", ["qty", filter], {}),
+        *[Step(name, "aggregate", [[{"$match": filter}, BY_ID, stage]], {}) for stage in stages],
+    ]
+    return random.choice(steps)
+
+
+def some_write(random: Random, *, searches: bool) -> Step:
+    name, named = random.choices(NAMES, [5, 1])[0], {"_id": random.choice(IDS)}
+    document, add = {"qty": random.randrange(4)}, {"$inc": {"qty": random.choice([1, 10, 10])}}
+    steps = [
+        *[Step(name, "update_one", [named, add], {"upsert": True})] * 5,
+        Step(name, "update_one", [{**named, "qty": {"$gt": 0}}, add], {}),
+        Step(name, "replace_one", [named, document], {"upsert": True}),
+        Step(name, "insert_one", [{"_id": IDS[-1], **document}], {}),
+        Step(name, "delete_one", [named], {}),
+    ]
+    if searches:
+        steps += [
+            Step(name, "update_many", [some_filter(random), add], {}),
+            Step(name, "update_many", [some_filter(random), [{"$set": document}]], {}),
+            Step(name, "delete_many", [some_filter(random)], {}),
+            Step(name, "find_one_and_update", [some_filter(random), add], {"sort": [("qty", 1), ("_id", 1)]}),
+        ]
+    return random.choice(steps)
+
+
+def some_other_write(random: Random) -> Step:
+    name, named = random.choices(NAMES, [5, 1])[0], {"_id": random.choice(IDS)}
+    steps = [
+        Step(name, "replace_one", [named, {"qty": random.randrange(4)}], {"upsert": True}),
+        Step(name, "update_many", [{}, {"$inc": {"qty": 1}}], {}),
+        Step(name, "delete_one", [named], {}),
+        Step(name, "drop", [], {}),
+        Step(name, "rename", [NAMES[name == NAMES[0]]], {"drop_target": True}),
+    ]
+    return random.choices(steps, [10, 4, 4, 1, 1])[0]
+
+
+async def do(database: Any, step: Step, **session: Any) -> Any:
+    """Return what a step shows, with the client or with a driver."""
+    if session and step.method == "get":
+        step = step._replace(method="find_one")
+    result = getattr(database[step.collection], step.method)(*step.arguments, **step.options, **session)
+    if inspect.isawaitable(result):
+        result = await result
+    if hasattr(result, "to_list"):
+        return await result.to_list()
+    if hasattr(result, "acknowledged"):
+        return [getattr(result, name, None) for name in ("matched_count", "modified_count", "deleted_count")]
+    return result
+
+
+async def transact(own: AsyncClient, driver: Any, name: str, steps: list[Step], others: list[list[Step]]) -> Any:
+    """Return what the committed run has seen, or FAILED. `others` has the writes that come after each step."""
+    run_count = 0
+
+    async def function(database: Any, **session: Any) -> list[Any]:
+        nonlocal run_count
+        run_count += 1
+        assert run_count <= 2, "a run was refused although nobody else wrote"
+        seen = []
+        for position, step in enumerate(steps):
+            try:
+                seen.append(await do(database, step, **session))
+            except InvalidRequest as error:
+                seen.append(error.code)
+            except NotFound:
+                # The checks are about documents: for them, a missing collection is an empty one.
+                seen.append({"count_documents": 0, "get": None}.get(step.method, []))
+            for other in others[position] if others and run_count == 1 else ():
+                for each in ("shop", "twin"):
+                    with suppress(RaftdocError):
+                        await do(own[each], other)
+        return seen
+
+    try:
+        if driver is None:
+            return await own[name].transaction(function)
+        async with driver.start_session() as session:
+            return await session.with_transaction(lambda session: function(driver[name], session=session))
+    except (RaftdocError, OperationFailure):
+        return FAILED
+
+
+async def stored(collection: Any) -> Any:
+    with suppress(NotFound):
+        return await collection.find(sort=[("_id", 1)]).to_list()
+    return []
+
+
+async def judge(own: AsyncClient, driver: Any, seed: int) -> bool:
+    """Compare the two databases for one seed. Return whether the transaction was committed."""
+    random = Random(seed)
+    for name in NAMES:
+        documents = [{"_id": id, "qty": random.randrange(4)} for id in IDS[:-1]]
+        for database in ("shop", "twin"):
+            with suppress(NotFound):
+                await own[database][name].delete_many({})
+            await own[database][name].insert_many(documents)
+    steps = [some_write(random, searches=driver is not None) for _ in range(random.randrange(4))]
+    # One read alone is as of its own moment.
+    steps += [some_read(random) for _ in range(random.randint(1, 2) + (not steps))]
+    if random.random() < 0.5:
+        random.shuffle(steps)
+    others: list[list[Step]] = [[] for _ in steps]
+    for _ in range(random.randint(1, 2)):
+        random.choice([*others, others[-1]]).append(some_other_write(random))
+    seen = await transact(own, driver, "shop", steps, others)
+    if seen != FAILED:
+        assert seen == await transact(own, driver, "twin", steps, []), (seed, steps, others)
+    for name in NAMES:
+        assert await stored(own["shop"][name]) == await stored(own["twin"][name]), (seed, steps, others)
+    return bool(seen != FAILED)
+
+
+@pytest_asyncio.fixture(params=[{}, {"parts": 3}], ids=["one part", "three parts"])
+async def own(request: Any, world: World) -> AsyncIterator[AsyncClient]:
+    server = HttpServer(world.database("n1"), HttpSettings(), Registry(), world.members["n1"].fatal.append)
+    await server.start("127.0.0.1", 0)
+    async with AsyncClient([f"http://127.0.0.1:{server.port}"]) as own:
+        for name in ("shop", "twin"):
+            database = await own.create_database(name, request.param)
+            await database.keep_changes(old=True)
+            await database.create_collection("stock", {"near": "/"})
+        yield own
+    await server.close(drain_s=5)
+
+
+@pytest.mark.parametrize("is_driver", [False, True], ids=["client", "driver"])
+async def test_a_committed_function_did_what_it_does_alone(own: AsyncClient, client: Any, is_driver: bool) -> None:
+    committed = [await judge(own, client if is_driver else None, seed) for seed in SEEDS]
+    assert sum(committed) > len(committed) / 2
