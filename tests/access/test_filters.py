@@ -514,3 +514,46 @@ async def test_who_may_only_write_learns_what_is_wrong_with_a_document_that_he_s
             refusal = (await locked(method, path, body, by=user)).json()
             assert refusal["code"] == "schema_violation", (method, user, refusal)
             assert [error["pointer"] for error in refusal["errors"]] == ["/qty"], (method, user, refusal)
+
+
+TEAM = [{"user": "bob"}, {"user": "eve"}]
+EVE = {"closed": None, "team.user": "eve"}
+
+
+@pytest_asyncio.fixture
+async def shared(locked: Ask) -> Ask:
+    """Order 1, which `bob` may read and write because he is in its team."""
+    member = {"filter": {"team.user": "$user.name"}}
+    grants = [{"database": "shop", "verbs": {"read": member, "write": member}}]
+    assert (await locked("PUT", "/v1/users/bob", {"password": PASSWORD, "grants": grants}, by="ada")).status == 201
+    assert (await locked("PUT", f"{DOCS}/1", {"team": TEAM}, by="ada")).status in (200, 201)
+    return locked
+
+
+@pytest.mark.parametrize("way", ["update", "many", "find-and-modify", "txn"])
+@pytest.mark.parametrize(
+    ("filter_", "team"),
+    [(EVE, [TEAM[0], {"user": "eve", "paid": True}]), ({"closed": None}, TEAM)],
+    ids=["element", "no element"],
+)
+async def test_a_grant_does_not_choose_the_element_that_is_changed(
+    shared: Ask, way: str, filter_: dict[str, Any], team: list[Any]
+) -> None:
+    asked = {"filter": filter_, "update": {"$set": {"team.$.paid": True}}}
+    requests: dict[str, tuple[str, Any]] = {
+        "update": (f"{ORDERS}/update", asked),
+        "many": (f"{ORDERS}/update", {**asked, "multi": True}),
+        "find-and-modify": (f"{ORDERS}/find-and-modify", asked),
+        "txn": ("/v1/dbs/shop/txn", {"writes": [{"collection": "orders", "update": {"_id": "1", **asked}}]}),
+    }
+    answer = await shared("POST", *requests[way], by="bob")
+    assert (await shared("GET", f"{DOCS}/1", by="ada")).json()["team"] == team, answer.body
+    assert (answer.status == 200) == (team != TEAM)
+
+
+async def test_a_grant_does_not_choose_the_element_that_is_shown(shared: Ask) -> None:
+    asked, shown = {"filter": EVE, "projection": {"team.$": 1}}, {"_id": "1", "team": [{"user": "eve"}]}
+    assert (await shared("POST", f"{ORDERS}/query", asked, by="bob")).json()["documents"] == [shown]
+    changed = await shared("POST", f"{ORDERS}/find-and-modify", {**asked, "update": {"$inc": {"qty": 1}}}, by="bob")
+    assert changed.json()["document"] == shown
+    assert (await shared("POST", f"{ORDERS}/query", {**asked, "filter": {}}, by="bob")).code == "invalid_query"

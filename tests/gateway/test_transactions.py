@@ -207,6 +207,25 @@ async def test_a_user_with_a_filter_can_upsert_by_its_field(client: Any, world: 
         assert sorted(await orders.distinct("sku")) == ["ink", "pen"]
 
 
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_a_grant_does_not_choose_the_element_of_an_array(client: Any, world: World, parts: int) -> None:
+    await renew(world, client, parts)
+    own = {"filter": {"team.user": "$user.name"}}
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=parse_grants([{"database": "shop", "verbs": {"read": own, "write": own}}]))
+    host, port = await client.address
+    async with AsyncMongoClient(host, port, username="bob", password=PASSWORD) as bob:
+        orders, pay = bob.shop.orders, {"$inc": {"team.$.paid": 1}}
+        await orders.insert_one({"_id": 1, "team": [{"user": "bob"}, {"user": "eve"}]})
+        for eve in ({"_id": 1, "team.user": "eve"}, {"team": {"$elemMatch": {"user": "eve"}}}):
+            await orders.update_one(eve, pay)
+            await orders.bulk_write([UpdateOne(eve, pay), UpdateOne(eve, pay)])
+            async with bob.start_session() as session, await session.start_transaction():
+                await orders.update_one(eve, pay, session=session)
+                await orders.update_one(eve, pay, session=session)
+        assert await orders.find_one(eve, {"team.$": 1}) == {"_id": 1, "team": [{"user": "eve", "paid": 10}]}
+
+
 async def test_an_aborted_transaction_leaves_nothing(client: Any, shop: Any) -> None:
     async with client.start_session() as session:
         await session.start_transaction()

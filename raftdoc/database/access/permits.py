@@ -86,7 +86,8 @@ def judged(request: Request, database: str, collection: str, change: EncodedChan
     """
     if reads_all(request, database, collection) or not has_conditions(change):
         return change
-    sight = encode_json(filter_of(request, Verb.READ, database, collection))
+    # Negated twice, the filter means the same documents, but gives the positional `$` no element.
+    sight = encode_json({"$nor": [{"$nor": [filter_of(request, Verb.READ, database, collection)]}]})
     kind, body, array_filters, guard = change
     return kind, body, array_filters, sight if guard is None else b'{"$and":[%b,%b]}' % (sight, guard)
 

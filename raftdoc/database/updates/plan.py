@@ -109,6 +109,8 @@ class Plan:
         own = None if wanted.own_filter is None else parse_filter(wanted.own_filter, "/filter").checked()
         self.filter = parse_filter(wanted.filter, "/filter").checked()
         self._own_filter = own
+        self._placing = own or self.filter
+        """The filter that gives the positional `$` its element. Grants have no part in that."""
         self.sort: Sort | None = None if wanted.sort is None else parse_sort(wanted.sort, "/sort")
         self._projection = None if wanted.projection is None else parse_projection(wanted.projection, "/projection")
         if self._projection is not None:
@@ -143,7 +145,9 @@ class Plan:
     def runs_at_apply(self) -> bool:
         """Whether the change itself is done at apply; else the new document is made here."""
         update = self._update
-        return update is None or (update.is_portable and (self._has_portable_filter or not update.uses_position))
+        # Apply takes the position from the guard, which has the conditions of grants too.
+        finds_position = self._has_portable_filter and self._own_filter is None
+        return update is None or (update.is_portable and (finds_position or not update.uses_position))
 
     def effort(self, body: bytes) -> int:
         """Return what the change of a document would take at apply."""
@@ -181,7 +185,7 @@ class Plan:
         if self._projection is None or document == b"null":
             return document
         self.rest()
-        return encode_json(self._projection.apply(orjson.loads(document), self.filter, self.context))
+        return encode_json(self._projection.apply(orjson.loads(document), self._placing, self.context))
 
     @property
     def has_to_be_shown_first(self) -> bool:
@@ -332,7 +336,7 @@ class Plan:
         assert self._update is not None
         bytes_max = self.wanted.bytes_max
         return self._update.apply(
-            document, filter=self.filter, context=self.context, is_insert=is_insert, bytes_max=bytes_max
+            document, filter=self._placing, context=self.context, is_insert=is_insert, bytes_max=bytes_max
         )
 
 

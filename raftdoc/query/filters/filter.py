@@ -39,10 +39,12 @@ def parse_filter(
 class Filter:
     """A parsed filter. `root` is its AST. Several threads may use it at the same time."""
 
-    __slots__ = ("_fault", "_idle", "condition_count", "root", "uses_expressions")
+    __slots__ = ("_fault", "_idle", "_placing", "condition_count", "root", "uses_expressions")
 
-    def __init__(self, root: Node, fault: InvalidQuery | None = None) -> None:
+    def __init__(self, root: Node, fault: InvalidQuery | None = None, *, placing: Node | None = None) -> None:
+        """`placing` is the part that gives the positional `$` its element; None: the whole filter does."""
         self.root = root
+        self._placing = placing or root
         self._fault = fault
         self.condition_count = condition_count(root)
         self.uses_expressions = _uses_expressions(root)
@@ -93,17 +95,17 @@ class Filter:
 
         If there are several conditions on one array, the last one counts. The document must match.
         """
-        return place_at(find_positions(self.root, document, context, _ignored), array_path)
+        return place_at(find_positions(self._placing, document, context, _ignored), array_path)
 
     def places(self, document: dict[str, JsonValue], count: Count) -> Places:
         """Return the positions in all arrays at once, for `place_at`. `count` gets the number of examined elements."""
-        return find_positions(self.root, document, None, count)
+        return find_positions(self._placing, document, None, count)
 
     def within(self, outer: Filter | None) -> Filter:
-        """Return a filter for what matches both. Of several conditions on one array, those here count for `$`."""
+        """Return a filter for what matches both. Only the conditions here count for `$`."""
         if outer is None:
             return self
-        return outer if self.is_everything else Filter(And((outer.root, self.root)))
+        return Filter(outer.root if self.is_everything else And((outer.root, self.root)), placing=self._placing)
 
     @property
     def is_everything(self) -> bool:
