@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from raftdoc.cli.files.cells import SPREADSHEET_BOOLEANS, Style
 from raftdoc.cli.files.dialects import cell_text
 from raftdoc.cli.files.notes import Notes
-from raftdoc.cli.files.shapes import BOOKED, DATES, MARKS, NOTHING, NUMBERS, VALUE, WITH_UNIT, WORD, shape_of
+from raftdoc.cli.files.shapes import BOOKED, DATES, MARKS, NOTHING, NUMBERS, VALUE, WITH_UNIT, WORD, is_span, shape_of
 from raftdoc.cli.files.written_dates import DAY_FIRST, EITHER_FIRST, MONTH_FIRST, ORDERS, SHORT_YEAR, date_of
 from raftdoc.cli.files.written_numbers import (
     CODE,
@@ -78,7 +78,7 @@ class Column:
         self.seen: dict[str, Place] = {}
         """By the shape: the first cell that has it."""
         self.inner: dict[str, Place] = {}
-        """The forms of numbers beside units or in brackets, and of dates with short years."""
+        """The forms of numbers beside units or in brackets, and of dates with short years or spans."""
         self.units: dict[str, Place] = {}
         self.is_dated = DATED_NAME.search(name) is not None
         """Its name is that of dates."""
@@ -99,7 +99,9 @@ class Column:
         if shape == WORD:
             self.words += 1
             self.has_other_words = self.has_other_words or str(cell).strip().lower() not in SPREADSHEET_BOOLEANS
-            self.is_text = self.words >= WORDS_OF_TEXT and self.shapes == {WORD}
+            if is_span(text := as_typed(str(cell).strip())):
+                self._look_into(shape, text, line)
+            self.is_text = self.words >= WORDS_OF_TEXT and self.shapes == {WORD} and not self.inner
         elif shape in _INNER:
             self._look_into(shape, as_typed(str(cell).strip()), line)
         elif self.is_dated and (shape in {PLAIN, POINT} or type(cell) in {int, float}):
@@ -116,7 +118,7 @@ class Column:
         return padded is not None and padded[1] in self.id_marks
 
     def _look_into(self, shape: str, text: str, line: int) -> None:
-        if shape == SHORT_YEAR:
+        if shape in {SHORT_YEAR, WORD}:
             date = date_of(text)
             form: str | None = date.order if date else None
         else:

@@ -81,6 +81,11 @@ def is_padding(text: str) -> bool:
     return not text or (text.isspace() and _SEPARATORS.isdisjoint(text))
 
 
+def is_span(text: str) -> bool:
+    """Return whether a text ends with two times of day. Only the type date takes the second one for a zone."""
+    return ":" in text and _SPAN.search(text) is not None
+
+
 def shape_of(text: str) -> str:
     """Return what a text looks like: one of the names above, or a form of a number or date."""
     if len(text) <= CHARACTERS_MAX:
@@ -95,7 +100,7 @@ def _shape_of(text: str) -> str:
     text = as_typed(text.strip())
     if not text:
         return BLANK
-    if ":" in text and _SPAN.search(text):
+    if is_span(text):
         return WORD
     first = text[0]
     if first in DIGITS or (first in "-.+(" and text not in NOTABLE_WORDS):

@@ -291,3 +291,11 @@ def test_the_century_of_a_short_year_is_told(tmp_path: Path, kind: str) -> None:
 
 def test_a_column_may_have_the_name_that_parquet_begins_with(tmp_path: Path) -> None:
     assert read(written(tmp_path, "a.csv", "PAR1,PAR2\n1,2\n")) == [{"PAR1": "1", "PAR2": "2"}]
+
+
+@pytest.mark.parametrize("count", [1, 1001])
+def test_dates_that_look_like_spans_tell_their_order(tmp_path: Path, count: int) -> None:
+    text = "a,b\n" + "03/25/2024 09:00-05:00,1\n" * count + "04/02/2024 09:00-05:00,1\n"
+    path = written(tmp_path, "a.csv", text)
+    assert read(path, types={"a": "date"})[-1]["a"] == {"$date": "2024-04-02T09:00-05:00"}
+    assert read(path, infer=True)[-1]["a"] == "04/02/2024 09:00-05:00"
