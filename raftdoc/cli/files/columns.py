@@ -185,9 +185,10 @@ class Styles:
             and not column.may_be_pairs
         ]
         numeric = {column for column in columns if column.is_number or column.units or column.may_be_pairs}
-        self._is_comma_likely = is_comma_likely or _told(DECIMALS, numeric) == {","}
-        self._decimals = _told(DECIMALS, numeric) if _told(DECIMALS, numeric.intersection(sure)) else set()
-        self._orders = _told(DATE_ORDERS, columns) if _told(DATE_ORDERS, sure) else set()
+        self._seen_decimals, self._seen_orders = _told(DECIMALS, numeric), _told(DATE_ORDERS, columns)
+        self._is_comma_likely = is_comma_likely or self._seen_decimals == {","}
+        self._decimals = self._seen_decimals if _told(DECIMALS, numeric.intersection(sure)) else set()
+        self._orders = self._seen_orders if _told(DATE_ORDERS, sure) else set()
 
     def of(self, column: Column) -> Style:
         unit = next(iter(column.units), "") if not column.shapes & NUMBERS else ""
@@ -222,7 +223,7 @@ class Styles:
         ways = " or ".join(f"{number_of(amount, mark)} (--decimal {mark})" for mark in ",.")
         self._notes.ask(
             f"line {place.line}, column {column.name}: {place.text} may be {ways}",
-            *("--decimal", "," if is_point else "."),
+            *("--decimal", _proposed(self._seen_decimals, "," if is_point else ".")),
         )
         return "."
 
@@ -243,11 +244,17 @@ class Styles:
             )
             return order
         ways = " or ".join(f"{date.in_order(order)} (--dates {order})" for order in ORDERS)
+        usual = "dmy" if self._is_comma_likely or "," in self._decimals else "mdy"
         self._notes.ask(
             f"line {place.line}, column {column.name}: {place.text} may be {ways}",
-            *("--dates", "dmy" if self._is_comma_likely or "," in self._decimals else "mdy"),
+            *("--dates", _proposed(self._seen_orders, usual)),
         )
         return None
+
+
+def _proposed(seen: Collection[str], usual: str) -> str:
+    """Return the answer on which the cells of a file agree, or else the usual one."""
+    return next(iter(seen)) if len(seen) == 1 else usual
 
 
 def _told(answers: Mapping[str, str], columns: Iterable[Column]) -> set[str]:

@@ -299,3 +299,17 @@ def test_dates_that_look_like_spans_tell_their_order(tmp_path: Path, count: int)
     path = written(tmp_path, "a.csv", text)
     assert read(path, types={"a": "date"})[-1]["a"] == {"$date": "2024-04-02T09:00-05:00"}
     assert read(path, infer=True)[-1]["a"] == "04/02/2024 09:00-05:00"
+
+
+@pytest.mark.parametrize(
+    ("clear", "unclear", "answer"),
+    [("25/03/2024", "01/02/2024", "dmy"), ("03/25/2024", "01/02/2024", "mdy"), ("1,5", "1,250", ",")],
+)
+@pytest.mark.parametrize("separator", ["\t", ";"])
+def test_the_proposed_answer_agrees_with_a_column_that_has_a_word(
+    tmp_path: Path, separator: str, clear: str, unclear: str, answer: str
+) -> None:
+    text = f"a;b\n{clear};{unclear}\nopen;{unclear}\n".replace(";", separator)
+    with pytest.raises(Unclear) as raised:
+        read(written(tmp_path, "a.csv", text), infer=True)
+    assert raised.value.questions[0].answer[1] == answer
