@@ -78,7 +78,7 @@ class Column:
         self.seen: dict[str, Place] = {}
         """By the shape: the first cell that has it."""
         self.inner: dict[str, Place] = {}
-        """The forms of numbers beside units or in brackets, and of dates with short years or spans."""
+        """The forms of numbers beside units, in brackets or with a plus, and of dates with short years or spans."""
         self.units: dict[str, Place] = {}
         self.is_dated = DATED_NAME.search(name) is not None
         """Its name is that of dates."""
@@ -102,7 +102,7 @@ class Column:
             if is_span(text := as_typed(str(cell).strip())):
                 self._look_into(shape, text, line)
             self.is_text = self.words >= WORDS_OF_TEXT and self.shapes == {WORD} and not self.inner
-        elif shape in _INNER:
+        elif shape in _INNER or (shape == MARKS and "+" in str(cell)):
             self._look_into(shape, as_typed(str(cell).strip()), line)
         elif self.is_dated and (shape in {PLAIN, POINT} or type(cell) in {int, float}):
             number = float(as_typed(str(cell).strip()).translate(_WITHOUT_THOUSANDS))
@@ -123,7 +123,7 @@ class Column:
             form: str | None = date.order if date else None
         else:
             amount, unit = amount_of(text)
-            form = number_form(amount)
+            form = number_form(amount.removeprefix("+"))
             if shape == WITH_UNIT and len(self.units) < UNITS_KEPT:
                 self.units.setdefault(unit, Place(line, text))
         if form is not None:
@@ -208,7 +208,7 @@ class Styles:
         if len(own) == 1 or place is None:
             return "," if own == {","} else "."
         amount, _ = amount_of(as_typed(place.text))
-        is_point = number_form(amount) == POINT_OR_THOUSAND
+        is_point = number_form(amount.removeprefix("+")) == POINT_OR_THOUSAND
         if not own and len(self._decimals) == 1:
             (decimal,) = self._decimals
             if is_point == (decimal == ","):

@@ -313,3 +313,11 @@ def test_the_proposed_answer_agrees_with_a_column_that_has_a_word(
     with pytest.raises(Unclear) as raised:
         read(written(tmp_path, "a.csv", text), infer=True)
     assert raised.value.questions[0].answer[1] == answer
+
+
+def test_a_plus_sign_does_not_hide_that_a_comma_may_be_a_decimal_mark(tmp_path: Path) -> None:
+    with pytest.raises(Unclear, match=r"\+1,250 may be 1.25 .* or 1250"):
+        read(written(tmp_path, "a.csv", "a;change\nx;+1,250\n"), types={"change": "number"})
+    path = written(tmp_path, "a.csv", "a;change\nx;+1,250\ny;+2,5\n")
+    assert [row["change"] for row in read(path, types={"change": "number"})] == [1.25, 2.5]
+    assert [row["change"] for row in read(path, infer=True)] == ["+1,250", "+2,5"]
