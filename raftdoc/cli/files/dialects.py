@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import csv
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import chain, dropwhile, islice
 from typing import Final, NamedTuple
 
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.shapes import MARKS, is_padding, shape_of
 
 LINES_LOOKED_AT: Final = 30
+COMMENTS: Final = ("#", "//")
+PREAMBLE_LINES_MAX: Final = 1000
+"""Of the comments above a table. The lines that are looked at come after them."""
 FIELD_CHARACTERS_MAX: Final = 32 * 1024 * 1024
 """Of one cell; a document is smaller."""
 SEPARATORS: Final = {";": "a semicolon", "\t": "a tab", ",": "a comma", "|": "a bar"}
@@ -53,6 +57,17 @@ def rows_of(lines: Sequence[str], delimiter: str) -> list[Row]:
         # What is wrong is said, with its line, when the file is read in earnest.
         pass
     return rows
+
+
+def sample_of(lines: Iterable[str]) -> list[str]:
+    """Return the first lines of a text; or those below its comments, if only they show a table."""
+    lines = iter(lines)
+    first = list(islice(lines, LINES_LOOKED_AT))
+    if separators_of(first):
+        return first
+    start = islice(chain(first, lines), PREAMBLE_LINES_MAX + LINES_LOOKED_AT)
+    below = list(islice(dropwhile(lambda line: line.startswith(COMMENTS) or not line.strip(), start), LINES_LOOKED_AT))
+    return below if len(below) > 1 and separators_of(below) else first
 
 
 def separators_of(lines: Sequence[str]) -> list[str]:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from raftdoc.cli.files.bad_file import BadFile
-from raftdoc.cli.files.dialects import Row, cell_text, is_blank
+from raftdoc.cli.files.dialects import COMMENTS, LINES_LOOKED_AT, PREAMBLE_LINES_MAX, Row, cell_text, is_blank
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.shapes import DATES, NUMBERS, shape_of
 
-COMMENTS: Final = ("#", "//")
+COMMENTS_SHOWN: Final = 3
 YEARS: Final = range(1800, 2200)
 """Tables have such names for columns."""
 
@@ -26,6 +27,16 @@ class Header(NamedTuple):
         return f"line {self.line}" if self.line else "--columns"
 
 
+def first_rows(rows: Iterator[Row]) -> list[Row]:
+    """Take the rows that `find_header` needs. Comments at the top do not count."""
+    first = []
+    for row in islice(rows, PREAMBLE_LINES_MAX + 1):
+        first.append(row)
+        if _filled(row) and not is_comment(row):
+            break
+    return [*first, *islice(rows, LINES_LOOKED_AT - 1)]
+
+
 def find_header(rows: Sequence[Row], line: int | None, notes: Notes) -> Header | None:
     """Return the names of the columns, by the first rows of a table; None: it has none.
 
@@ -36,9 +47,13 @@ def find_header(rows: Sequence[Row], line: int | None, notes: Notes) -> Header |
         return None
     place = 0
     if line is None:
-        place = _header_place(rows)
+        comment_count = _preamble_length(rows)
+        place = comment_count + _header_place(rows[comment_count:])
         if place:
-            shown = ", ".join(repr(_text_of(row)) for row in rows[:place])
+            texts = [repr(_text_of(row)) for row in rows[:place]]
+            if comment_count > COMMENTS_SHOWN:
+                texts[COMMENTS_SHOWN:comment_count] = ["..."]
+            shown = ", ".join(texts)
             notes.guess(f"the names of the columns are in line {rows[place].line}; left out above: {shown}")
     head = rows[place]
     if line is None and _is_data(head, rows[place + 1 :]):
@@ -46,6 +61,19 @@ def find_header(rows: Sequence[Row], line: int | None, notes: Notes) -> Header |
         text = f"line {head.line} looks like data, not like names of columns: {_text_of(head)!r}"
         notes.ask(f"{text}. Give names, or use --header {head.line} if these are the names", "--columns", names)
     return Header(_names(head, rows[place + 1 :], notes), head.line)
+
+
+def _preamble_length(rows: Sequence[Row]) -> int:
+    """Return how many rows at the top are comments for certain.
+
+    A row of the table may begin like a comment, and a comment may have separators. But most comments have none.
+    """
+    comments = list(takewhile(is_comment, rows))
+    lengths = {len(row.cells) for row in rows[len(comments) :][:2]}
+    if len(rows) < len(comments) + 2 or 1 in lengths:
+        return 0
+    count = max((number for number, row in enumerate(comments, 1) if len(row.cells) not in lengths), default=0)
+    return count if sum(len(row.cells) == 1 for row in comments[:count]) * 2 > count else 0
 
 
 def _header_place(rows: Sequence[Row]) -> int:

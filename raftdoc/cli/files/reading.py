@@ -13,7 +13,7 @@ import orjson
 
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.columnar import read_parquet
-from raftdoc.cli.files.dialects import LINES_LOOKED_AT, Dialect, Row, separators_of
+from raftdoc.cli.files.dialects import Dialect, Row, sample_of, separators_of
 from raftdoc.cli.files.json_documents import read_json, record_of
 from raftdoc.cli.files.names import FORMATS, SEPARATORS, STANDARD, TABLES, format_of
 from raftdoc.cli.files.notes import Notes
@@ -310,6 +310,6 @@ def _kind_of(file: io.BufferedReader, name: str, options: ReadOptions) -> str:
     start = start_of(file, options.encoding)
     if start.startswith(("{", "[")):
         return "ndjson"
-    if separators_of(start.splitlines()[:LINES_LOOKED_AT]):
+    if separators_of(sample_of(start.splitlines())):
         return "csv"
     raise BadFile(f"the format of {name} cannot be recognised: use --format csv, or another of {', '.join(FORMATS)}")

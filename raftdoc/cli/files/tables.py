@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, dropwhile, islice
+from itertools import chain, dropwhile
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -17,8 +17,8 @@ from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.cells import BadCell, Reader, Style, reader_of
 from raftdoc.cli.files.column_readers import readers_of
 from raftdoc.cli.files.columns import Column, Styles
-from raftdoc.cli.files.dialects import LINES_LOOKED_AT, Row, cell_text, is_blank
-from raftdoc.cli.files.headers import Header, check_names, find_header, is_comment
+from raftdoc.cli.files.dialects import Row, cell_text, is_blank
+from raftdoc.cli.files.headers import Header, check_names, find_header, first_rows, is_comment
 from raftdoc.cli.files.json_documents import record_of
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.paths import check_paths, lists_of, make_list, path_of
@@ -82,7 +82,7 @@ class TableSurvey:
         self._is_comma_likely |= is_comma_likely
         top = self._options.header or 1
         rows = dropwhile(lambda row: row.line < top or all(map(is_blank, row.cells)), rows)
-        first = list(islice(rows, LINES_LOOKED_AT))
+        first = first_rows(rows)
         header = self._header(first)
         if header is None:
             return None

@@ -10,12 +10,12 @@ from itertools import dropwhile, islice
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.dialects import (
     FIELD_CHARACTERS_MAX,
-    LINES_LOOKED_AT,
     SEPARATORS,
     SPREADSHEET_HINT,
     Dialect,
     Row,
     detect,
+    sample_of,
 )
 from raftdoc.cli.files.notes import Notes
 
@@ -32,7 +32,7 @@ def dialect_of(
         return Dialect(delimiter, has_blanks=False)
     lines = islice(_with_first(first, text), (header or 1) - 1, None)
     table = dropwhile(lambda line: not line.strip(" \r\n" + "".join(SEPARATORS)), lines)
-    return detect(list(islice(table, LINES_LOOKED_AT)), default="\t" if is_tabs else ",", notes=notes)
+    return detect(sample_of(table), default="\t" if is_tabs else ",", notes=notes)
 
 
 def text_rows(file: io.BufferedReader, dialect: Dialect) -> Iterator[Row]:

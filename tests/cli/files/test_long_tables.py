@@ -33,3 +33,34 @@ def test_exported_lists_and_dates_come_back_behind_many_words(tmp_path: Path, co
     path = written(tmp_path, "a.csv", "n,state\n" + "1,open\n" * count + rows)
     states = [document["state"] for document in read(path, infer=True)[count - 1 :]]
     assert states == ["open", [1, 2], {"$date": "2024-01-01T00:00:00Z"}, "[sic]", None, None]
+
+
+@pytest.mark.parametrize("count", [3, 20, 200])
+@pytest.mark.parametrize("separator", [",", ";", "\t"])
+@pytest.mark.parametrize("name", ["a.csv", "a"])
+def test_a_table_is_found_below_more_comments_than_it_has_rows(
+    tmp_path: Path, name: str, separator: str, count: int
+) -> None:
+    comments = "# Measured at noon, in the shade\n" + "# note\n" * count + "\n# Ann, Bob, Cy\n"
+    path = written(tmp_path, name, comments + "city,n\nBonn,1\nLyon,2\n".replace(",", separator))
+    assert read(path, infer=True) == [{"city": "Bonn", "n": 1}, {"city": "Lyon", "n": 2}]
+
+
+def test_the_last_of_many_comments_may_have_the_names(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.tsv", "##note\n" * 50 + "#gene\tn\nx\t1\ny\t2\n")
+    assert read(path, infer=True) == [{"#gene": "x", "n": 1}, {"#gene": "y", "n": 2}]
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        ("#,name\n" + "#f00,red\n" * 50 + "none,clear\nall,white\n", 52),
+        ("#,name\n" + "#f00,red\n" * 50 + "# note\nnone,clear\nall,white\n", 52),
+        ("#,name\n" + "#f00,\n" * 50 + "none,clear\nall,white\n", 52),
+        ("#tag\n" + "#cats\n" * 50 + "dogs\nmice\n", 52),
+        ("#tag\n" + "#cats\n" * 2000, 2000),
+    ],
+    ids=["colours", "colours and a note", "empty cells", "one column", "nothing else"],
+)
+def test_rows_that_begin_like_comments_stay_rows(tmp_path: Path, text: str, count: int) -> None:
+    assert len(read(written(tmp_path, "a.csv", text))) == count
