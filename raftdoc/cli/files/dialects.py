@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from itertools import chain, dropwhile, islice
 from typing import Final, NamedTuple
 
-from raftdoc.cli.files.notes import Notes
-from raftdoc.cli.files.shapes import MARKS, is_padding, shape_of
+from raftdoc.cli.files.notes import Hint, Notes
+from raftdoc.cli.files.shapes import MARKS, NUMBERS, is_padding, shape_of
 
 LINES_LOOKED_AT: Final = 30
 COMMENTS: Final = ("#", "//")
@@ -20,6 +20,7 @@ SEPARATORS: Final = {";": "a semicolon", "\t": "a tab", ",": "a comma", "|": "a 
 """The more certain ones first: texts and numbers have commas in them."""
 SPREADSHEET_HINT: Final = "sep="
 """With this Excel tells the separator of a file, in a line of its own before all others."""
+BLANKS_HINT: Final = Hint("each line is one cell", ("--delimiter", " "), "cuts it at its blanks", is_better=False)
 
 
 class Dialect(NamedTuple):
@@ -95,6 +96,8 @@ def detect(lines: Sequence[str], *, default: str, notes: Notes) -> Dialect:
     if len(found) > 1:
         ways = " or ".join(SEPARATORS[delimiter] for delimiter in found)
         notes.ask(f"{ways} may separate the columns", "--delimiter", "tab" if found[0] == "\t" else found[0])
+    if not found and BLANKS_HINT not in notes.hints and _has_numbers_between_blanks(lines):
+        notes.hints.append(BLANKS_HINT)
     delimiter = found[0] if found else default
     return Dialect(delimiter, has_blanks=_has_blanks(lines, delimiter))
 
@@ -109,6 +112,14 @@ def _separates(rows: Sequence[Row]) -> bool:
     widths = [len(row.cells) for row in rows]
     most = max(widths, key=widths.count, default=0)
     return most > 1 and widths.count(most) * 2 > len(widths)
+
+
+def _has_numbers_between_blanks(lines: Sequence[str]) -> bool:
+    """Return whether blanks may separate columns. They never do so unasked: `Room 12` is one text as well."""
+    rows = [Row(number, line.split()) for number, line in enumerate(lines, 1) if line.strip()]
+    return (
+        _separates(rows) and len(rows[0].cells) > 1 and any(shape_of(str(cell)) in NUMBERS for cell in rows[-1].cells)
+    )
 
 
 def _has_pieces(rows: Sequence[Row]) -> bool:

@@ -97,7 +97,9 @@ def is_comment(row: Row) -> bool:
 
 
 def _is_data(head: Row, below: Sequence[Row]) -> bool:
-    """Return whether a row has a number over numbers, or a date over dates."""
+    """Return whether a row has a number over numbers, or a date over dates; or nothing else, if it is alone."""
+    if not below:
+        return all(_kind(cell) for cell in head.cells if not is_blank(cell))
     return any(
         kind is not None and any(_kind(row.cells[column]) == kind for row in below if column < len(row.cells))
         for column, kind in enumerate(map(_kind, head.cells))

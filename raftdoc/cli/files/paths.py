@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftdoc.cli.files.bad_file import BadFile
+from raftdoc.cli.files.headers import Header
+from raftdoc.cli.files.notes import Notes
 
 
 def path_of(name: str) -> tuple[str, ...]:
@@ -14,19 +16,24 @@ def path_of(name: str) -> tuple[str, ...]:
     return steps if all(steps) else (name,)
 
 
-def check_paths(names: Sequence[str], where: str) -> None:
+def check_paths(header: Header, notes: Notes) -> None:
     """Raise if a value would have to be in another one.
 
     Raises:
         BadFile: names the columns.
+        Unclear: instead of that, if `notes` has a question or a fault.
     """
-    known = {path_of(name): name for name in names}
+    known = {path_of(name): name for name in header.names}
+    # Without --header, the old names would become a document.
+    options = f"--header {header.line} and --columns" if header.line else "--columns"
     for path, name in known.items():
         for length in range(1, len(path)):
             if path[:length] in known:
+                # A question comes first: `0,0.28` may be data, and no names at all.
+                notes.check()
                 raise BadFile(
-                    f"{where} has the columns {known[path[:length]]} and {name}: one cannot be in the other. Name all "
-                    f"with --columns, for example {name.replace('.', '_')} instead of {name}"
+                    f"{header.where} has the columns {known[path[:length]]} and {name}: one cannot be in the other. "
+                    f"Name all with {options}, for example {name.replace('.', '_')} instead of {name}"
                 )
 
 

@@ -87,7 +87,7 @@ class TableSurvey:
         if header is None:
             return None
         names = header.names
-        check_paths(names, header.where)
+        check_paths(header, self._notes)
         if unknown := self._options.types.keys() - set(names):
             raise BadFile(f"{header.where} has no column {', '.join(sorted(unknown))}; it has {', '.join(names)}")
         columns = [

@@ -125,4 +125,10 @@ def number_of(text: str, decimal: str) -> int | float | None:
         return None
     # A float that is not next to 0 always keeps this many digits, and the comparison takes longer than everything else.
     is_exact = len(normal) <= EXACT_CHARACTERS and abs(number) >= float_info.min
-    return number if is_exact or Decimal(repr(number)) == Decimal(normal) else None
+    return number if is_exact or Decimal(repr(number)) == Decimal(normal) or _is_printed(number, normal) else None
+
+
+def _is_printed(number: float, text: str) -> bool:
+    """Return whether a text is a double with an exponent and more digits than it needs, as NumPy writes one."""
+    exact = Decimal(text)
+    return "e" in text.lower() and Decimal(f"{number:.{len(exact.as_tuple().digits) - 1}e}") == exact

@@ -321,3 +321,31 @@ def test_a_plus_sign_does_not_hide_that_a_comma_may_be_a_decimal_mark(tmp_path: 
     path = written(tmp_path, "a.csv", "a;change\nx;+1,250\ny;+2,5\n")
     assert [row["change"] for row in read(path, types={"change": "number"})] == [1.25, 2.5]
     assert [row["change"] for row in read(path, infer=True)] == ["+1,250", "+2,5"]
+
+
+def test_a_table_with_blanks_between_its_columns_gets_the_option_for_that(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.csv", "city n\nBonn 1\nLyon 2.5\n")
+    assert [hint.options for hint in noted(path).hints] == [("--delimiter", " ")]
+    assert read(path, delimiter=" ", infer=True) == [{"city": "Bonn", "n": 1}, {"city": "Lyon", "n": 2.5}]
+    assert not noted(written(tmp_path, "a.csv", "full name\nAnn Lee\nBob Ray\n")).hints
+
+
+@pytest.mark.parametrize("text", ["2.5,3.5\n", "0,0.28\n1,0.5\n"], ids=["one row", "like paths"])
+def test_a_first_line_of_numbers_is_not_taken_for_names(tmp_path: Path, text: str) -> None:
+    with pytest.raises(Unclear, match="line 1 looks like data"):
+        read(written(tmp_path, "a.csv", text))
+
+
+def test_the_advice_to_rename_columns_makes_no_document_of_the_old_names(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.csv", "fuel,fuel.sys\ngas,mpfi\n")
+    with pytest.raises(BadFile, match="--header 1 and --columns"):
+        read(path)
+    assert read(path, header=1, columns=["fuel", "fuel_sys"]) == [{"fuel": "gas", "fuel_sys": "mpfi"}]
+
+
+def test_doubles_that_were_printed_with_spare_digits_are_the_same_doubles(tmp_path: Path) -> None:
+    numbers = [0.1, -0.1872731, 1e22, 2.0]
+    path = written(tmp_path, "a.csv", "x\n" + "".join(f"{number:.18e}\n" for number in numbers))
+    assert [row["x"] for row in read(path, infer=True)] == numbers
+    finer = "1.000000000000000057e-01"
+    assert read(written(tmp_path, "a.csv", f"x\n{finer}\n"), infer=True) == [{"x": finer}]
