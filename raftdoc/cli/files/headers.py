@@ -11,6 +11,7 @@ from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.dialects import COMMENTS, LINES_LOOKED_AT, PREAMBLE_LINES_MAX, Row, cell_text, is_blank
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.shapes import DATES, NUMBERS, shape_of
+from raftdoc.cli.files.written_numbers import CODE
 
 COMMENTS_SHOWN: Final = 3
 YEARS: Final = range(1800, 2200)
@@ -97,13 +98,18 @@ def is_comment(row: Row) -> bool:
 
 
 def _is_data(head: Row, below: Sequence[Row]) -> bool:
-    """Return whether a row has a number over numbers, or a date over dates; or nothing else, if it is alone."""
+    """Return whether a row has a number, date or code over its like; if it is alone, only numbers and dates."""
     if not below:
         return all(_kind(cell) for cell in head.cells if not is_blank(cell))
     return any(
-        kind is not None and any(_kind(row.cells[column]) == kind for row in below if column < len(row.cells))
-        for column, kind in enumerate(map(_kind, head.cells))
+        kind is not None and any(_data_kind(row.cells[column]) == kind for row in below if column < len(row.cells))
+        for column, kind in enumerate(map(_data_kind, head.cells))
     )
+
+
+def _data_kind(cell: object) -> str | None:
+    """As `_kind`, and 007 is a kind of its own: over ordinary numbers, 01 may be the name of a month."""
+    return CODE if isinstance(cell, str) and shape_of(cell) == CODE else _kind(cell)
 
 
 def _kind(cell: object) -> str | None:

@@ -330,7 +330,9 @@ def test_a_table_with_blanks_between_its_columns_gets_the_option_for_that(tmp_pa
     assert not noted(written(tmp_path, "a.csv", "full name\nAnn Lee\nBob Ray\n")).hints
 
 
-@pytest.mark.parametrize("text", ["2.5,3.5\n", "0,0.28\n1,0.5\n"], ids=["one row", "like paths"])
+@pytest.mark.parametrize(
+    "text", ["2.5,3.5\n", "0,0.28\n1,0.5\n", "007,Ann\n008,Bob\n"], ids=["one row", "like paths", "codes"]
+)
 def test_a_first_line_of_numbers_is_not_taken_for_names(tmp_path: Path, text: str) -> None:
     with pytest.raises(Unclear, match="line 1 looks like data"):
         read(written(tmp_path, "a.csv", text))
