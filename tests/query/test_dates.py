@@ -117,3 +117,29 @@ def test_a_date_beyond_four_digits_is_written_as_its_milliseconds() -> None:
 def test_half_a_millisecond_of_a_double_moves_a_date_by_a_whole_one(ms, whole: int) -> None:
     date = {"$date": "2024-01-01T00:00:00Z"}
     assert value_of({"$subtract": [{"$add": ["$d", "$ms"]}, "$d"]}, d=date, ms=ms) == whole
+
+
+@pytest.mark.parametrize(
+    ("text", "pattern"),
+    [
+        ("202412", "%Y%m%d"),
+        ("120524", "%m%d%Y"),
+        ("1012024", "%d%m%Y"),
+        ("202401021230", "%Y%m%d%H%M%S"),
+        ("2024-01-01 130", "%Y-%m-%d %H%M"),
+        ("202412", "%G%V%u"),
+        ("2024-10", "%Y-%V"),
+        ("2024-05-06", "%G-%m-%d"),
+        ("2024-00", "%G-%V"),
+        ("2024-54", "%G-%V"),
+    ],
+)
+def test_text_that_does_not_fit_its_format_is_not_another_date(text: str, pattern: str) -> None:
+    assert value_of({"$dateFromString": {"dateString": text, "format": pattern, "onError": "bad"}}) == "bad"
+
+
+@pytest.mark.parametrize(
+    ("text", "pattern"), [("2/1/2024 3:4:5", "%d/%m/%Y %H:%M:%S"), ("20240102030405", "%Y%m%d%H%M%S")]
+)
+def test_numbers_of_a_date_need_either_zeros_or_separators(text: str, pattern: str) -> None:
+    assert parse_by_format(text, pattern, None, "") == ms_of(datetime(2024, 1, 2, 3, 4, 5, tzinfo=UTC))

@@ -36,17 +36,18 @@ _ISO = re.compile(
     r"\s*(Z|UTC|GMT|[+-]\d\d:?(?:\d\d)?)?)?)?",
     re.ASCII,
 )
+# A number never gives a digit back to the next one: "202412" is not the 2nd of January.
 _PARSERS: Final = {
     "Y": r"(?P<Y>\d{4})",
-    "m": r"(?P<m>\d\d?)",
-    "d": r"(?P<d>\d\d?)",
-    "H": r"(?P<H>\d\d?)",
-    "M": r"(?P<M>\d\d?)",
-    "S": r"(?P<S>\d\d?)",
-    "L": r"(?P<L>\d{1,3})",
-    "j": r"(?P<j>\d{1,3})",
+    "m": r"(?P<m>\d\d?+)",
+    "d": r"(?P<d>\d\d?+)",
+    "H": r"(?P<H>\d\d?+)",
+    "M": r"(?P<M>\d\d|(?<!\d)\d(?!\d))",
+    "S": r"(?P<S>\d\d|(?<!\d)\d(?!\d))",
+    "L": r"(?P<L>\d{1,3}+)",
+    "j": r"(?P<j>\d{1,3}+)",
     "G": r"(?P<G>\d{4})",
-    "V": r"(?P<V>\d\d?)",
+    "V": r"(?P<V>\d\d?+)",
     "u": r"(?P<u>[1-7])",
     "z": r"(?P<z>Z|UTC|GMT|[+-]\d\d:?(?:\d\d)?)",
     "Z": r"(?P<Z>[+-]?\d{1,4})",
@@ -142,8 +143,11 @@ def parse_by_format(text: str, pattern: str, offset_ms: int | None, pointer: str
 
 
 def _days_of(found: dict[str, str]) -> int | None:
+    if found.keys() & set("GVu") and found.keys() & set("YmdjbB"):
+        return None
     if "G" in found:
-        return days_from_iso_week(int(found["G"]), int(found.get("V", "1")), int(found.get("u", "1")))
+        week = int(found.get("V", "1"))
+        return days_from_iso_week(int(found["G"]), week, int(found.get("u", "1"))) if 1 <= week <= 53 else None
     if "Y" not in found:
         return None
     year = int(found["Y"])
