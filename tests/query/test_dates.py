@@ -143,3 +143,16 @@ def test_text_that_does_not_fit_its_format_is_not_another_date(text: str, patter
 )
 def test_numbers_of_a_date_need_either_zeros_or_separators(text: str, pattern: str) -> None:
     assert parse_by_format(text, pattern, None, "") == ms_of(datetime(2024, 1, 2, 3, 4, 5, tzinfo=UTC))
+
+
+def test_start_of_the_week_counts_only_for_weeks() -> None:
+    day = {"$date": "2024-02-03T00:00:00Z"}
+    span = {"startDate": day, "endDate": day, "startOfWeek": "$gone"}
+    assert value_of({"$dateDiff": {**span, "unit": "day"}}) == 0
+    assert value_of({"$dateDiff": {**span, "unit": "week"}}) is None
+    assert value_of({"$dateTrunc": {"date": day, "unit": "day", "startOfWeek": "$gone"}}) == day
+    assert value_of({"$dateTrunc": {"date": day, "unit": "week", "startOfWeek": "$gone"}}) is None
+
+
+def test_missing_format_reads_no_date() -> None:
+    assert value_of({"$dateFromString": {"dateString": "2024-02-03", "format": "$gone"}}) is None

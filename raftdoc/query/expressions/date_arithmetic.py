@@ -104,8 +104,14 @@ def _count_of(ms: int, unit: str, weekday: int) -> int:
     return ms // _FIXED_MS[unit]
 
 
+def _lacks_operand(members: Mapping[str, Value]) -> bool:
+    """Return whether a member that the unit needs is null or missing."""
+    is_week = members["unit"] == "week"
+    return any(is_nullish(value) for name, value in members.items() if is_week or name != "startOfWeek")
+
+
 def _difference(members: dict[str, Value], pointer: str) -> Value:
-    if any(map(is_nullish, members.values())):
+    if _lacks_operand(members):
         return None
     start = ms_of_value(members["startDate"], f"{pointer}/startDate", 5166307)
     end = ms_of_value(members["endDate"], f"{pointer}/endDate", 5166307)
@@ -116,7 +122,7 @@ def _difference(members: dict[str, Value], pointer: str) -> Value:
 
 
 def _truncated(members: dict[str, Value], pointer: str) -> Value:
-    if any(map(is_nullish, members.values())):
+    if _lacks_operand(members):
         return None
     ms = ms_of_value(members["date"], f"{pointer}/date", 5166307)
     unit = _unit(members["unit"], pointer, 5439013)

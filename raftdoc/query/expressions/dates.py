@@ -191,7 +191,7 @@ def _build_from_string(spec: Value, scope: Scope, pointer: str) -> Code:
         offset_ms = zone_of(members, pointer) if "timezone" in members else None
         if is_nullish(text):
             return lazy["onNull"](frame) if "onNull" in lazy else None
-        if is_nullish(members.get("timezone", "")) or ("format" in members and pattern is None):
+        if is_nullish(members.get("timezone", "")) or is_nullish(members.get("format", "")):
             return None
         ms = _parsed(text, pattern, offset_ms, pointer)
         if ms is not None:
