@@ -96,3 +96,26 @@ def test_no_pattern_outlives_its_query() -> None:
 def _count(kind: type) -> int:
     gc.collect()
     return sum(type(found) is kind for found in gc.get_objects())
+
+
+@pytest.mark.parametrize(
+    ("pattern", "members"),
+    [
+        (r"[\s-_]", " -_"),
+        (r"[^\w\s-.]", "é!€]"),
+        (r"[\h-_]", " -_"),
+        (r"(*UCP)[\w-€]", "aAé1-_€"),
+        (r"[^\p{L&}]", "1 -_.!€]"),
+        (r"[0-9\p{L&}]", "aAé1"),
+        (r"[\é\€]", "é€"),
+        (r"\€", "€"),
+    ],
+)
+def test_class_has_the_characters_that_it_names(pattern: str, members: str) -> None:
+    assert "".join(filter(compile_pattern(pattern, "", "").matches, "aAé1 -_.!€]")) == members
+
+
+@pytest.mark.parametrize("pattern", ["[[:<:]]a", "a[[:>:]]"])
+def test_edge_of_a_word_is_not_read_as_a_class(pattern: str) -> None:
+    with pytest.raises(InvalidQuery, match=r"use \\b"):
+        compile_pattern(pattern, "", "")

@@ -53,6 +53,7 @@ _MEMBERS: Final = ("pattern", "options")
 
 _HORIZONTAL: Final = r"\t \x{a0}\x{1680}\x{180e}\x{2000}-\x{200a}\x{202f}\x{205f}\x{3000}"
 _VERTICAL: Final = r"\n\x0b\f\r\x{85}\x{2028}\x{2029}"
+_CASED: Final = r"\p{Ll}\p{Lu}\p{Lt}"
 _ESCAPES: Final = {
     "h": f"[{_HORIZONTAL}]",
     "H": f"[^{_HORIZONTAL}]",
@@ -64,7 +65,8 @@ _ESCAPES: Final = {
     "S": r"[^\s\x0b]",
     "e": r"\x1b",
 }
-_CLASS_ESCAPES: Final = {"h": _HORIZONTAL, "v": _VERTICAL, "s": r"\s\x0b", "e": r"\x1b", "b": r"\x08"}
+_CLASS_SETS: Final = {"h": _HORIZONTAL, "v": _VERTICAL, "s": r"\s\x0b"}
+_CLASS_ESCAPES: Final = {"e": r"\x1b", "b": r"\x08"}
 _REFUSED_ESCAPES: Final = frozenset("123456789kgGXC")
 _FLAGS: Final = re.compile(r"\(\?([a-zA-Z]*)(?:-([a-zA-Z]+))?([:)])")
 _NAMED: Final = re.compile(r"\(\?(?:P?<([A-Za-z_]\w*)>|'([A-Za-z_]\w*)')")
@@ -290,6 +292,8 @@ class _Translation:
             self._emit(("[^" if char.isupper() else "[") + _UNICODE_CLASSES[char.lower()] + "]", 2)
         elif char in _ESCAPES and char:
             self._emit(_ESCAPES[char], 2)
+        elif self._source.startswith(r"\p{L&}", self._place):
+            self._emit(f"[{_CASED}]", 6)
         elif char == "Q":
             self._quoted()
         elif char == "E":
@@ -309,14 +313,11 @@ class _Translation:
         if octal is not None:
             self._emit(f"\\x{{{int(octal[1], 8):x}}}", octal.end() - self._place)
             return
-        if self._source.startswith("p{L&}", self._place + 1):
-            self._emit(r"\p{Ll}\p{Lu}\p{Lt}" if self._parts[-1:] == ["["] else r"[\p{Ll}\p{Lu}\p{Lt}]", 6)
-            return
         braced = _BRACED.match(self._source, self._place)
         if braced is not None:
             self._emit(braced[0], len(braced[0]))
         else:
-            self._emit("\\" + char, 2)
+            self._emit("\\" + char if char.isascii() else char, 2)
 
     def _quoted(self) -> None:
         stop = self._source.find("\\E", self._place)
@@ -326,6 +327,8 @@ class _Translation:
 
     def _class(self) -> None:
         source = self._source
+        if source.startswith(("[[:<:]]", "[[:>:]]"), self._place):
+            raise _Refused(r"[[:<:]] or [[:>:]]; use \b")
         self._emit("[", 1)
         if source.startswith("^", self._place):
             self._emit("^", 1)
@@ -333,13 +336,7 @@ class _Translation:
             self._emit(r"\]", 1)
         while self._place < len(source) and source[self._place] != "]":
             if source[self._place] == "\\":
-                char = source[self._place + 1 : self._place + 2]
-                if self._is_unicode and char in _UNICODE_CLASSES and char:
-                    self._emit(_UNICODE_CLASSES[char], 2)
-                elif char in _CLASS_ESCAPES and char:
-                    self._emit(_CLASS_ESCAPES[char], 2)
-                else:
-                    self._common_escape(char)
+                self._class_escape(source[self._place + 1 : self._place + 2])
             elif posix := _POSIX.match(source, self._place):
                 self._emit(posix[0], len(posix[0]))
             elif source[self._place] == "[":
@@ -349,6 +346,24 @@ class _Translation:
         if self._place >= len(source):
             raise _Refused("a character class without end")
         self._emit("]", 1)
+
+    def _class_escape(self, char: str) -> None:
+        if self._is_unicode and char in _UNICODE_CLASSES:
+            self._emit_set(_UNICODE_CLASSES[char], 2)
+        elif char in _CLASS_SETS:
+            self._emit_set(_CLASS_SETS[char], 2)
+        elif self._source.startswith(r"\p{L&}", self._place):
+            self._emit_set(_CASED, 6)
+        elif char in _CLASS_ESCAPES:
+            self._emit(_CLASS_ESCAPES[char], 2)
+        else:
+            self._common_escape(char)
+
+    def _emit_set(self, members: str, length: int) -> None:
+        """Write several members of a class. A hyphen after them must not begin a range at the last one."""
+        self._emit(members, length)
+        if self._source.startswith("-", self._place):
+            self._emit(r"\-", 1)
 
     def _group(self) -> None:
         source, place = self._source, self._place
