@@ -212,3 +212,11 @@ def test_sum_of_decimals_keeps_its_places_when_it_passes_zero() -> None:
 def test_no_line_begins_after_the_last_newline(regex: str, text: str, matches: list[str]) -> None:
     found = {"$regexFindAll": {"input": "$a", "regex": regex, "options": "m"}}
     assert value_of({"$map": {"input": found, "in": "$$this.match"}}, a=text) == matches
+
+
+@pytest.mark.parametrize(
+    ("factors", "product"), [(["$price", 1.19, "$count"], 54.1 * 1.19 * 15), ([100, "$weight", "$days"], 206770.0)]
+)
+def test_factors_are_multiplied_in_their_order(factors: list[str | float], product: float) -> None:
+    document = {"price": 54.1, "count": 15, "weight": 71.3, "days": 29}
+    assert evaluate(parse_expression({"$multiply": factors}, ""), document, Context()) == product

@@ -13,7 +13,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.limits import INTEGER_MIN
 from raftdoc.query.expressions.calendar import add_ms, is_date
 from raftdoc.query.expressions.compile import compile_operand
-from raftdoc.query.expressions.operands import binary, commutative, compile_operands, is_nullish, ranged, unary
+from raftdoc.query.expressions.operands import binary, commutative, compile_operands, is_nullish, nary, ranged, unary
 from raftdoc.query.expressions.scope import Builder, Code, Frame, Scope, Value, fault, fold
 from raftdoc.query.values import numbers
 from raftdoc.query.values.numbers import DECIMAL128, as_float, is_decimal, is_number, is_zero, tagged_decimal
@@ -248,7 +248,7 @@ def _checked_place(place: Value, pointer: str) -> int:
 OPERATORS: Final[Mapping[str, Builder]] = {
     "$add": _build_add,
     "$subtract": binary(_subtract),
-    "$multiply": commutative(_multiply),
+    "$multiply": nary(_multiply),
     "$divide": _build_divide,
     "$mod": _build_mod,
     "$pow": binary(_power),
