@@ -13,9 +13,14 @@ from collections import deque
 from enum import Enum
 
 from raftdoc.ids import Index
+from raftdoc.limits import NS_PER_MS
 
 ROUND_TRIPS = 8
 """Over how many appends, about, the round trip is a mean."""
+PATIENCE_NS_PER_BYTE_MIN = 500
+PATIENCE_NS_PER_BYTE_MAX = 8000
+PATIENCE_NS_MAX = 30_000 * NS_PER_MS
+"""The bounds of the time that large appends get before they count as lost: 0.5 to 8 s for a megabyte."""
 
 
 class ProgressState(Enum):
@@ -31,6 +36,7 @@ class Progress:
         "born_ns",
         "broke_at",
         "commit_index",
+        "expected_ns",
         "heard_ns",
         "inflight",
         "inflight_bytes",
@@ -39,6 +45,7 @@ class Progress:
         "match_index",
         "moved_ns",
         "next_index",
+        "probe_bytes",
         "round_trip_ns",
         "since_ns",
         "state",
@@ -53,6 +60,10 @@ class Progress:
         self.next_index = next_index
         self.is_paused = False
         """PROBE: a message is out, and no answer has come."""
+        self.probe_bytes = 0
+        """PROBE: the payload of that message."""
+        self.expected_ns = 0
+        """How long an acknowledgement may take: twice a recent long round trip, or twice the last wait in vain."""
         self.inflight: deque[tuple[Index, int]] = deque()
         """REPLICATE: (last index, payload bytes) of each append that is out."""
         self.inflight_bytes = 0
@@ -90,6 +101,7 @@ class Progress:
         """Note an append that left."""
         if self.state is ProgressState.PROBE:
             self.is_paused = True
+            self.probe_bytes = byte_count
             self.moved_ns = now_ns
             return
         if not self.inflight:
@@ -124,6 +136,7 @@ class Progress:
             return
         self.timed_ns = sent_ns
         round_trip_ns = now_ns - sent_ns
+        self.expected_ns = max(2 * round_trip_ns, self.expected_ns - self.expected_ns // ROUND_TRIPS)
         before_ns = self.round_trip_ns or round_trip_ns
         self.round_trip_ns = max(1, before_ns + (round_trip_ns - before_ns) // ROUND_TRIPS)
 
@@ -135,6 +148,7 @@ class Progress:
         self.is_paused = self.is_held = False
         self.inflight.clear()
         self.inflight_bytes = 0
+        self.probe_bytes = 0
         self.next_index = Index(max(next_index, self.match_index + 1))
 
     def await_snapshot(self) -> None:
@@ -155,6 +169,7 @@ class Progress:
         Of a stream of the state only the host knows whether it is lost.
         """
         self.commit_index = Index(0)
+        self.expected_ns = 0
         if self.state is ProgressState.SNAPSHOT:
             return
         self.broke_at = self.match_index
@@ -168,8 +183,18 @@ class Progress:
 
         A heartbeat sent together with the probe proves nothing: they travel apart, and entries wait for a disk.
         """
+        patience_ns = max(patience_ns, self._transit_ns(self.probe_bytes))
         if self.is_paused and heartbeat_sent_ns - self.moved_ns >= patience_ns:
             self.is_paused = False
+            self.expected_ns = max(self.expected_ns, 2 * patience_ns)
+
+    def _transit_ns(self, byte_count: int) -> int:
+        """Return for how long so many bytes may be on their way.
+
+        On a slow link, a copy that is sent too early delays the next entry, which then gets even more copies.
+        """
+        expected_ns = max(self.expected_ns, byte_count * PATIENCE_NS_PER_BYTE_MIN)
+        return min(expected_ns, byte_count * PATIENCE_NS_PER_BYTE_MAX, PATIENCE_NS_MAX)
 
     def wants(self, last_index: Index) -> bool:
         """Return whether something of a log that ends there is to be sent as soon as the window has room."""
@@ -182,6 +207,8 @@ class Progress:
 
     def is_stuck(self, now_ns: int, patience_ns: int) -> bool:
         """Return whether appends are out and none was acknowledged for long: they are taken for lost."""
+        if self.inflight:
+            patience_ns = max(patience_ns, self._transit_ns(self.inflight_bytes))
         return bool(self.inflight) and now_ns - self.moved_ns >= patience_ns
 
     def is_cut_off(self, commit_index: Index) -> bool:

@@ -13,7 +13,7 @@ from raftdoc.raft.state import State
 from raftdoc.raft.thrift import Thrift, may_wait
 
 RESEND_HEARTBEATS = 5
-"""An append that is not acknowledged for this number of heartbeat intervals counts as lost."""
+"""An append that is not acknowledged for this number of heartbeat intervals counts as lost; a large one later."""
 
 
 class Replication:
