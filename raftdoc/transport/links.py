@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+import sys
 from collections.abc import Callable
-from typing import Protocol, cast
+from typing import Final, Protocol, cast
 
 from raftdoc.limits import FRAME_BYTES_MAX
 from raftdoc.transport.door import TLS_HANDSHAKE
@@ -27,6 +28,9 @@ from raftdoc.transport.settings import TcpSettings
 from raftdoc.transport.transport import Lane, Peer, Refusal
 from raftdoc.wire.codec import HANDSHAKE_BYTES_MAX, Item, decode_messages
 from raftdoc.wire.frames import HEADER, Frame, FrameDecoder, FrameKind, WireError, encode_frame
+
+BYTES_ACKED: Final = struct.Struct("120xQ")
+"""The place of `tcpi_bytes_acked` in Linux's `struct tcp_info`."""
 
 
 class OutboundLink(asyncio.Protocol):
@@ -59,6 +63,7 @@ class OutboundLink(asyncio.Protocol):
         self._decoder = FrameDecoder(HANDSHAKE_BYTES_MAX)
         self._transport: asyncio.Transport | None = None
         self._stall: asyncio.TimerHandle | None = None
+        self._progress = 0
 
     @property
     def peer(self) -> Peer | None:
@@ -121,9 +126,8 @@ class OutboundLink(asyncio.Protocol):
         self.lost.set_result(self.reason)
 
     def pause_writing(self) -> None:
-        assert self._transport is not None
         self.is_paused = True
-        self._watch(self._transport.get_write_buffer_size())
+        self._watch()
 
     def resume_writing(self) -> None:
         self.is_paused = False
@@ -157,15 +161,16 @@ class OutboundLink(asyncio.Protocol):
         assert self._transport is not None
         self._transport.write(encode_frame(FrameKind.HANDSHAKE, body))
 
-    def _watch(self, unsent_bytes: int) -> None:
+    def _watch(self) -> None:
         """Check again later whether the peer has read anything."""
-        self._stall = self._loop.call_later(self._settings.silence_ms_max / 1000, self._check_stall, unsent_bytes)
-
-    def _check_stall(self, unsent_bytes_before: int) -> None:
         assert self._transport is not None
-        unsent_bytes = self._transport.get_write_buffer_size()
-        if unsent_bytes < unsent_bytes_before:
-            self._watch(unsent_bytes)
+        self._progress = progress_of(self._transport)
+        self._stall = self._loop.call_later(self._settings.silence_ms_max / 1000, self._check_stall)
+
+    def _check_stall(self) -> None:
+        assert self._transport is not None
+        if progress_of(self._transport) > self._progress:
+            self._watch()
         else:
             self.abort(f"the peer accepted no data for {self._settings.silence_ms_max} ms")
 
@@ -353,6 +358,23 @@ def _certified(transport: asyncio.Transport) -> frozenset[str] | None:
     if transport.get_extra_info("ssl_object") is None:
         return None
     return certified_names(transport.get_extra_info("peercert"))
+
+
+def progress_of(transport: asyncio.Transport) -> int:
+    """Return a number that rises when the other side takes bytes, as long as nothing more is written."""
+    return acknowledged_bytes(transport) - transport.get_write_buffer_size()
+
+
+def acknowledged_bytes(transport: asyncio.Transport) -> int:
+    """Return how many bytes the other machine has acknowledged; 0 if the system does not tell.
+
+    The size of the write buffer does not show that: TLS passes all its bytes on at once, and counts only later ones.
+    """
+    sock = transport.get_extra_info("socket")
+    if sys.platform != "linux" or sock is None or sock.fileno() == -1:
+        return 0
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_ACKED.size)
+    return int(BYTES_ACKED.unpack(info)[0]) if len(info) == BYTES_ACKED.size else 0
 
 
 def end_with_reset(transport: asyncio.Transport, *, is_wanted: bool = True) -> None:

@@ -7,6 +7,7 @@ import itertools
 import logging
 import os
 import resource
+import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -357,6 +358,35 @@ async def test_a_peer_that_takes_nothing_for_long_is_given_up() -> None:
         # The lane is dialled again, while the other one never broke.
         await until(lambda: len(peers) == 3 and caller.transport.connected(N2))
         await caller.transport.close()
+
+
+@pytest.mark.parametrize("has_tls", [False, True], ids=["tcp", "tls"])
+async def test_a_slow_peer_keeps_its_link_while_it_takes_bytes(certificates: PeerCertificates, has_tls: bool) -> None:
+    """TLS does not count the bytes that it has passed on, so its buffer stays the same while a large frame leaves."""
+    settings = TcpSettings(silence_ms_max=PATIENT_MS)
+    world = TcpWorld(settings, certificates.tls) if has_tls else TcpWorld(settings)
+    a, b = await world.start(N1), await world.start(N2)
+    await connect([a, b])
+    link = a.transport._senders[N2, Lane.BULK]._link
+    inbound = b.transport._listener._admitted[N1, Lane.BULK]
+    inbound._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 100_000)
+
+    def is_given_up() -> bool:
+        link._cancel_stall()
+        link._check_stall()
+        return not link.is_open
+
+    try:
+        a.transport.send(N2, Lane.BULK, bulk(1, 30_000_000))
+        a.transport.send(N2, Lane.BULK, bulk(2, 2_000_000))
+        while len(inbound._decoder._buffer) < 8_000_000:  # noqa: ASYNC110  # The test looks at every turn of the loop.
+            await asyncio.sleep(0)
+        inbound._transport.pause_reading()
+        assert link.is_paused
+        assert not is_given_up()
+        await until(is_given_up)
+    finally:
+        await world.close()
 
 
 async def test_frames_wait_for_the_first_link_and_not_for_later_ones(world: TcpWorld) -> None:
