@@ -32,7 +32,8 @@ class Door:
         """`arriving_max`: if more connections than this wait in `adopt`, the oldest is closed."""
         self._adopt = adopt
         self._arriving_max = arriving_max
-        self._arriving: dict[asyncio.Task[None], None] = {}
+        self._arriving: dict[asyncio.Task[None], bool] = {}
+        """The tasks in `adopt`, oldest first, and whether each may be cancelled."""
         self._gate = RepeatGate()
         self.sockets: list[socket.socket] = []
 
@@ -69,8 +70,20 @@ class Door:
         self.sockets.clear()
         arriving = list(self._arriving)
         for task in arriving:
-            task.cancel()
+            self._cancel(task)
         await asyncio.gather(*arriving, return_exceptions=True)
+
+    async def let_in(self, make: Callable[[], asyncio.Protocol], connection: socket.socket) -> None:
+        """Give a connection its protocol, without TLS. Call this in `adopt`. It does not wait for the other side."""
+        task = asyncio.current_task()
+        assert task in self._arriving
+        # Safety: if this is cancelled, uvloop may have told the protocol of the connection, and never tells of its end.
+        self._arriving[task] = False
+        await asyncio.get_running_loop().connect_accepted_socket(make, connection)
+
+    def _cancel(self, task: asyncio.Task[None]) -> None:
+        if self._arriving[task]:
+            task.cancel()
 
     def _watch(self, listening: socket.socket) -> None:
         if listening.fileno() >= 0:
@@ -91,9 +104,9 @@ class Door:
             return
         connection.setblocking(False)
         if len(self._arriving) >= self._arriving_max:
-            next(iter(self._arriving)).cancel()
+            self._cancel(next(iter(self._arriving)))
         task = spawn(self._take(connection), "accepting a connection")
-        self._arriving[task] = None
+        self._arriving[task] = True
         task.add_done_callback(partial(self._taken, connection))
 
     async def _take(self, connection: socket.socket) -> None:

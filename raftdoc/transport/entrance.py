@@ -166,7 +166,7 @@ class Entrance(Generic[G]):
             return
         refusal = self._without_tls()
         self.note(address, refusal.detail)
-        await asyncio.get_running_loop().connect_accepted_socket(lambda: self._make(refusal), connection)
+        await self._door.let_in(lambda: self._make(refusal), connection)
 
     async def _shake_hands(self, connection: socket.socket, address: str) -> None:
         try:

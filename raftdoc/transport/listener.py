@@ -193,7 +193,6 @@ class Listener:
 
     async def _adopt(self, connection: socket.socket) -> None:
         """Give the connection a link, with TLS below where the caller speaks it."""
-        loop = asyncio.get_running_loop()
         seconds = self._settings.handshake_timeout_ms / 1000
         if self._tls.accepting is not None:
             async with asyncio.timeout(seconds):
@@ -201,7 +200,7 @@ class Listener:
             if has_tls:
                 await self._shake_hands(connection, self._tls.accepting, seconds)
                 return
-        await loop.connect_accepted_socket(self._make_link, connection)
+        await self._door.let_in(self._make_link, connection)
 
     async def _shake_hands(self, connection: socket.socket, tls: ssl.SSLContext, seconds: float) -> None:
         address = str(connection.getpeername()[0])

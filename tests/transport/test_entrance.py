@@ -13,7 +13,7 @@ from raftdoc.telemetry.metrics import Counter
 from raftdoc.transport.entrance import ClientTls, Entrance, Guest
 
 from .conftest import PeerCertificates
-from .worlds import N1
+from .worlds import DEADLINE_S, N1
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="the system has its own times")
@@ -47,3 +47,34 @@ async def test_the_system_finds_out_if_the_machine_of_an_idle_client_has_vanishe
     await entrance.close()
     await entrance.wait_closed()
     assert found == (1, CLIENT_PROBE_IDLE_S)
+
+
+@pytest.mark.parametrize("turn_count", range(8))
+async def test_a_client_without_tls_that_arrives_at_the_end_is_not_waited_for_in_vain(
+    certificates: PeerCertificates, turn_count: int
+) -> None:
+    class Arriving(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            self.close = self.abort = transport.close
+            entrance.opened(self)
+
+        def connection_lost(self, exc: Exception | None) -> None:
+            entrance.lost(self)
+
+    entrance: Entrance[Guest] = Entrance(
+        lambda _: Arriving(),
+        ClientTls(certificates.tls(N1).accepting),
+        without_tls=lambda: OverBudget("no TLS"),
+        connections_max=1,
+        linger_s=1,
+        failures=Counter(),
+    )
+    await entrance.open("127.0.0.1", 0)
+    with socket.create_connection(("127.0.0.1", entrance.port)) as client:
+        client.send(b"GET")
+        for _ in range(turn_count):
+            await asyncio.sleep(0)
+        await entrance.close()
+        async with asyncio.timeout(DEADLINE_S):
+            await entrance.end_connections(drain_s=0)
+    assert not entrance.connections
