@@ -25,7 +25,7 @@ from raftdoc.tls.certificates import common_name
 from raftdoc.transport.descriptors import FEW_LEFT, takes_reserved
 from raftdoc.transport.door import TLS_HANDSHAKE
 from raftdoc.transport.entrance import ClientTls, is_local
-from raftdoc.transport.links import end_with_reset
+from raftdoc.transport.links import acknowledged_bytes, end_with_reset
 from raftdoc.wire.http_answers import WITHOUT_BODY
 from raftdoc.wire.http_bodies import NO_BODY, Body
 from raftdoc.wire.http_fields import read_header
@@ -97,6 +97,8 @@ class Connection(asyncio.Protocol):
         received."""
         self._unsent_bytes = 0
         """The bytes that the client had not received at the last check."""
+        self._taken_bytes = 0
+        """With TLS, the bytes that it had received."""
 
     @property
     def address(self) -> str:
@@ -400,7 +402,10 @@ class Connection(asyncio.Protocol):
             return
         unsent_bytes, before = transport.get_write_buffer_size(), self._unsent_bytes
         self._unsent_bytes = unsent_bytes
-        if unsent_bytes < before or (self.is_busy and not unsent_bytes):
+        taken_before, self._taken_bytes = self._taken_bytes, acknowledged_bytes(transport) if self.has_tls else 0
+        # A few bytes are no sign of life: TLS sends some by itself.
+        is_taking = self._taken_bytes - taken_before >= WRITE_BUFFER_BYTES_MAX
+        if is_taking or unsent_bytes < before or (self.is_busy and not unsent_bytes):
             self._idle_checks = 0
             return
         self._idle_checks += 1

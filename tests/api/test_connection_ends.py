@@ -175,6 +175,22 @@ async def test_a_client_that_has_closed_its_side_and_takes_no_answer_is_cut_off(
         await until(lambda: server.connection_count == 0)
 
 
+@pytest.mark.parametrize("settings", [HttpSettings(linger_s_max=0.001)])
+async def test_a_client_that_slowly_takes_a_large_answer_is_not_idle(
+    connect: Connect, server: HttpServer, backend: FakeBackend
+) -> None:
+    await backend.create_collection(Request(0), await database(backend), "orders", {})
+    large = StoredDocument(1, 1, b'{"_id":"0","a":"' + b"x" * 60_000_000 + b'"}')
+    backend.written["shop"].collections["orders"].documents[b"0"] = large
+    wire = await connect()
+    await wire.send(request_bytes("GET", DOCS))
+    for _ in range(4):
+        await wire.exactly(5_000_000)
+        for connection in list(server._entrance.connections):
+            connection.check_idle(3)
+    assert await wire.exactly(40_000_000) == b"x" * 40_000_000
+
+
 async def ask_for_much(connect: Connect, backend: FakeBackend, accept: str) -> Wire:
     """Return the connection of a client that asks for 60 MB, and reads nothing of it."""
     # Prepared behind the server's back: a connection that idles so briefly could not prepare it.
