@@ -6,6 +6,7 @@ parts, too.
 
 from __future__ import annotations
 
+from itertools import product
 from random import Random
 from typing import Any
 
@@ -105,3 +106,25 @@ def test_a_page_is_what_follows_the_last_document_whatever_has_changed(part_coun
         for limit in (1, 2, 5):
             total += check(changing, {"filter": tried.filter(), "sort": tried.sort(), "limit": limit})
     assert total > 5 * SEEDS
+
+
+@pytest.mark.parametrize("fields", [{"a": 1}, {"a": 1, "b": 1}, {"a": -1, "b": 1, "c": 1}])
+@pytest.mark.parametrize("names", ["a", "ab", "ba"])
+def test_a_part_without_arrays_goes_on_after_the_array_of_another_part(fields: dict[str, int], names: str) -> None:
+    """The array matches by 5, but sorts by 1 or 9."""
+    documents: list[dict[str, Any]] = [{"_id": n, "a": [1, 5, 9] if n == 7 else 5, "b": n % 3} for n in range(15)]
+    database = PartedDatabase(3)
+    database.create_collection("c")
+    database.add_index("c", {"name": "i", "fields": fields})
+    database.insert("c", documents)
+    for directions in product((1, -1), repeat=len(names)):
+        sort: dict[str, Any] = dict(zip(names, directions, strict=True))
+        body = {"filter": {"a": 5}, "sort": sort, "limit": 1, "hint": "i"}
+        query, found = parse_find(body).query, list[bytes]()
+        while len(found) <= len(documents):
+            page = database.read("find", query, body, "c", Context(now=NOW))
+            found += page.documents
+            if page.after is None:
+                break
+            query = go_on(query, page.after)
+        assert list(map(orjson.loads, found)) == sorted(documents, key=parse_sort(sort, "").key), sort

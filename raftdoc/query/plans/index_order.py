@@ -112,23 +112,7 @@ class OrderedRun:
 
     def _prefix_at(self, after: Position) -> bytes:
         """Return the same key for the group that contains a position."""
-        parts: dict[str, tuple[bytes, bool]] = {}
-        offset = 0
-        for path, is_descending in () if self._sort is None else self._sort.fields:
-            stop = _end(after.first, offset)
-            parts[".".join(path)] = after.first[offset:stop], is_descending
-            offset = stop
-        prefix = b""
-        for name, direction in self._index.fields[: self._group]:
-            part = parts.get(name)
-            if part is None:
-                # Only one value of the field is read, so every range begins with the same key.
-                start = self._plan.ranges[0][0]
-                prefix = start[: _end(start, len(prefix))]
-            else:
-                key, is_descending = part
-                prefix += key if is_descending == (direction < 0) else key.translate(_INVERTED)
-        return prefix
+        return b"".join(_keys_at(self._plan, self._sort, after, self._group))
 
     def _rows_of_group(self, prefix: bytes, after: bytes | None) -> Rows:
         """Yield the rows of a group in the order of their ids, after the id key `after`."""
@@ -189,6 +173,34 @@ class OrderedRun:
         self._counters.examine()
         document = None if self._predicate is None else orjson.loads(body)
         return Row(Position("p", 0, b"", id_key), body, document)
+
+
+def can_seek(plan: Plan, sort: Sort | None, after: Position) -> bool:
+    """Return whether a position has the values that a plan fixes. Only then it has a place in the order of the entries.
+
+    A document with `[1, 5]` matches 5, but sorts as 1. The index of another part knows nothing of this array.
+    """
+    if not plan.point_count or not plan.ranges or after.kind != "s":
+        return True
+    return plan.ranges[0][0].startswith(b"".join(_keys_at(plan, sort, after, plan.point_count)))
+
+
+def _keys_at(plan: Plan, sort: Sort | None, after: Position, field_count: int) -> Iterator[bytes]:
+    """Yield the keys that a position has in the first fields of the index."""
+    assert plan.index is not None, plan.name
+    parts: dict[str, tuple[bytes, bool]] = {}
+    offset = 0
+    for path, is_descending in () if sort is None else sort.fields:
+        stop = _end(after.first, offset)
+        parts[".".join(path)] = after.first[offset:stop], is_descending
+        offset = stop
+    # Only one value is read of the other fields, so every range begins with the same keys.
+    start = plan.ranges[0][0]
+    for place, (name, direction) in enumerate(plan.index.fields[:field_count]):
+        length = _end(start, 0) if place < plan.point_count else 0
+        key, is_descending = parts.get(name, (start[:length], direction < 0))
+        yield key if is_descending == (direction < 0) else key.translate(_INVERTED)
+        start = start[length:]
 
 
 def _end(keys: bytes, offset: int) -> int:

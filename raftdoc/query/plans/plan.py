@@ -42,6 +42,8 @@ class Plan:
 
     None: the plan already reads in the requested order. 0: the order of reading has no meaning.
     """
+    point_count: int = 0
+    """Only one value is read of this many first fields of the index."""
 
     @property
     def name(self) -> str:

@@ -141,7 +141,7 @@ class _Planner:
         ranges = self._ranges(fields, bounds)
         is_exact = self._wanted.filter.is_everything or (not index.is_multikey and self._is_exact(used))
         estimate = self._estimate(index, ranges)
-        return Plan(index, ranges, bool(bounds), reverse, sort, is_covered, is_exact, estimate, 0.0, group)
+        return Plan(index, ranges, bool(bounds), reverse, sort, is_covered, is_exact, estimate, 0.0, group, point_count)
 
     def with_costs(self, plans: list[Plan]) -> list[Plan]:
         """Return the plans with their costs. The narrowest plan limits the number of documents that can match."""

@@ -20,7 +20,7 @@ from raftdoc.limits import DISTINCT_BYTES_MAX, LIST_BYTES_MAX, SCAN_SLICE_BYTES,
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.execute import PAUSE_ROWS, Counters, Document, Row, Rows, count_entries, run_plan
-from raftdoc.query.plans.index_order import OrderedRun
+from raftdoc.query.plans.index_order import OrderedRun, can_seek
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import Wanted, candidates
 from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
@@ -183,6 +183,8 @@ def ordered_rows(
         InvalidCursor: the position is one in an earlier collection of this name.
     """
     check_origin(query.after, reader.life)
+    if query.after is not None and not can_seek(plans.chosen, query.sort, query.after):
+        plans = plans._replace(chosen=replace(plans.chosen, sort="memory", group=None))
     run = Run(plans, query, reader, context, counters, sort=query.sort, row_count=query.limit + query.skip)
     return run, _sorted_rows(run.rows(None), query, reader) if run.plan.sort == "memory" else run.rows(query.after)
 
