@@ -419,3 +419,10 @@ def test_an_expression_of_a_join_does_not_fail_at_a_document_that_is_not_joined(
     join = {"$lookup": {"from": "c", "localField": "a", "foreignField": "a", "pipeline": inner, "as": "j"}}
     (found,) = results(numbers.many, {"$match": {"a": 3}}, join)
     assert [other["a"] for other in found["j"]] == [3]
+
+
+@pytest.mark.parametrize("pattern", ["^ab(?#note)?", r"^ab\Q\E?", r"^ab\E*"])
+def test_an_index_finds_a_text_that_lacks_the_optional_end_of_a_prefix(pattern: str) -> None:
+    pair = Pair([{"a": "a"}, {"a": "ab"}, {"a": "b"}], [{"name": "a", "fields": {"a": 1}}])
+    for hint in ("_id_", "a"):
+        assert pair.check("count", {"filter": {"a": {"$regex": pattern}}, "hint": hint}) == told({"count": 2})

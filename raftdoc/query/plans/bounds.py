@@ -50,7 +50,8 @@ LISTS_MAX: Final = 8
 SHORT_LIST: Final = 8
 """After this many conditions, a longer list is left to the filter, because each of its values would have to be
 encoded."""
-_QUANTIFIERS: Final = frozenset("*?{")
+_AFTER_OPTIONAL: Final = ("*", "?", "{", "(?", r"\Q", r"\E")
+"""The character before these may be missing: a quantifier also reaches over a comment, flags or an empty quotation."""
 
 
 class Condition(NamedTuple):
@@ -165,6 +166,6 @@ def _matched(node: Regex) -> Interval:
     if prefix is None or "|" in source or set(node.pattern.options) & set("imx"):
         return around(b"\x30")
     text = prefix[1]
-    if source[prefix.end() : prefix.end() + 1] in _QUANTIFIERS:
+    if source.startswith(_AFTER_OPTIONAL, prefix.end()):
         text = text[:-1]
     return beginning(b"\x30" + text.encode())
