@@ -185,6 +185,9 @@ def test_filter_that_is_too_long_is_refused(filter: Any, pointer: str) -> None:
     assert caught.value.pointer == pointer
 
 
+WITH_B = {"$regularExpression": {"pattern": "^b", "options": ""}}
+
+
 @pytest.mark.parametrize(
     ("filter", "document", "path", "place"),
     [
@@ -199,6 +202,12 @@ def test_filter_that_is_too_long_is_refused(filter: Any, pointer: str) -> None:
         ({"a": {"$not": {"$lt": 0}}}, {"a": [0, 1]}, "a", None),
         ({"a": {"$size": 2}}, {"a": [0, 1]}, "a", None),
         ({"a.0": 0}, {"a": [0, 1]}, "a", None),
+        ({"a": {"$in": ["c", WITH_B]}}, {"a": ["x", "b", "c"]}, "a", 1),
+        ({"a.k": {"$in": [WITH_B, "q"]}}, {"a": [{"k": "x"}, {"k": "b"}]}, "a", 1),
+        ({"o": 3, "a": {"$in": [WITH_B]}}, {"a": ["x", "b", "c"], "o": [1, 2, 3]}, "a", 1),
+        ({"a": {"$in": [WITH_B, "q"], "$gte": "c"}}, {"a": ["x", "b", "c"]}, "a", 1),
+        ({"$or": [{"a": "c"}, {"a": WITH_B}]}, {"a": ["x", "b", "c"]}, "a", 1),
+        ({"$or": [{"z": "c"}, {"a": WITH_B}]}, {"a": ["x", "b", "c"]}, "a", None),
     ],
 )
 def test_position_is_the_element_that_met_the_condition(filter: Any, document: Any, path: str, place: Any) -> None:

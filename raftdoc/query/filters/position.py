@@ -73,11 +73,12 @@ class _Search(NamedTuple):
 
 
 def _visit(node: Node, search: _Search) -> None:
-    places = search.places
     match node:
         case And(children) | All(_, children):
             for child in sorted(children, key=_turn):
                 _visit(child, search)
+        case Or() if choices := _choices_with_pattern(node):
+            _note(min(filter(None, [_place(choice, search) for choice in choices]), default=None), search.places)
         case Or([Compare(path, "$eq"), *_] as children):
             values = [child.value for child in children if isinstance(child, Compare) and _is_equal(child, path)]
             if len(values) == len(children):
@@ -85,11 +86,25 @@ def _visit(node: Node, search: _Search) -> None:
         case Always() | Or() | Nor() | Not() | ExprMatch() | SchemaMatch() | Size():
             return
         case _:
-            found = _place(node, search)
-            if found is not None:
-                path, place = found
-                places.pop(path, None)
-                places[path] = place
+            _note(_place(node, search), search.places)
+
+
+def _note(found: tuple[Path, int] | None, places: Places) -> None:
+    if found is not None:
+        path, place = found
+        places.pop(path, None)
+        places[path] = place
+
+
+def _choices_with_pattern(node: Or) -> list[Compare | In | Regex]:
+    """Return the children if they are equivalent to one `$in` that has a pattern. Apply never sees such a filter."""
+    choices = [
+        child
+        for child in node.children
+        if isinstance(child, In | Regex) or (isinstance(child, Compare) and child.op == "$eq")
+    ]
+    is_one_list = len(choices) == len(node.children) and len({choice.path for choice in choices}) == 1
+    return choices if is_one_list and any(isinstance(choice, Regex) for choice in choices) else []
 
 
 def _is_equal(node: Compare, path: Path) -> bool:
