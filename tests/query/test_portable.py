@@ -37,6 +37,7 @@ def test_what_a_library_decides_stays_out_of_apply(query: Any, portable: bool) -
         ({"_id": 1, "$and": [{"a": {"$regex": "x"}}, {"b": 2}]}, {"$and": [{"_id": 1}, {"b": 2}]}),
         ({"$expr": {"$eq": ["$a", 1]}}, None),
         ({}, None),
+        ({"_id": {"$eq": 1, "$comment": "one"}, "a": {"$regex": "x"}}, {"$and": [{"_id": {"$eq": 1}}]}),
     ],
 )
 def test_apply_can_judge_the_conditions_that_no_library_decides(query: Any, judged: Any) -> None:

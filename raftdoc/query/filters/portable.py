@@ -69,7 +69,7 @@ def _conditions(filter: Any) -> Iterator[dict[str, JsonValue]]:
             # These operators have chosen the parts that a query asked, so they must not go with a pattern beside them.
             for operator in sorted(value.keys() & _NAMING):
                 yield {name: {operator: value[operator]}}
-            if rest := {operator: value[operator] for operator in value if operator not in _NAMING}:
+            if rest := {operator: value[operator] for operator in value if operator not in {*_NAMING, "$comment"}}:
                 yield {name: rest}
         else:
             yield {name: value}
