@@ -19,7 +19,8 @@ def read_by(collection: str, body: Mapping[str, Any]) -> Iterator[tuple[str, dic
         return
     pipeline = body.get("pipeline") or []
     first = pipeline[0].get("$match") if pipeline else body.get("filter")
-    yield collection, first or {}
+    if not pipeline or "$documents" not in pipeline[0]:
+        yield collection, first or {}
     for name in joined_by(pipeline):
         yield name, {}
 

@@ -222,3 +222,21 @@ async def test_a_grant_does_not_lead_the_checks_to_other_parts(shop: AsyncDataba
         for id in ("ink", "pen"):
             await buy_in_one_run(bob["shop"], {"_id": id})
     await server.close(drain_s=5)
+
+
+async def test_a_pipeline_with_its_own_documents_depends_only_on_what_it_joins(shop: AsyncDatabase) -> None:
+    given = {"$documents": [{"sku": "ink"}]}
+    join = {"$lookup": {"from": "stock", "localField": "sku", "foreignField": "_id", "as": "found"}}
+    seen: list[Any] = []
+
+    async def report(txn: AsyncTransaction) -> None:
+        assert len(seen) < 2
+        await txn["stock"].aggregate([given])
+        (line,) = await txn["stock"].aggregate([given, join])
+        seen.append(line["found"][0]["qty"])
+        txn["stock"].put("pen", {"qty": 1})
+        if len(seen) == 1:
+            await shop["stock"].update_one({"_id": "ink"}, TAKE)
+
+    await shop.transaction(report)
+    assert seen == [5, 2]
