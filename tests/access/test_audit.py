@@ -200,3 +200,61 @@ async def test_a_full_file_makes_room_for_another(
         await call("PUT", f"/v1/dbs/d{number}")
     await server.close(drain_s=1)
     assert sorted(path.name for path in file.parent.iterdir()) == [f"{file.name}{end}" for end in ("", ".1", ".2")]
+
+
+async def note_and_wait(file: audit.Audit, number: int) -> None:
+    file.note(None, "", "", number=number)
+    assert file._writing is not None
+    await asyncio.wait([file._writing])
+
+
+def numbers_in(path: Path) -> list[int]:
+    return [json.loads(line)["number"] for line in path.read_text(encoding="utf-8").splitlines()]
+
+
+def no_room(*_arguments: object) -> int:
+    raise OSError(28, "No space left on device")
+
+
+@pytest.mark.parametrize("is_created", [False, True])
+async def test_no_line_goes_to_a_file_that_logrotate_has_deleted(file: Path, *, is_created: bool) -> None:
+    noted = audit.Audit(file, frozenset())
+    await note_and_wait(noted, 0)
+    file.unlink()
+    if is_created:
+        file.touch()
+    await note_and_wait(noted, 1)
+    await noted.close()
+    assert numbers_in(file) == [1]
+
+
+@pytest.mark.parametrize("step", ["rename", "open"])
+async def test_older_files_stay_while_no_new_one_can_be_begun(
+    file: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    monkeypatch.setattr(audit, "FILE_BYTES_MAX", 1)
+    noted, replace = audit.Audit(file, frozenset()), Path.replace
+    for number in range(5):
+        await note_and_wait(noted, number)
+    with monkeypatch.context() as patch:
+        if step == "open":
+            patch.setattr(audit, "_opened", no_room)
+        else:
+            patch.setattr(Path, "replace", lambda old, new: no_room() if old == file else replace(old, new))
+        for number in range(5, 20):
+            await note_and_wait(noted, number)
+    await note_and_wait(noted, 20)
+    await noted.close()
+    oldest_first = sorted(file.parent.iterdir(), reverse=True)
+    assert [number for path in oldest_first for number in numbers_in(path)] == list(range(21))
+
+
+async def test_a_node_that_stops_writes_the_lines_that_a_full_disk_refused(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    noted = audit.Audit(file, frozenset())
+    with monkeypatch.context() as patch:
+        patch.setattr(audit.os, "write", no_room)
+        await note_and_wait(noted, 0)
+    await noted.close()
+    assert numbers_in(file) == [0]

@@ -14,7 +14,6 @@ import logging
 import os
 import time
 from collections.abc import Collection
-from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -82,6 +81,9 @@ class Audit:
 
     async def close(self) -> None:
         """Write what is left."""
+        if self._file >= 0:
+            # The disk may have room again.
+            self._write()
         while self._writing is not None:
             await asyncio.wait([self._writing])
         if self._lines:
@@ -116,6 +118,8 @@ class Audit:
 
     def _append(self, text: bytes) -> None:
         """Write lines, all or none: what a full disk took of them is taken back."""
+        if not self._is_at_path():
+            self._reopen()
         size = os.fstat(self._file).st_size
         if size >= FILE_BYTES_MAX and not self._path.is_symlink():
             self._begin_file()
@@ -130,13 +134,21 @@ class Audit:
 
     def _begin_file(self) -> None:
         """Begin another file: never for a link, as /dev/stdout is one, and belongs to all of the machine."""
-        for number in range(FILES_KEPT - 1, 0, -1):
-            older = self._path.with_name(f"{self._path.name}.{number}")
-            if older.exists():
-                older.replace(self._path.with_name(f"{self._path.name}.{number + 1}"))
-        with suppress(FileNotFoundError):
-            # Somebody has moved it, as logrotate does.
-            self._path.replace(self._path.with_name(f"{self._path.name}.1"))
+        paths = [self._path, *(Path(f"{self._path}.{number}") for number in range(1, FILES_KEPT + 1))]
+        # Safety: files move only up to the first free name. Otherwise each attempt that fails would delete one.
+        free = next((number for number, path in enumerate(paths) if not path.exists()), FILES_KEPT)
+        for number in range(free, 0, -1):
+            paths[number - 1].replace(paths[number])
+        self._reopen()
+
+    def _is_at_path(self) -> bool:
+        """Return whether the open file still has its name. logrotate moves it, and deletes it once it is compressed."""
+        try:
+            return os.path.samestat(os.fstat(self._file), self._path.stat())
+        except FileNotFoundError:
+            return False
+
+    def _reopen(self) -> None:
         before, self._file = self._file, _opened(self._path)
         os.close(before)
 
