@@ -12,7 +12,8 @@ from raftdoc.database.access.audit import Audit
 from raftdoc.database.access.gate import Gate
 from raftdoc.errors import LoginRequired
 
-UNKNOWN: Final = 401
+NOT_LET_IN: Final = (401, 429)
+"""The credential is wrong, or too many logins have failed before."""
 
 
 class RequestAudit:
@@ -37,7 +38,8 @@ class RequestAudit:
     def note(self, call: Call, status: int | None) -> None:
         """Take note of an answer."""
         route = call.route
-        if not self._has(route) and (status != UNKNOWN or b"authorization" not in call.fields):
+        has_credential = b"authorization" in call.fields or call.channel.certificate_name
+        if not self._has(route) and not (status in NOT_LET_IN and has_credential):
             return
         place = call.parameters[: route.place]
         self._audit.note(
@@ -51,7 +53,8 @@ class RequestAudit:
             collection=place[1] if len(place) > 1 else None,
             status=status,
             request_id=call.request_id,
-            **({"tried": self._tried(call)} if status == UNKNOWN else {}),
+            **({"tried": self._tried(call)} if status in NOT_LET_IN else {}),
+            **({"to": call.to} if call.to else {}),
         )
 
     def _tried(self, call: Call) -> str | None:

@@ -100,6 +100,7 @@ class Command:
         "session",
         "size",
         "started_ns",
+        "to",
     )
 
     def __init__(self, body: Body, session: Session, now_ns: int, size: int) -> None:
@@ -122,6 +123,8 @@ class Command:
         """It waits for changes, and takes as long as it is told to."""
         self.has_denied_write = False
         """The caller was not allowed one of the writes of a `bulkWrite`, whose answer may tell it in a later batch."""
+        self.to = ""
+        """For the audit: what a pipeline or a rename writes to, such as `shop.orders`."""
         self.makes_database = False
         """One of its statements makes documents. So the first one makes the database, where it is remembered what that
         one found: a retry does not find what a later one has made."""

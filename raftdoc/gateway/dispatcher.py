@@ -15,7 +15,7 @@ from raftdoc.database.cancellation import Cancellation
 from raftdoc.database.database import Database
 from raftdoc.errors import AccessDenied, DeadlineExceeded, LoginRequired, RaftdocError
 from raftdoc.gateway.absent import INSTEAD
-from raftdoc.gateway.command import EVERYWHERE, Answer, Command, Row, Session, settled
+from raftdoc.gateway.command import EVERYWHERE, Answer, Command, Row, Session, parse_namespace, settled
 from raftdoc.gateway.commands.bulk_writes import BulkWrites, places_of
 from raftdoc.gateway.commands.catalog import Catalog
 from raftdoc.gateway.commands.commits import TOKEN, Commits
@@ -255,6 +255,7 @@ class Dispatcher:
                     database=database,
                     collection=collection,
                     status=status,
+                    **({"to": command.to} if command.to else {}),
                 )
 
     def _check_rights(self, command: Command, row: Row) -> None:
@@ -295,6 +296,9 @@ def _noted_places(command: Command) -> list[tuple[str, str | None]]:
         with suppress(CommandRefused):
             return [*dict.fromkeys(places_of(command))]
     named = command.body[command.name]
+    if command.name == "renameCollection" and isinstance(named, str):
+        with suppress(CommandRefused):
+            return [parse_namespace(named)]
     return [(command.database, named if isinstance(named, str) else None)]
 
 

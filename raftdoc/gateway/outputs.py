@@ -35,6 +35,7 @@ class Outputs:
             if isinstance(concern, dict) and concern.get("level") == "linearizable":
                 detail = f"{output.name} cannot be used with a 'linearizable' read concern level"
                 raise CommandRefused(detail, INVALID_OPTIONS)
+            command.to = f"{output.database}.{output.collection}"
             self._database.outputs.check(command.request, output)
         return rest, output
 

@@ -258,3 +258,40 @@ async def test_a_node_that_stops_writes_the_lines_that_a_full_disk_refused(
         await note_and_wait(noted, 0)
     await noted.close()
     assert numbers_in(file) == [0]
+
+
+async def test_pipelines_and_renames_are_noted_with_their_targets(
+    call: Callable[..., Any], server: HttpServer, file: Path
+) -> None:
+    orders = "/v1/dbs/shop/collections/orders"
+    for path in ("/v1/dbs/shop", "/v1/dbs/bank", f"{orders}/docs/7"):
+        await call("PUT", path, {})
+    await call("POST", f"{orders}/aggregate", {"pipeline": [{"$out": {"db": "bank", "coll": "accounts"}}]})
+    await call("POST", f"{orders}/rename", {"to": "old"})
+    await call("POST", "/v1/dbs/shop/rename", {"to": "store"})
+    await server.close(drain_s=1)
+    lines = map(json.loads, file.read_text(encoding="utf-8").splitlines()[-3:])
+    assert [line.get("to") for line in lines] == ["bank.accounts", "shop.old", "store"]
+
+
+async def test_logins_that_are_slowed_are_noted(call: Callable[..., Any], server: HttpServer, file: Path) -> None:
+    await call("PUT", "/v1/users/ada", {"password": PASSWORD, "roles": ["root"]})
+    statuses: list[int] = []
+    while 429 not in statuses:
+        statuses.append((await call("GET", "/v1/dbs", Authorization=encode_basic_auth("ada", "a guess"))).status)
+    await server.close(drain_s=1)
+    _, *lines = map(json.loads, file.read_text(encoding="utf-8").splitlines())
+    assert [(line["tried"], line["status"]) for line in lines] == [("ada", status) for status in statuses]
+
+
+async def test_a_refused_certificate_is_a_failed_login(
+    call: Callable[..., Any], server: HttpServer, file: Path
+) -> None:
+    await call("PUT", "/v1/users/ada", {"password": PASSWORD, "roles": ["root"]})
+    assert (await call("GET", "/v1/dbs")).status == 401
+    (connection,) = server._entrance.connections
+    connection.certificate_name = "eve"
+    assert (await call("GET", "/v1/dbs")).status == 401
+    await server.close(drain_s=1)
+    _, *lines = map(json.loads, file.read_text(encoding="utf-8").splitlines())
+    assert [(line["certificate"], line["status"]) for line in lines] == [("eve", 401)]

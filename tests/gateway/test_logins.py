@@ -424,3 +424,21 @@ class Disguised:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._transport, name)
+
+
+async def test_the_audit_says_where_a_pipeline_and_a_rename_write(world: World, tmp_path: Path) -> None:
+    audit = Audit(tmp_path / "audit", frozenset({"write"}))
+    server = GatewayServer(world.database("n1"), GatewaySettings(), Registry(), Random(1), [].append, audit=audit)
+    await server.start("127.0.0.1", 0)
+    async with AsyncMongoClient("127.0.0.1", server.port, serverSelectionTimeoutMS=5000) as client:
+        await client.shop.orders.insert_one({})
+        await client.shop.orders.aggregate([{"$merge": "copy"}])
+        await client.shop.copy.rename("orders", dropTarget=True)
+    await server.close(drain_s=5)
+    await audit.close()
+    lines = [json.loads(line) for line in (tmp_path / "audit").read_text().splitlines()]
+    assert [(line["operation"], line["database"], line["collection"], line.get("to")) for line in lines] == [
+        ("insert", "shop", "orders", None),
+        ("aggregate", "shop", "orders", "shop.copy"),
+        ("renameCollection", "shop", "copy", "shop.orders"),
+    ]

@@ -159,6 +159,7 @@ class Call:
         "request_id",
         "route",
         "started_ns",
+        "to",
     )
 
     def __init__(
@@ -178,6 +179,8 @@ class Call:
         self.body = b""
         self.is_pretty = False
         """The answer is for a person to read."""
+        self.to = ""
+        """For the audit: what a pipeline or a rename writes to, such as `shop.orders`."""
 
     def header(self, wanted: bytes) -> str:
         """Return a header that is not kept for every request; empty if it was not sent. `wanted` is in lower case."""

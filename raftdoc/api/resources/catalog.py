@@ -63,6 +63,7 @@ class Catalog:
     async def rename_database(self, call: Call) -> Response:
         """`{"to": "shop"}`."""
         name, to = checked_name(call.parameters[0]), _new_name(members_of(call, ("to",)))
+        call.to = to
         outcome, info = await self._backend.rename_database(call.request, name, to)
         return json_response(_database(info), fields=replay_fields(call, outcome, self._retention_ms))
 
@@ -116,8 +117,10 @@ class Catalog:
         if not isinstance(drops_target, bool):
             detail = f"drop_target must be true or false, not {shown(drops_target)}"
             raise InvalidRequest(detail, pointer="/drop_target")
+        to = _new_name(body)
+        call.to = f"{database}.{to}"
         outcome, info = await self._backend.rename_collection(
-            call.request, database, name, _new_name(body), drop_target=drops_target
+            call.request, database, name, to, drop_target=drops_target
         )
         return json_response(_collection(call, info), fields=replay_fields(call, outcome, self._retention_ms))
 

@@ -122,6 +122,7 @@ class Queries:
             raise InvalidRequest(f"{output.name} cannot be used with pending", pointer="/pending")
         # From here on it is a write: diagnostics and the audit have it as one.
         call.route = replace(call.route, is_write=True, is_change=True, needs=READ_WRITE)
+        call.to = f"{output.database}.{output.collection}"
         call.request.cancellation = Cancellation()
         if self._audit is not None and self._audit.has(READ_WRITE, is_change=True):
             self._audit.check()

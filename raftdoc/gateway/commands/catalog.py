@@ -241,6 +241,7 @@ class Catalog:
                 "renameCollection and to must be strings: a database, a dot, a collection", TYPE_MISMATCH
             )
         (database, collection), (other, to) = names
+        command.to = f"{other}.{to}"
         if database != other:
             detail = (
                 f"a collection cannot be renamed from {database} to {other}, as that would copy it beside its writers: "
