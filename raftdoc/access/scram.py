@@ -23,7 +23,7 @@ from raftdoc.access.passwords import PasswordKeys
 from raftdoc.errors import InvalidRequest
 
 MESSAGE_BYTES_MAX: Final = 4096
-_FIRST: Final = re.compile(r"([ny],,)(n=([^,]+),r=([!-+\--~]+))(?:,.*)?", re.ASCII | re.DOTALL)
+_FIRST: Final = re.compile(r"([ny],,)(n=([^,]+),r=([!-+\--~]+)(?:,.*)?)", re.ASCII | re.DOTALL)
 _FINAL: Final = re.compile(r"(c=([^,]+),r=([^,]+)(?:,[^p,][^,]*)*),p=([^,]+)", re.DOTALL)
 
 

@@ -56,3 +56,8 @@ def test_a_first_message_that_is_none_is_refused(message: bytes) -> None:
 
 def test_a_name_may_have_a_comma_and_an_equals_sign() -> None:
     assert parse_first(b"n,,n=a=2Cb=3D2C,r=x").user == "a,b=2C"
+
+
+def test_the_proof_covers_the_extensions_of_the_first_message() -> None:
+    """RFC 5802, section 7: client-first-message-bare."""
+    assert parse_first(b"n,,n=ada,r=x,t=1").bare == "n=ada,r=x,t=1"
