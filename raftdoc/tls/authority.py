@@ -6,6 +6,7 @@ The keys are on the curve P-256: every library knows it, and a handshake with it
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -20,6 +21,7 @@ BACKDATED: Final = timedelta(hours=1)
 """So that a machine whose clock is behind accepts a new certificate at once."""
 NAME_CHARACTERS_MAX: Final = 64
 """Of a common name: RFC 5280, appendix A."""
+_HOST_NAME: Final = re.compile(r"(\*\.)?[\w.-]+", re.ASCII)
 
 
 class Pair(NamedTuple):
@@ -70,6 +72,9 @@ class Authority:
         """Return the certificate of a node, for both ends of its connections.
 
         It is valid for the name of the node, and for these hosts: names or IP addresses.
+
+        Raises:
+            ValueError: a host is neither.
         """
         from cryptography import x509
         from cryptography.x509.oid import ExtendedKeyUsageOID
@@ -140,6 +145,8 @@ def _host(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
+        if not _HOST_NAME.fullmatch(host):
+            raise ValueError(f"a host must be one IP address or ASCII name, without a port, not {host!r}") from None
         return x509.DNSName(host)
 
 

@@ -69,12 +69,18 @@ class Store:
         """Write the certificate and the key of a node. If it replaces one, and no hosts are given, it keeps those.
 
         Raises:
-            Refused: see `make_ca`; or there is no CA to issue it, or it has expired.
+            Refused: see `make_ca`; or there is no CA to issue it, or it has expired; or a host is not valid.
         """
         authority = self._authority(node, now_s, replaces=replaces)
         if replaces and not hosts and self.certificate(node).exists():
-            hosts = read_certificates(self.certificate(node).read_bytes())[0].hosts
-        return self._write(node, authority.issue_for_node(node, (*hosts, *LOOPBACK), now_s=now_s, days=days))
+            try:
+                hosts = read_certificates(self.certificate(node).read_bytes())[0].hosts
+            except ValueError:
+                raise Refused(f"{self.certificate(node)} is damaged: name its hosts with --host") from None
+        try:
+            return self._write(node, authority.issue_for_node(node, (*hosts, *LOOPBACK), now_s=now_s, days=days))
+        except ValueError as error:
+            raise Refused(str(error)) from None
 
     def issue_for_client(self, name: str, *, now_s: float, days: int, replaces: bool = False) -> Certificate:
         """Write the certificate and the key of a user; raises as `issue_for_node`."""
@@ -98,8 +104,10 @@ class Store:
         faults = [certificate.fault(now_s)]
         if not faults[0] and certificate.days_left(now_s) < warn_days:
             faults.append("it must be renewed soon")
-        if self.ca.exists() and not is_issued_by(pem, self.ca.read_bytes()):
-            faults.append(f"it was not issued by {self.ca.name}")
+        # A damaged CA has a fault of its own in the list.
+        with suppress(ValueError):
+            if self.ca.exists() and not is_issued_by(pem, self.ca.read_bytes()):
+                faults.append(f"it was not issued by {self.ca.name}")
         return Shown(file, certificate, tuple(fault for fault in (*faults, *self._faults_of_key(file)) if fault))
 
     def _faults_of_key(self, file: Path) -> list[str]:

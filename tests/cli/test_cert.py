@@ -154,3 +154,22 @@ def test_a_certificate_that_ends_early_with_its_ca_says_so(cert: Cert) -> None:
     code, _, errors = cert("issue", "--node", "n1", "--replace")
     assert code == 0
     assert "no certificate outlives its CA" in errors
+
+
+@pytest.mark.parametrize("host", ["db2.example.com:8101", "https://db2", "db2,db3", "[::2]", "bücher.example", ""])
+def test_a_host_that_no_client_would_accept_is_refused(cert: Cert, issued: Path, host: str) -> None:
+    code, _, error = cert("issue", "--node", "n2", "--host", host)
+    assert (code, "a host must be" in error, (issued / "n2.crt").exists()) == (1, True, False)
+
+
+def test_a_damaged_certificate_is_replaced_only_with_its_hosts(cert: Cert, issued: Path) -> None:
+    (issued / "n1.crt").write_text("")
+    code, _, error = cert("issue", "--node", "n1", "--replace")
+    assert (code, "--host" in error) == (1, True)
+    assert cert("issue", "--node", "n1", "--replace", "--host", "*.my_net.example")[0] == 0
+
+
+def test_a_damaged_ca_is_shown(cert: Cert, issued: Path) -> None:
+    (issued / "ca.crt").write_text("")
+    code, output, error = cert("show")
+    assert (code, "this is no certificate" in output + error) == (1, True)
