@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
 from typing import Final, NamedTuple
@@ -90,13 +91,12 @@ class LocalCluster:
     # Life -----------------------------------------------------------------------------------------
 
     def __enter__(self) -> LocalCluster:
-        try:
+        with ExitStack() as unless_ready:
+            unless_ready.callback(self.close)
             for node in self._nodes:
                 self._launch(node)
             self.wait_ready()
-        except CannotStart:
-            self.close()
-            raise
+            unless_ready.pop_all()
         return self
 
     def __exit__(
@@ -105,11 +105,16 @@ class LocalCluster:
         self.close()
 
     def start(self, node: str) -> None:
-        """Start a node that is not running, on the data it has, and wait until it is ready."""
-        if node in self._processes:
+        """Start a node that is not running, on the data it has, and wait until it is ready.
+
+        No node is ready before a majority runs. Until then, this waits only until the node answers.
+        """
+        running = [name for name, process in self._processes.items() if process.poll() is None]
+        if node in running:
             raise ValueError(f"{node} is running")
         self._launch(node)
-        self.wait_ready(node)
+        has_majority = 2 * (len(running) + 1) > len(self._nodes)
+        self._wait_for("/readyz" if has_majority else "/livez", (node,))
 
     def kill(self, node: str) -> None:
         """End a node as `kill -9` does."""
@@ -132,9 +137,12 @@ class LocalCluster:
         Raises:
             CannotStart: one of them is not within the time, or has ended.
         """
+        self._wait_for("/readyz", nodes or tuple(self._processes))
+
+    def _wait_for(self, path: str, nodes: tuple[str, ...]) -> None:
         deadline_s = time.monotonic() + self._ready_timeout_s
-        for node in nodes or tuple(self._processes):
-            while not self._is_ready(node):
+        for node in nodes:
+            while not self._answers(node, path):
                 if self._processes[node].poll() is not None:
                     raise CannotStart(f"{node} ended with {self._processes[node].returncode}:\n{self._log_end(node)}")
                 if time.monotonic() > deadline_s:
@@ -172,9 +180,9 @@ class LocalCluster:
         flags = [part for name, value in options.items() for part in (f"--{name}", value)]
         return [*own_command(), "serve", *flags]
 
-    def _is_ready(self, node: str) -> bool:
+    def _answers(self, node: str, path: str) -> bool:
         try:
-            return call("GET", self.url(node) + "/readyz", timeout_s=2.0).status == 200
+            return call("GET", self.url(node) + path, timeout_s=2.0).status == 200
         except NodeUnreachable:
             return False
 

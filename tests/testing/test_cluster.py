@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import socket
 import sys
 from contextlib import closing
@@ -75,3 +77,35 @@ def test_a_port_is_kept_for_a_node_while_it_is_down() -> None:
         for _life in range(2):
             with socket.create_server(address), socket.create_connection(address):
                 pass
+
+
+def test_all_nodes_are_killed_and_started_one_after_the_other() -> None:
+    with LocalCluster(2) as cluster, Client(cluster.urls) as client:
+        docs = client.create_database("shop").collection("c").with_options(timeout_s=PATIENCE_S)
+        docs.put("a", {})
+        for node in cluster.nodes:
+            cluster.kill(node)
+        for node in cluster.nodes:
+            cluster.start(node)
+        assert docs.get("a") == {"_id": "a"}
+
+
+def test_a_node_that_has_ended_by_itself_is_started_again() -> None:
+    with LocalCluster(1) as cluster:
+        pid = cluster.pid("n1")
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+        cluster.start("n1")
+        assert cluster.pid("n1") != pid
+
+
+def test_a_start_that_is_interrupted_leaves_no_node() -> None:
+    class Interrupted(LocalCluster):
+        def wait_ready(self, *nodes: str) -> None:
+            raise KeyboardInterrupt
+
+    with closing(Interrupted(1)) as cluster:
+        with pytest.raises(KeyboardInterrupt), cluster:
+            pass
+        with pytest.raises(ValueError, match="not running"):
+            cluster.pid("n1")
