@@ -14,6 +14,7 @@ Two rules keep the books right:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -32,6 +33,10 @@ VISITOR = "visitor"
 class Line:
     product: str
     count: int
+
+    def __post_init__(self) -> None:
+        if self.count < 1:
+            raise ValueError(f"count must be at least 1, not {self.count}")
 
 
 class Shop:
@@ -106,10 +111,13 @@ class Shop:
 
     async def place(self, order: str, user: str, lines: Sequence[Line]) -> str:
         """Order goods. Return `confirmed`, also if this order was placed before, or `sold out`."""
+        counts: Counter[str] = Counter()
+        for line in lines:
+            counts[line.product] += line.count
 
         async def buy(txn: AsyncTransaction) -> str:
             if not await txn["orders"].get(order):
-                _sell(txn, order, user, {line.product: line.count for line in lines})
+                _sell(txn, order, user, dict(counts))
             return "confirmed"
 
         return await self._buy(buy)

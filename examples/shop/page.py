@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from uuid import uuid4
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -43,14 +42,18 @@ PAGE = """<!doctype html>
    if (!answer.ok) throw new Error(body.detail);
    return body;
  }
+ // An order without an answer may have been placed. The next click sends it again, under the same id.
+ const unanswered = new Map();
  async function order(product, button) {
+   if (!unanswered.has(product._id)) unanswered.set(product._id, crypto.randomUUID());
    button.disabled = true;
-   const sent = {method: "POST", body: JSON.stringify({product: product._id})};
+   const sent = {method: "POST", body: JSON.stringify({product: product._id, order: unanswered.get(product._id)})};
    try {
      const body = await ask("/order", sent);
+     unanswered.delete(product._id);
      say(`${product.name}: your order ${body.order} is ${body.state}`, body.state == "confirmed" ? "" : "bad");
-     await show();
-   } catch (error) { button.disabled = false; say(`Not now: ${error.message}`, "bad"); }
+   } catch (error) { say(`Not confirmed, please order again: ${error.message}`, "bad"); }
+   button.disabled = false;
  }
  function cell(content, kind) {
    const made = document.createElement("td"); made.className = kind; made.append(content); return made;
@@ -113,10 +116,13 @@ def make_app(shop: Shop) -> web.Application:
         return web.json_response({"products": products, "members": members, "orders": orders})
 
     async def order(request: web.Request) -> web.Response:
-        product = (await request.json()).get("product")
+        body = await request.json()
+        product, id = body.get("product"), body.get("order")
+        if not isinstance(id, str):
+            return web.json_response({"detail": "an order must have an id"}, status=400)
         if not isinstance(product, str) or not await shop.products.exists(product):
             return web.json_response({"detail": "there is no such product"}, status=400)
-        name = f"{VISITOR}-{uuid4().hex[:8]}"
+        name = f"{VISITOR}-{id}"
         return web.json_response({"order": name, "state": await shop.place(name, VISITOR, [Line(product, 1)])})
 
     async def picture(request: web.Request) -> web.StreamResponse:

@@ -81,6 +81,14 @@ async def under_load(cluster: LocalCluster, client: AsyncClient, shop: Shop, arg
     return tally
 
 
+async def until_interrupted() -> None:
+    interrupted = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, interrupted.set)
+    print("serving the page; Ctrl-C ends", flush=True)
+    await interrupted.wait()
+
+
 async def run(cluster: LocalCluster, arguments: argparse.Namespace) -> int:
     async with AsyncClient(cluster.urls, call_options=CallOptions(timeout_s=15)) as client:
         shop = Shop(client)
@@ -95,8 +103,7 @@ async def run(cluster: LocalCluster, arguments: argparse.Namespace) -> int:
             faults = await audit(shop, tally)
             report(tally, faults, arguments.seconds)
             if arguments.keep:
-                print("serving the page; Ctrl-C ends", flush=True)
-                await asyncio.Event().wait()
+                await until_interrupted()
         finally:
             packing.cancel()
             await runner.cleanup()
@@ -124,7 +131,8 @@ def main() -> int:
         try:
             return asyncio.run(run(cluster, arguments))
         except KeyboardInterrupt:
-            return 0
+            # The books were not checked.
+            return 130
 
 
 if __name__ == "__main__":

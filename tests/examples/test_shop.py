@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import test_utils
 
 from raftdoc import AsyncClient
 from raftdoc.client.errors import NotFound
@@ -112,3 +113,33 @@ async def test_of_two_workers_at_the_same_place_one_packs_the_parcel(shop: Any) 
             await fulfilment.pack(shop, change, None)
         break
     assert [parcel["order"] async for parcel in shop.parcels.find()] == ["o"]
+
+
+async def test_the_counts_of_a_product_that_is_listed_twice_are_added(shop: Any) -> None:
+    line = importlib.import_module("model").Line
+    assert await shop.place("o", "u", [line("p", 2), line("p", 1)]) == "confirmed"
+    assert (await shop.orders.get("o"))["lines"] == {"p": 3}
+    assert await shop.place("more", "u", [line("p", 2), line("p", 1)]) == "sold out"
+
+
+async def test_no_order_adds_to_the_stock(shop: Any) -> None:
+    with pytest.raises(ValueError, match="at least 1"):
+        await shop.place("o", "u", [importlib.import_module("model").Line("p", -3)])
+
+
+async def test_an_order_that_the_page_sends_again_is_placed_once(shop: Any) -> None:
+    app = importlib.import_module("page").make_app(shop)
+    async with test_utils.TestClient(test_utils.TestServer(app)) as browser:
+        for _ in range(2):
+            answer = await browser.post("/order", json={"product": "p", "order": "7"})
+            assert (await answer.json())["state"] == "confirmed"
+    assert (await shop.products.get("p"))["stock"] == 4
+
+
+def test_a_run_that_ends_before_its_audit_does_not_say_that_the_books_agree() -> None:
+    command = [sys.executable, str(RUN), "--seconds", "100", "--buyers", "1", "--port", "0"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as shop:
+        assert shop.stdout is not None
+        assert any(line.startswith("the page: ") for line in shop.stdout)
+        shop.terminate()
+    assert shop.returncode == 130
