@@ -283,3 +283,13 @@ def test_a_new_password_brings_no_rights_back_that_were_taken(browser: Browser, 
         assert (user["has_password"], user["roles"], user["grants"]) == (True, [], [])
     page.context.close()
     assert look.faults == []
+
+
+def test_a_rebalance_says_that_it_adds_or_deletes_a_copy(look: Look) -> None:
+    step = {"group": 1, "database": "shop", "kind": "replica", "why": "it must"}
+    steps = [step | {"from": source, "to": target} for source, target in ((None, "n2"), ("n3", None), ("n1", "n2"))]
+    page = look.at("members")
+    page.route("**/v1/cluster/rebalance", lambda route: route.fulfill(json={"steps": steps}))
+    page.get_by_role("button", name="Rebalance").click()
+    told = ["n2 gets a copy", "n3 loses its copy", "a copy moves from n1 to n2"]
+    expect(page.get_by_role("dialog").get_by_role("listitem")).to_contain_text(told)

@@ -206,6 +206,13 @@ function upgradeBox({ upgrade }, begin) {
   );
 }
 
+/** @param {any} step */
+function stepWords({ kind, from, to }) {
+  const what = kind === "leadership" ? "the leadership" : "a copy";
+  if (!from) return `${to} gets ${what}`;
+  return to ? `${what} moves from ${from} to ${to}` : `${from} loses its copy`;
+}
+
 /** @param {Begin} begin */
 async function askToRebalance(begin) {
   try {
@@ -217,7 +224,7 @@ async function askToRebalance(begin) {
     openForm({
       title: "Rebalance",
       action: `Do ${things(steps.length, "step")}`,
-      content: h("ol", { class: "prose" }, steps.map((/** @type {any} */ step) => h("li", null, `${groupName(step.group, step.database)}: ${step.kind === "leadership" ? "the leadership" : "a copy"} moves from ${step.from} to ${step.to}, because ${step.why}`))),
+      content: h("ol", { class: "prose" }, steps.map((/** @type {any} */ step) => h("li", null, `${groupName(step.group, step.database)}: ${stepWords(step)}, because ${step.why}`))),
       submit: () => begin(() => api.call("POST", "/v1/cluster/rebalance", {})),
     });
   } catch (error) {
