@@ -87,8 +87,7 @@ class DuplicatesWorkload:
         shared.exchanges.append((invoked.index, sent_ns, shared.clock.now_ns()))
         best = _best(answers)
         told = sorted({_told(one) for one in answers if one.outcome == "ok"})
-        result = told if f == "resend" else value
-        shared.recorder.complete(invoked, shared.clock.now_ns(), best.outcome, result, error=best.error)
+        shared.recorder.complete(invoked, shared.clock.now_ns(), best.outcome, told, error=best.error)
         if f == "add" and len(told) > 1:
             note = shared.recorder.invoke(shared.clock.now_ns(), client.process, "differing", None, told)
             shared.recorder.complete(note, shared.clock.now_ns(), "ok", told)
@@ -127,11 +126,11 @@ def _check_total(evidence: Evidence) -> Report:
 
 
 def _check_answers(evidence: Evidence) -> Report:
-    """Return whether every request under one key had the same answer, over all resends."""
+    """Return whether every request under one key had the same answer as the first one."""
     told: dict[str, set[str]] = {}
     illegal = [f"one key, several answers: {one.value}" for one in evidence.operations if one.f == "differing"]
     for one in evidence.operations:
-        if one.f == "resend" and one.type == "ok":
-            told.setdefault(one.value, set()).update(one.result)
+        if one.f in {"add", "resend"} and one.type == "ok":
+            told.setdefault(one.id or one.value, set()).update(one.result)
     illegal += [f"{id_} was answered {sorted(answers)}" for id_, answers in told.items() if len(answers) > 1]
     return report("answers", illegal)

@@ -55,7 +55,9 @@ class RegisterWorkload:
         await acts[f](client, key)
 
     async def finish(self, client: Client) -> Any:
-        """Read every live key through every node, and record it: this finds lost data."""
+        """Read each old key once, and each live key through every node, and record it: this finds lost data."""
+        for key in sorted(self._counts.keys() - self._keys):
+            await self._get(client, key)
         for key in self._keys:
             for node in client.nodes:
                 await self._get(client, key, node)

@@ -94,7 +94,9 @@ def _states(answer: Answer) -> dict[str, str]:
 def _gaps(evidence: Evidence) -> list[str]:
     """Return for how long no client had an answer although there was a majority."""
     faults = {event.f for event in evidence.events if event.process == NEMESIS and event.type == "invoke"}
-    times = [event.time / 1e9 for event in evidence.events if event.type == "ok" and event.process != NEMESIS]
+    events = [event for event in evidence.events if event.process != NEMESIS]
+    answers = [event for event in events if event.type == "ok"]
+    times = [event.time / 1e9 for event in (*events[:1], *answers, *events[-1:])]
     if not faults <= MINORITY_ONLY or not times:
         return []
     longest = max((after - before for before, after in pairwise(times)), default=0.0)

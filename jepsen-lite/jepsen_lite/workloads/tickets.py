@@ -92,6 +92,8 @@ class TicketsWorkload:
         there = set(tickets)
         illegal = [f"drawn twice: {one}" for one, count in Counter(one[:2] for one in tickets).items() if count > 1]
         illegal += [f"done twice: {mark}" for mark, count in Counter(one[2] for one in tickets).items() if count > 1]
+        possible = {one.value for one in evidence.operations if one.type != "fail"}
+        illegal += [f"never committed, and there: {one}" for one in tickets if one[2] not in possible]
         for one in evidence.operations:
             if one.type == "ok" and (one.key, one.result, one.value) not in there:
                 illegal.append(f"lost: {one}")

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
 from jepsen_lite.exchange import DATABASE, Answer, Request
-from jepsen_lite.workloads.workload import Evidence, command, count_parts, insist, keyed, nothing, path_of
+from jepsen_lite.workloads.workload import Evidence, NotSettled, command, count_parts, insist, keyed, nothing, path_of
 from raftdoc.simulation.checkers.list_append import check_list_append
 from raftdoc.simulation.checkers.verdict import Report, report
 
@@ -31,6 +31,7 @@ class ListAppendWorkload:
 
     def __init__(self) -> None:
         self._count = 0
+        self._keys: set[str] = set()
 
     async def prepare(self, client: Client) -> None:
         await insist(client, Request("PUT", command(LISTS, "").rstrip("/"), {}))
@@ -59,14 +60,17 @@ class ListAppendWorkload:
         await client.perform_all("txn", None, steps, act, id=headers["Idempotency-Key"])
 
     async def finish(self, client: Client) -> Any:
-        return None
+        """Read every list: clients move on to new ones, and would not notice what an old one loses."""
+        for key in sorted(self._keys):
+            await _read_last(client, key)
 
     @staticmethod
     def check(evidence: Evidence) -> list[Report]:
-        return [check_list_append(evidence.operations)]
+        return [check_list_append([one._replace(f="txn") for one in evidence.operations])]
 
     def _draw(self, client: Client) -> list[Any]:
         key = f"l{self._count // APPENDS_PER_LIST * LISTS_LIVE + client.random.randrange(LISTS_LIVE)}"
+        self._keys.add(key)
         if client.random.random() < 0.5:
             return ["r", key, None]
         self._count += 1
@@ -94,9 +98,9 @@ class BankWorkload:
         if client.random.random() < 0.5:
             headers = client.random.choice(self._levels)
             request = Request("POST", command(BANK, "query"), {"filter": {}}, headers)
-            # A follower may not know of the bank yet.
+            level = headers.get("Raftdoc-Consistency", "linearizable")
             await client.perform(
-                "read", None, None, request, read=_accounts, revise=lambda one: nothing(one, "collection_not_found")
+                "read", None, level, request, read=_accounts, revise=lambda one: nothing(one, "collection_not_found")
             )
             return
         source, target = client.random.sample(range(ACCOUNTS), 2)
@@ -114,7 +118,9 @@ class BankWorkload:
 
     @staticmethod
     def check(evidence: Evidence) -> list[Report]:
-        reads = [(str(one), one.result) for one in evidence.operations if one.f == "read" and one.result]
+        answered = [one for one in evidence.operations if one.f == "read" and one.type == "ok"]
+        # A stale read may come from a follower that does not know of the bank yet.
+        reads = [(str(one), one.result) for one in answered if one.result or one.value in {"linearizable", "snapshot"}]
         if evidence.final is None:
             return [report("bank", [], ["the accounts were not read at the end"])]
         expected = dict.fromkeys(evidence.final, MONEY)
@@ -131,6 +137,19 @@ class BankWorkload:
         if expected != evidence.final:
             illegal.append(f"the accounts are {evidence.final}, and the transfers make {expected}")
         return [report("bank", illegal)]
+
+
+async def _read_last(client: Client, key: str) -> None:
+    """Record a transaction that reads one list. It has a name of its own, so that it does not count as load."""
+
+    async def act() -> Answer:
+        asked = Request("GET", path_of(LISTS, key))
+        answer = nothing(await insist(client, asked), "document_not_found", "collection_not_found")
+        if answer.outcome != "ok":
+            raise NotSettled(f"the list {key} cannot be read: {answer}")
+        return answer._replace(body=[["r", key, answer.body["values"] if answer.body else []]])
+
+    await client.perform_all("last-read", None, [["r", key, None]], act)
 
 
 def _append(key: str, value: int) -> dict[str, Any]:

@@ -1,0 +1,137 @@
+"""Workloads against servers that answer wrongly: their judges must not say ok."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+import pytest
+from jepsen_lite.clients import Client, Shared
+from jepsen_lite.clock import Clock
+from jepsen_lite.exchange import Answer, Request
+from jepsen_lite.workloads.duplicates import DuplicatesWorkload
+from jepsen_lite.workloads.register import RegisterWorkload
+from jepsen_lite.workloads.service import AvailabilityWorkload
+from jepsen_lite.workloads.tickets import TicketsWorkload
+from jepsen_lite.workloads.transactions import ACCOUNTS, MONEY, BankWorkload, ListAppendWorkload
+from jepsen_lite.workloads.workload import Evidence, Workload
+
+from raftdoc.limits import NS_PER_S
+from raftdoc.simulation.history import Recorder, operations
+
+ABSENT = Answer(404, {}, None, "fail", "document_not_found", "n1")
+REFUSED = Answer(503, {}, None, "fail", "no_leader", "n1")
+right_and_wrong = pytest.mark.parametrize("verdict", ["ok", "illegal"])
+
+
+class Served(Client):
+    """A client whose requests a function answers."""
+
+    def __init__(self, serve: Callable[[Request], Answer]) -> None:
+        super().__init__(0, {"n1": 0}, Shared(Recorder(), Clock(), 1, {}), Random(1))
+        self._serve = serve
+
+    async def send(self, request: Request, node: str | None = None, *, listen_s: float | None = None) -> Answer:
+        return self._serve(request)
+
+    async def work(self, workload: Workload, step_count: int) -> None:
+        for _ in range(step_count):
+            await workload.step(self)
+
+    async def finish(self, workload: Workload) -> dict[str, str]:
+        return verdicts(workload, self.shared.recorder, await workload.finish(self))
+
+
+def verdicts(workload: Workload, run: Recorder, final: Any) -> dict[str, str]:
+    evidence = Evidence(run.events, operations(run.events), {}, final, is_looked_up=False)
+    return {one.checker: one.verdict.value for one in workload.check(evidence)}
+
+
+def ok(body: Any = None) -> Answer:
+    return Answer(200, {"ETag": '"1"'}, body, "ok", None, "n1")
+
+
+@right_and_wrong
+async def test_a_list_that_nobody_uses_any_more_must_stay(verdict: str) -> None:
+    lists: dict[str, list[int]] = {}
+
+    def serve(request: Request) -> Answer:
+        if request.is_read:
+            key = request.path.rpartition("/")[2]
+            return ok({"values": [*lists[key]]}) if key in lists else ABSENT
+        for write in request.body["writes"]:
+            lists.setdefault(write["update"]["_id"], []).append(write["update"]["update"]["$push"]["values"])
+        return ok()
+
+    client, workload = Served(serve), ListAppendWorkload()
+    await client.work(workload, 200)
+    if verdict == "illegal":
+        lists["l0"].pop()
+    assert (await client.finish(workload))["list-append"] == verdict
+
+
+@right_and_wrong
+async def test_a_register_that_nobody_uses_any_more_must_stay(verdict: str) -> None:
+    registers: dict[str, Any] = {}
+
+    def serve(request: Request) -> Answer:
+        key = request.path.rpartition("/")[2]
+        if request.is_read:
+            return ok(registers[key]) if key in registers else ABSENT
+        if request.method != "PUT" or "If-Match" in request.headers:
+            return REFUSED
+        registers[key] = request.body
+        return ok()
+
+    client, workload = Served(serve), RegisterWorkload()
+    await client.work(workload, 1000)
+    if verdict == "illegal":
+        del registers["r0"]
+    assert (await client.finish(workload))["linearizability"] == verdict
+
+
+@pytest.mark.parametrize(("level", "verdict"), [("stale", "ok"), ("snapshot", "illegal"), (None, "illegal")])
+async def test_only_a_stale_read_may_see_no_account(level: str | None, verdict: str) -> None:
+    accounts = [{"_id": f"a{number}", "money": MONEY} for number in range(ACCOUNTS)]
+    empty_levels = {level}
+
+    def serve(request: Request) -> Answer:
+        is_empty = request.headers.get("Raftdoc-Consistency") in empty_levels
+        return ok({"documents": [] if is_empty else accounts}) if request.is_read else REFUSED
+
+    client, workload = Served(serve), BankWorkload()
+    await client.work(workload, 50)
+    empty_levels.clear()
+    assert (await client.finish(workload))["bank"] == verdict
+
+
+@right_and_wrong
+async def test_a_late_duplicate_must_get_the_first_answer(verdict: str) -> None:
+    def serve(request: Request) -> Answer:
+        return ok({"n": int(verdict == "illegal" and client.shared.recorder.events[-1].f == "resend")})
+
+    client, workload = Served(serve), DuplicatesWorkload()
+    await client.work(workload, 20)
+    assert (await client.finish(workload))["answers"] == verdict
+
+
+@pytest.mark.parametrize(
+    ("outcome", "mark", "verdict"), [("info", "m", "ok"), ("fail", "m", "illegal"), ("info", "strange", "illegal")]
+)
+def test_a_ticket_needs_a_draw_that_may_have_committed(outcome: Any, mark: str, verdict: str) -> None:
+    run = Recorder()
+    run.complete(run.invoke(1, 0, "draw", "r0", "m"), 2, outcome, "m", error="timeout")
+    final = {"rolls": {"r0": 1}, "tickets": [["r0", 0, mark]]}
+    assert verdicts(TicketsWorkload(), run, final) == {"tickets": verdict}
+
+
+@pytest.mark.parametrize(
+    ("served", "verdict"), [(range(5, 55), "ok"), (range(30), "illegal"), (range(30, 60), "illegal")]
+)
+def test_an_outage_counts_at_the_beginning_and_the_end_of_a_run(served: range, verdict: str) -> None:
+    run = Recorder()
+    for second in range(60):
+        put = run.invoke(second * NS_PER_S, 0, "put", None, "k")
+        run.complete(put, put.time, "ok" if second in served else "fail", "k")
+    assert verdicts(AvailabilityWorkload(), run, {"n1": 0.1}) == {"availability": verdict}
