@@ -139,10 +139,17 @@ class ScheduledBackups:
             environment = environment_for_backups(settings.backup_credentials, settings.data)
             code = await write_backups(self._task(schedule), environment, notes.take, self._news)
             log.warning("the process that writes backups has ended database=%s code=%s", schedule.database, code)
+            if code == 0:
+                # The process has told why it gives up.
+                return
+            cause = f"signal {-code}" if code < 0 else f"exit code {code}"
+            fault = f"the process that writes the backups has ended with {cause}, and is started again"
         except (InvalidRequest, InvalidSettings) as error:
-            await notes.take(self._known(schedule)._replace(fault=f"node {settings.node}: {error.detail}"))
+            fault = error.detail
         except OSError as error:
             log.warning("no process can write backups database=%s reason=%s", schedule.database, error)
+            fault = f"no process can write the backups: {error}"
+        await notes.take(self._known(schedule)._replace(fault=f"node {settings.node}: {fault}"))
 
     def _task(self, schedule: BackupSchedule) -> dict[str, Any]:
         settings = self._settings

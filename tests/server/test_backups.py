@@ -68,9 +68,9 @@ async def test_no_schedule_begins_before_the_catalog_is_current(monkeypatch: pyt
 
 
 async def _run_once(
-    monkeypatch: pytest.MonkeyPatch, status_json: bytes, **values: str
+    monkeypatch: pytest.MonkeyPatch, status_json: bytes, end: int | OSError = 0, /, **values: str
 ) -> tuple[list[dict[str, Any]], list[Status]]:
-    """Return the tasks that a node gives to processes, and what it notes itself."""
+    """Return the tasks that a node gives to processes, and what it notes itself. `end`: of the process."""
     schedule = BackupSchedule("shop", "s3://bucket/b", b"{}", 0, status_json)
     node: Any = SimpleNamespace(
         catalog=SimpleNamespace(backups={"shop": schedule}), nodes=dict, access=SimpleNamespace(prove=str)
@@ -80,7 +80,9 @@ async def _run_once(
 
     async def write(task: dict[str, Any], *_: object) -> int:
         tasks.append(task)
-        return 0
+        if isinstance(end, OSError):
+            raise end
+        return end
 
     async def take(status: Status) -> None:
         noted.append(status)
@@ -105,3 +107,17 @@ async def test_a_node_without_a_key_does_not_go_on_with_encrypted_backups(monkey
 async def test_backups_reach_their_node_whatever_port_its_container_publishes(monkeypatch: pytest.MonkeyPatch) -> None:
     (task,), _ = await _run_once(monkeypatch, b"{}", http="0.0.0.0:8101", http_advertise="http://h:9101", insecure="1")
     assert task["urls"] == ["http://127.0.0.1:8101"]
+
+
+@pytest.mark.parametrize(("end", "told"), [(1, "exit code 1"), (-9, "signal 9"), (OSError("no memory"), "no memory")])
+async def test_a_process_that_crashes_is_a_fault(
+    monkeypatch: pytest.MonkeyPatch, end: int | OSError, told: str
+) -> None:
+    _, (status,) = await _run_once(monkeypatch, b'{"until_ms": 7}', end)
+    assert told in (status.fault or "")
+    assert status.until_ms == 7
+
+
+async def test_the_fault_stays_that_a_process_has_told_before_it_gave_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    _, noted = await _run_once(monkeypatch, b'{"fault": "there is no folder"}')
+    assert not noted
