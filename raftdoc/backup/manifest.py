@@ -53,11 +53,16 @@ class StoredCollection(NamedTuple):
     document_count: int
     document_bytes: int
     digest: str
+    expiring_since_ms: dict[str, int] | None = None
+    """When each index with `expire_after_s` was created, by its name. None: it has none, or the times are not known."""
 
 
 def have_same_forms(these: Iterable[StoredCollection], those: Iterable[StoredCollection]) -> bool:
     """Return whether collections are the same in all but their documents."""
-    one, other = ([[each.name, each.id, each.options, each.indexes] for each in some] for some in (these, those))
+    one, other = (
+        [[each.name, each.id, each.options, each.indexes, each.expiring_since_ms] for each in some]
+        for some in (these, those)
+    )
     return is_same_json(one, other)
 
 

@@ -129,22 +129,32 @@ def tell_of_rivals(listing: Listing, moment: Moment) -> None:
 
 
 def _without_later_expiry(collection: StoredCollection, moment: Moment) -> StoredCollection:
-    """Return a collection without the indexes that delete documents and may be younger than a moment; tell of them.
+    """Return a collection without the indexes that delete documents and that a moment may not have had; tell of them.
 
-    The indexes are those of the end of the last backup. One of them may have deleted what is to come back.
+    The indexes are known only at the ends of backups. One is certain if the ends before and behind the moment have it,
+    and it was not created anew between them. Any other may delete what is to come back.
     """
     *earlier, last = moment.chain.backups
     if not earlier or moment.until_ms is None or moment.until_ms >= last.until_ms:
         return collection
-    before = [index for each in earlier[-1].collections if each.id == collection.id for index in each.indexes]
+    ends = earlier[-1], moment.covered_by
     expiring = [index for index in collection.indexes if "expire_after_s" in index]
-    later = [index for index in expiring if not any(is_same_json(index, known) for known in before)]
+    later = [index for index in expiring if not all(_has_index(backup, collection, index) for backup in ends)]
     for index in later:
         complain(
-            f"the index {index['name']} of {collection.name} is left out: it deletes documents, and may have been "
-            f"created after this moment. If you want it, create it again: {orjson.dumps(index).decode()}"
+            f"the index {index['name']} of {collection.name} is left out: it deletes documents, and may not have "
+            f"been there at this moment. If you want it, create it again: {orjson.dumps(index).decode()}"
         )
     return collection._replace(indexes=[index for index in collection.indexes if index not in later])
+
+
+def _has_index(backup: Manifest, collection: StoredCollection, index: dict[str, Any]) -> bool:
+    """Return whether the end of a backup has this very index with `expire_after_s`, and not only one like it."""
+    same = next((each for each in backup.collections if each.id == collection.id), None)
+    if same is None:
+        return False
+    one_ms, other_ms = ((each.expiring_since_ms or {}).get(index["name"]) for each in (same, collection))
+    return one_ms == other_ms and any(is_same_json(index, known) for known in same.indexes)
 
 
 def _goal_left(

@@ -88,6 +88,20 @@ def definition_of(index: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in index.items() if name not in told}
 
 
+def _stored_collection(info: dict[str, Any], indexes: list[dict[str, Any]]) -> StoredCollection:
+    """Return what a backup keeps of a collection, from what the cluster tells of it and of its indexes."""
+    return StoredCollection(
+        info["name"],
+        info["id"],
+        info["options"],
+        list(map(definition_of, indexes)),
+        info["document_count"],
+        info["document_bytes"],
+        info["digest"],
+        {index["name"]: index["created_ms"] for index in indexes if "expire_after_s" in index} or None,
+    )
+
+
 def follower_of(cluster: dict[str, Any], database: str) -> str | None:
     """Return the follower of a database that is furthest, by what a node tells of the cluster; None: all are behind."""
     # The last word of a node that hangs may still be the furthest.
@@ -387,18 +401,7 @@ class Taking:
         Raises:
             NotFound: one was dropped or replaced since it was listed.
         """
-        collections = [
-            StoredCollection(
-                info["name"],
-                info["id"],
-                info["options"],
-                await self._indexes(info["name"]),
-                info["document_count"],
-                info["document_bytes"],
-                info["digest"],
-            )
-            for info in found
-        ]
+        collections = [_stored_collection(info, await self._indexes(info["name"])) for info in found]
         if collections:
             await self._check_names(collections)
         return {each.name: each for each in collections}
@@ -481,7 +484,8 @@ class Taking:
         return options.get(collection, {})
 
     async def _indexes(self, collection: str) -> list[dict[str, object]]:
-        """Return what the indexes of a collection are made of."""
+        """Return what the cluster tells of the indexes of a collection."""
         path = f"{self._path}/collections/{collection}/indexes"
-        indexes = orjson.loads((await self._client.call("GET", path, self._options)).body)["indexes"]
-        return list(map(definition_of, indexes))
+        answer = await self._client.call("GET", path, self._options)
+        indexes: list[dict[str, object]] = orjson.loads(answer.body)["indexes"]
+        return indexes

@@ -153,6 +153,37 @@ def test_an_index_of_a_later_moment_deletes_nothing_that_comes_back(
     assert len(copies[f"{shop.name}-now"]["orders"].indexes()) == 2
 
 
+def _moment_now() -> str:
+    """Return a time behind all writes and backups so far, and before all later ones."""
+    moment_ms = time.time_ns() // 1_000_000 + 1
+    wait_until(lambda: time.time_ns() // 1_000_000 > moment_ms, "the moment is over")
+    return shown_time(moment_ms)
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_an_index_that_was_gone_at_the_moment_deletes_nothing_that_comes_back(
+    run: Run, raftdoc_database: Database, copies: Client, tmp_path: Path, is_dropped: bool
+) -> None:
+    shop, name = raftdoc_database, f"{raftdoc_database.name}-then"
+    shop["orders"].create_index({"at": 1}, expire_after_s=60)
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    shop["orders"].drop_index("at_1")
+    shop["orders"].insert_one({"_id": 1, "at": {"$date": "2020-01-01T00:00:00Z"}})
+    moment = _moment_now()
+    if is_dropped:
+        shop["orders"].drop()
+    else:
+        shop["orders"].create_index({"at": 1}, expire_after_s=60)
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    code, _, told = run("restore", shop.name, str(tmp_path), "--at", moment, "--as", name)
+    assert not copies[name]["orders"].indexes()
+    assert (code, "the index at_1 of orders is left out" in told) == (0, True), told
+    assert copies[name]["orders"].get(1) is not None
+    end = shown_time(Archive(Folder(tmp_path), shop.name).chains()[0][0].from_ms)
+    assert run("restore", shop.name, str(tmp_path), "--at", end, "--as", f"{shop.name}-end")[0] == 0
+    assert copies[f"{shop.name}-end"]["orders"].indexes(), "at the end of a backup, the indexes are known"
+
+
 def test_damage_is_named(run: Run, shop: Database, tmp_path: Path) -> None:
     folder = tmp_path / "backups"
     assert run("create", shop.name, str(folder))[0] == 0

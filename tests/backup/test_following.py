@@ -61,7 +61,7 @@ class Source:
             "parts": [] if self.parts == 1 else [{"group": 2}, {"group": 3}],
             "created_ms": 1,
             "collections": [orders],
-            "indexes": [EXPIRING] if self.round <= self.indexed_until else [],
+            "indexes": [{**EXPIRING, "created_ms": 1}] if self.round <= self.indexed_until else [],
             "checksums": {},
         }
         fields = {"Raftdoc-Index": state, "Date": f"Thu, 01 Jan 1970 00:00:{self.round:02} GMT"}
