@@ -175,11 +175,24 @@ class Moment(NamedTuple):
 
     @property
     def collections(self) -> tuple[StoredCollection, ...]:
-        """The collections as they are at the end of the last backup, with the names that they had at this moment."""
+        """The collections as they are at the end of the last backup, with the names that they had at this moment.
+
+        Those that were created after the moment are left out: their names may have stood for others.
+        """
         last = self.chain.backups[-1]
         later = [each for each in last.renames if not self._reaches(WHOLE, each.position, each.time_ms, last)]
-        named = named_before({collection.name: collection for collection in last.collections}, later)
+        younger = self._younger_ids()
+        named = named_before({each.name: each for each in last.collections if each.id not in younger}, later)
         return tuple([collection._replace(name=name) for name, collection in named.items()])
+
+    def _younger_ids(self) -> set[int]:
+        """Return the collections of the last backup that were created after this moment."""
+        *earlier, last = self.chain.backups
+        # Safety: what the end of a backup has was there by then, also if the clock of the leader was ahead.
+        if not earlier or self.until_ms is None or self.until_ms >= last.until_ms:
+            return set()
+        known = {each.id for each in earlier[-1].collections}
+        return {each.id for each in last.collections if each.created_ms > self.until_ms} - known
 
 
 def moment_in(chain: Chain, time_ms: int | None) -> Moment:

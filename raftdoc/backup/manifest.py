@@ -55,6 +55,8 @@ class StoredCollection(NamedTuple):
     digest: str
     expiring_since_ms: dict[str, int] | None = None
     """When each index with `expire_after_s` was created, by its name. None: it has none, or the times are not known."""
+    created_ms: int = 0
+    """0: not known."""
 
 
 def have_same_forms(these: Iterable[StoredCollection], those: Iterable[StoredCollection]) -> bool:

@@ -116,6 +116,11 @@ async def restore(
         totals = await _fill(archive, moment, goal, new, progress)
     progress.say("comparing")
     await new.check({name: str(total) for name, total in totals.items()})
+    for name in sorted(totals.keys() - {each.name for each in collections}):
+        complain(
+            f"{name} comes back without options, schema and indexes: it was created and dropped between two backups, "
+            "so they have only its documents. If it had any, set them again"
+        )
     await new.complete([_without_later_expiry(each, moment) for each in collections], progress)
     await new.keep_changes(moment.covered_by.changes)
     await (new.give_up() if is_drill else new.publish())

@@ -99,6 +99,7 @@ def _stored_collection(info: dict[str, Any], indexes: list[dict[str, Any]]) -> S
         info["document_bytes"],
         info["digest"],
         {index["name"]: index["created_ms"] for index in indexes if "expire_after_s" in index} or None,
+        info["created_ms"],
     )
 
 

@@ -184,6 +184,26 @@ def test_an_index_that_was_gone_at_the_moment_deletes_nothing_that_comes_back(
     assert copies[f"{shop.name}-end"]["orders"].indexes(), "at the end of a backup, the indexes are known"
 
 
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_restore_names_a_collection_whose_settings_no_backup_has(
+    run: Run, shop: Database, copies: Client, tmp_path: Path, is_replaced: bool
+) -> None:
+    name = f"{shop.name}-then"
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    for collection in ("brief", "lasting"):
+        shop[collection].create_index({"mail": 1}, unique=True)
+        shop[collection].insert_one({"_id": 1})
+    moment, before = _moment_now(), contents(shop)
+    shop["brief"].drop()
+    if is_replaced:
+        shop["brief"].create_index({"other": 1}, unique=True)
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    code, _, told = run("restore", shop.name, str(tmp_path), "--at", moment, "--as", name)
+    assert contents(copies[name]) == before
+    assert [len(copies[name][each].indexes()) for each in ("brief", "lasting")] == [0, 1]
+    assert (code, "brief comes back without" in told, told.count("comes back without")) == (0, True, 1), told
+
+
 def test_damage_is_named(run: Run, shop: Database, tmp_path: Path) -> None:
     folder = tmp_path / "backups"
     assert run("create", shop.name, str(folder))[0] == 0

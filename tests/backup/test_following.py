@@ -54,6 +54,7 @@ class Source:
         # Over parts, home does not change when documents do.
         state = f"1:{self.round}" if self.parts == 1 else f"1:1,2:{self.round},3:1"
         orders = {"name": "orders", "id": 1, "options": {}, "document_count": 0, "document_bytes": 0, "digest": ""}
+        orders["created_ms"] = 1
         info = {
             "cluster_id": "old",
             "groups": [],

@@ -178,7 +178,7 @@ class _Dropping:
         fields = {"Raftdoc-Index": f"7:{self.index}", "Date": "Thu, 01 Jan 1970 00:20:00 GMT"}
         body: dict[str, Any] = {"group": 7, "created_ms": 1_100_000, "indexes": []}
         if path.endswith("/collections"):
-            info = {"id": 1, "options": {}, "document_count": 0, "document_bytes": 0, "digest": ""}
+            info = {"id": 1, "created_ms": 1, "options": {}, "document_count": 0, "document_bytes": 0, "digest": ""}
             body["collections"] = [{"name": name, **info} for name in self.names]
         elif path.endswith("/old/indexes"):
             self.names.remove("old")
