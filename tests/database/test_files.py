@@ -21,7 +21,7 @@ from world import LateClock, World
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.access.accounts import UserChange
 from raftdoc.database.files.keeper import NOTES_AT_ONCE
-from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, FILES, UPKEEP, StoredFile, file_of
+from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, FILES, UPKEEP, StoredFile, file_of, guessed_type
 from raftdoc.database.files.turns import Turns, Written
 from raftdoc.database.files.upload import SENT_MAX
 from raftdoc.database.reads import Reads
@@ -813,3 +813,8 @@ async def test_an_upload_that_breaks_off_leaves_no_collection_without_its_index(
             await put(world, "logo", SMALL)
         await put(world, "logo", SMALL)
         assert len(await database.list_indexes(world.request(), "shop", FILES)) == 1
+
+
+@pytest.mark.parametrize("name", ["data:1.png", "DATA:1,2.png", "data:a/b\r\nMore: c,1.png", "a:b#c.png", "//[a.png"])
+def test_only_the_ending_of_a_name_decides_the_media_type(name: str) -> None:
+    assert guessed_type(name) == "image/png"

@@ -140,7 +140,8 @@ def _whole(document: dict[str, Any], name: str) -> int:
 
 def guessed_type(name: str) -> str:
     """Return the media type that the ending of a name stands for."""
-    guess, coding = _TYPES.guess_type(name, strict=False)
+    # Safety: Python takes the name for a URL. Of one with `data:` it would return any text, which goes into a header.
+    guess, coding = _TYPES.guess_type(f"./{name}", strict=False)
     return guess if guess is not None and coding is None else BINARY
 
 
