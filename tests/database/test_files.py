@@ -818,3 +818,14 @@ async def test_an_upload_that_breaks_off_leaves_no_collection_without_its_index(
 @pytest.mark.parametrize("name", ["data:1.png", "DATA:1,2.png", "data:a/b\r\nMore: c,1.png", "a:b#c.png", "//[a.png"])
 def test_only_the_ending_of_a_name_decides_the_media_type(name: str) -> None:
     assert guessed_type(name) == "image/png"
+
+
+@pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
+async def test_a_unique_index_refuses_a_file_at_once(world: World, content: bytes) -> None:
+    index: dict[str, Any] = {"fields": {"metadata.sha256": 1}, "unique": True}
+    await world.database("n1").create_index(world.request(), "shop", FILES, index)
+    await asyncio.gather(*[put(world, "one", content, on=node) for node in ("n1", "n2", "n3")])
+    for node in ("n1", "n2"):
+        with pytest.raises(DuplicateKey):
+            await put(world, "other", content, on=node)
+    assert [file["filename"] for file in await documents(world, FILES)] == ["one"]

@@ -27,6 +27,7 @@ from raftdoc.document import DocumentId, encode_json, id_key
 from raftdoc.errors import (
     Conflict,
     DeadlineExceeded,
+    DuplicateKey,
     InvalidDocument,
     KeyReused,
     LimitReached,
@@ -217,6 +218,9 @@ class Turns:
             )
         except (PreconditionFailed, NotFound, Conflict) as error:
             if isinstance(error, NotFound) and error.what == "database":
+                raise
+            if isinstance(error, DuplicateKey) and error.index is not None:
+                # The turn is written first, and was still free. So the index would refuse the next attempt too.
                 raise
             raise _Overtaken(error) from None
         request.take_in(asked)
