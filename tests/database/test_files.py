@@ -829,3 +829,15 @@ async def test_a_unique_index_refuses_a_file_at_once(world: World, content: byte
         with pytest.raises(DuplicateKey):
             await put(world, "other", content, on=node)
     assert [file["filename"] for file in await documents(world, FILES)] == ["one"]
+
+
+@pytest.mark.parametrize("odd", [{"filename": ["b"]}, {"filename": "b", "uploadDate": {"year": 2020}}])
+async def test_a_list_passes_a_document_that_is_no_file(world: World, odd: dict[str, Any]) -> None:
+    database = world.database("n1")
+    for name in ("a", "c"):
+        await put(world, name, SMALL)
+    body = encode_json({"_id": 1, "length": 0, "chunkSize": 1, **odd})
+    await database.put_document(world.request(), "shop", FILES, 1, body, if_match=None, if_none_match=False)
+    first = await database.files.list(world.request(), "shop", limit=1)
+    rest = await database.files.list(world.request(), "shop", limit=9, after=first.after)
+    assert [file.name for file in (*first.files, *rest.files)] == ["a", "c"]

@@ -91,6 +91,10 @@ class Files:
             "limit": min(limit + 1, LIST_LIMIT_MAX),
         }
         documents, is_more = await find(self._store, request, database, FILES, body)
+        if any(isinstance(document["filename"], list) for document in documents):
+            # No list can go on behind an array of names. This condition may cost a scan, so it comes only now.
+            body["filter"]["filename.0"] = {"$exists": False}
+            documents, is_more = await find(self._store, self._turns.step(request), database, FILES, body)
         newest: dict[str, StoredFile] = {}
         for document in documents:
             with suppress(InvalidDocument):

@@ -109,8 +109,9 @@ def file_of(document: dict[str, Any]) -> StoredFile:
         InvalidDocument: it describes none.
     """
     length, chunk_bytes = (_whole(document, name) for name in ("length", "chunkSize"))
-    name, uploaded = document.get("filename"), document.get("uploadDate")
-    if not isinstance(name, str) or chunk_bytes < 1 or length < 0 or not isinstance(uploaded, dict):
+    name, uploaded = document.get("filename"), document.get("uploadDate", {})
+    has_date = isinstance(uploaded, dict) and "$date" in uploaded
+    if not isinstance(name, str) or chunk_bytes < 1 or length < 0 or not has_date:
         raise InvalidDocument(f"document {shown(document.get('_id'))} of {FILES} does not describe a file")
     metadata = document.get("metadata")
     known = metadata if isinstance(metadata, dict) else {}
