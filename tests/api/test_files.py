@@ -210,6 +210,20 @@ async def test_no_file_runs_as_a_page_of_the_node(shop: Api, name: str, media: s
     assert ("sandbox" in got["Content-Security-Policy"]) if not is_shown else "Content-Security-Policy" not in got
 
 
+@pytest.mark.parametrize("media", ["image/png, text/html", "text/plain; a=b,text/html", "image/any+XML"])
+async def test_a_type_that_only_begins_like_a_harmless_one_is_saved(shop: Api, media: str) -> None:
+    await shop("PUT", f"{PATH}/a", b"<p>", Content_Type=media)
+    got = await shop("GET", f"{PATH}/a")
+    assert got["Content-Disposition"].startswith("attachment")
+    assert "sandbox" in got["Content-Security-Policy"]
+
+
+async def test_a_film_with_several_codecs_is_shown(shop: Api) -> None:
+    for media in ("video/webm;codecs=vp8,opus", 'video/mp4; codecs="avc1.4d002a, mp4a.40.2"'):
+        await shop("PUT", f"{PATH}/a", b"1", Content_Type=media)
+        assert (await shop("GET", f"{PATH}/a"))["Content-Disposition"].startswith("inline")
+
+
 async def test_a_retry_gets_the_first_answer(shop: Api) -> None:
     first = await shop("PUT", f"{PATH}/a", b"1", Idempotency_Key="k1", If_None_Match="*")
     await shop("PUT", f"{PATH}/a", b"2")

@@ -255,7 +255,9 @@ def _tag(file: StoredFile) -> str:
 def _shown_fields(file: StoredFile) -> str:
     """Return the header lines by which a browser decides what it does with a file."""
     kind = file.media_type.lower()
-    is_shown = kind.startswith(SHOWN_TYPES) and not kind.startswith(HIDDEN_TYPE)
+    # Safety: of several types a browser takes the last one, and it may run the scripts in any XML.
+    may_be_page = kind.startswith(HIDDEN_TYPE) or kind.count("/") > 1 or "+xml" in kind
+    is_shown = kind.startswith(SHOWN_TYPES) and not may_be_page
     last = quote(file.name.rpartition("/")[2], safe="")
     fields = f"Content-Type: {file.media_type}\r\nAccept-Ranges: bytes\r\nX-Content-Type-Options: nosniff\r\n"
     fields += f"Content-Disposition: {'inline' if is_shown else 'attachment'}; filename*=UTF-8''{last}\r\n"
