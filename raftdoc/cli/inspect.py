@@ -27,7 +27,8 @@ volume may be mounted read-only.
 An applied index is that of the state on disk: the next start applies the later entries of the log again.
 
 Exit code 0: no fault was found. 1: a digest differs, so the collection that is named is damaged on this node. 65: a
-checksum is wrong. 78: this is not a data directory, or its node is running.
+checksum is wrong (only --digest reads the whole log), or the log is incomplete or does not fit the state. 78: this is
+not a data directory, its log is an old copy, or its node is running.
 """
 
 
@@ -62,6 +63,7 @@ def run(arguments: argparse.Namespace) -> int:
             if arguments.entries is not None:
                 return _print_entries(node, GroupId(arguments.entries), Index(arguments.first), arguments.count)
             report = _report(node, with_digest=arguments.digest)
+            fault = _fault(node, with_entries=arguments.digest)
     except Fatal as error:
         complain(f"{error.title}: {error.detail}")
         return exit_code(error)
@@ -69,7 +71,22 @@ def run(arguments: argparse.Namespace) -> int:
         complain(str(error))
         return os.EX_CONFIG
     print(json.dumps(report, indent=2) if arguments.json else describe(report))
+    if fault is not None:
+        complain(f"{fault.title}: {fault.detail}")
+        return exit_code(fault)
     return EXIT_BAD_NEWS if any(group["differing"] for group in report["groups"]) else 0
+
+
+def _fault(node: StoppedNode, *, with_entries: bool) -> Fatal | None:
+    """Return what would stop the node, although its groups can be shown."""
+    try:
+        node.directory.check_log()
+        node.check_state()
+        if with_entries:
+            node.check_entries()
+    except Fatal as error:
+        return error
+    return None
 
 
 def _print_entries(node: StoppedNode, group: GroupId, first: Index, count: int) -> int:

@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_command, complain, table
-from raftdoc.errors import Fatal, InvalidSettings
+from raftdoc.errors import Fatal, InvalidSettings, LogCorrupt, WrongStore
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, NodeId, StoreId
 
 if TYPE_CHECKING:
     from raftdoc.cli.quorum_recovery import Catalog, GroupPlan
     from raftdoc.cli.recovery_reports import Report
+    from raftdoc.cli.stopped_node import StoppedNode
     from raftdoc.statemachine.catalog_records import NodeRecord
 
 DESCRIPTION = """\
@@ -83,6 +84,7 @@ def _report(path: Path, file: Path) -> int:
     from raftdoc.cli.stopped_node import open_stopped
 
     with open_stopped(path) as node:
+        _check(node)
         write_report(file, report_of(node))
     print(f"{file} is the report of node {node.identity.node}. Copy it to every survivor, and do not start any yet.")
     return 0
@@ -96,6 +98,7 @@ def _recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is
 
     catalog: recovery.Catalog
     with open_stopped(path) as node:
+        _check(node)
         me, own = node.identity.node, report_of(node)
         reports = {file: read_report(file) for file in files}
         if refusal := _refusal_of_reports(own, reports, survivors):
@@ -141,6 +144,18 @@ def _recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is
             "one can undo writes of the others. If they differ, write ALL reports again, and recover each with them."
         )
     return 0
+
+
+def _check(node: StoppedNode) -> None:
+    """Refuse a node whose log cannot continue its state. Only warn of an older log: it may be all that is left."""
+    try:
+        node.directory.check_log()
+    except (LogCorrupt, WrongStore) as error:
+        if not node.log.groups:
+            # Safety: the node would get a new log, and its next start would delete the whole state.
+            raise
+        complain(f"WARNING: a recovery loses what this log lacks. A start would refuse it: {error.detail}")
+    node.check_state()
 
 
 def _plan_name(files: list[Path]) -> str:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
+from raftdoc.cluster.factory import check_fit
 from raftdoc.document import decode_key
 from raftdoc.errors import StateCorrupt
 from raftdoc.ids import CATALOG_GROUP, GroupId, Incarnation, Index, NodeId
@@ -22,7 +23,7 @@ from raftdoc.statemachine.catalog_records import NodeRecord
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import differing, recompute_digest
-from raftdoc.storage.data_directory import DataDirectory, Identity
+from raftdoc.storage.data_directory import DataDirectory
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.files import DirectoryFiles
@@ -59,8 +60,9 @@ class GroupReport(NamedTuple):
 class StoppedNode:
     """Made by `open_stopped`. Changes nothing on disk."""
 
-    def __init__(self, identity: Identity, files: DirectoryFiles, engine: Engine) -> None:
-        self.identity = identity
+    def __init__(self, directory: DataDirectory, files: DirectoryFiles, engine: Engine) -> None:
+        self.directory = directory
+        self.identity = directory.identity
         self.log: Recovered = recover(files, read_only=True)
         self._frames = FrameReader(files)
         self._engine = engine
@@ -88,6 +90,17 @@ class StoppedNode:
             entries = reader.read(Index(index), Index(last), ENTRIES_READ_BYTES)
             yield from entries
             index = entries[-1].index + 1
+
+    def check_state(self) -> None:
+        """Raise StateCorrupt if the state does not fit the log, as a start does."""
+        for report in self.groups():
+            check_fit(report.group, self.log.groups[report.group].recovered(), report.applied_index)
+
+    def check_entries(self) -> None:
+        """Raise LogCorrupt if an entry is damaged. A start reads only those of the last segment."""
+        for report in self.groups():
+            for _ in self.entries(report.group, report.first_index, ENTRIES_REPLAYED_MAX):
+                pass
 
     def node_records(self) -> dict[NodeId, NodeRecord]:
         """Return all nodes that the cluster has or had, by this node's log of the catalog, committed or not."""
@@ -188,7 +201,7 @@ def open_stopped(path: Path) -> Iterator[StoppedNode]:
     directory = DataDirectory.open_to_read(path)
     try:
         stopped = StoppedNode(
-            directory.identity, DirectoryFiles(directory.log_path), RocksEngine(directory.state_path, read_only=True)
+            directory, DirectoryFiles(directory.log_path), RocksEngine(directory.state_path, read_only=True)
         )
         try:
             yield stopped

@@ -91,18 +91,7 @@ class ReplicaFactory:
             StateCorrupt: the state lacks entries that the log no longer has.
         """
         machine = self.machine(group, recovered.incarnation)
-        if machine.applied_index < recovered.compacted_index:
-            raise StateCorrupt(
-                f"group {group}: the state was applied up to index {machine.applied_index}, but the log begins after "
-                f"{recovered.compacted_index}. If state/ is on a volume of its own, see that it is mounted; otherwise "
-                "remove this node's data and replace the node"
-            )
-        if machine.applied_index > recovered.last_index:
-            raise StateCorrupt(
-                f"group {group}: the state was applied up to index {machine.applied_index}, but the log ends at "
-                f"{recovered.last_index}. If log/ or state/ is on a volume of its own, see that the right one is "
-                "mounted; otherwise remove this node's data and replace the node"
-            )
+        check_fit(group, recovered, machine.applied_index)
         restored = restored_from(self._log, group, recovered, machine.applied_index)
         return self._replica(group, recovered.incarnation, restored, machine, is_new=False)
 
@@ -181,6 +170,22 @@ class ReplicaFactory:
             priority=0,
             cache_bytes_max=tuning.cache_bytes_max,
             refuse_votes_after_boot=not is_new,
+        )
+
+
+def check_fit(group: GroupId, recovered: RecoveredGroup, applied_index: Index) -> None:
+    """Raise StateCorrupt if the log of a group cannot continue its state."""
+    if applied_index < recovered.compacted_index:
+        raise StateCorrupt(
+            f"group {group}: the state was applied up to index {applied_index}, but the log begins after "
+            f"{recovered.compacted_index}. If state/ is on a volume of its own, see that it is mounted; otherwise "
+            "remove this node's data and replace the node"
+        )
+    if applied_index > recovered.last_index:
+        raise StateCorrupt(
+            f"group {group}: the state was applied up to index {applied_index}, but the log ends at "
+            f"{recovered.last_index}. If log/ or state/ is on a volume of its own, see that the right one is "
+            "mounted; otherwise remove this node's data and replace the node"
         )
 
 

@@ -202,34 +202,14 @@ class DataDirectory:
             StateCorrupt: the record is damaged.
             DiskFailed: it cannot be read or written.
         """
-        path = self.path / "start.json"
-        record = _read_at_start(path)
-        if record is None:
-            # Nodes of 0.1.0 did not note their log: what the engine has on disk came from one.
-            record = {"start": 0, "log_segment": int(any(self.state_path.glob("*.sst")))}
+        path, record = self.path / "start.json", self._last_start()
         if record.get("old_copy"):
             raise WrongStore(f"{self.path} cannot be used any more: {record['old_copy']}")
-        known, marked = record.get("log_segment", 0), record.get("marked", 0)
-        if not all(isinstance(number, int) for number in (record.get("start"), known, marked)):
-            raise StateCorrupt(f"{path} is damaged: it does not name a start; replace this node")
+        marked = record["marked"]
         start = BootId((number_of_start(record["start"]) + 1) << START_RANDOM_BITS | random)
         try:
             newest = self._newest_segment()
-            if newest < known:
-                # Safety: as with an empty directory, it would vote again, and help to forget acknowledged writes.
-                raise LogCorrupt(
-                    str(self.log_path / segment_name(known)),
-                    0,
-                    "this segment is missing, and it was there before; nothing was changed. If log/ is on a volume of "
-                    "its own, mount that, then start the node again; if the file is lost, replace the node",
-                )
-            if self._start_of_log() < marked:
-                # Safety: it may have the newest segment, and lack votes and acknowledged writes at the end of it.
-                raise WrongStore(
-                    f"{self.log_path} is not the log that this node used last: it is an older copy, or lacks its "
-                    f"{OWNER}; nothing was changed. Mount the right volume, or copy all of its files, then start the "
-                    "node again; if that log is lost, replace the node"
-                )
+            self.check_log()
             # Safety: this process may end before the promises of an earlier one do, and then the next must keep them.
             earlier_ms = record.get("election_timeout_ms", 0)
             longest_ms = max(election_timeout_ms, earlier_ms)
@@ -241,6 +221,31 @@ class DataDirectory:
         self._start = start
         self.earlier_timeout_ms = earlier_ms
         return start
+
+    def check_log(self) -> None:
+        """Check that log/ is the one that the node used last. This writes nothing.
+
+        Raises:
+            WrongStore, LogCorrupt, StateCorrupt, DiskFailed: as `begin_start` does.
+            OSError: log/ cannot be read.
+        """
+        record = self._last_start()
+        known, marked = record["log_segment"], record["marked"]
+        if _newest_segment_in(self.log_path) < known:
+            # Safety: as with an empty directory, it would vote again, and help to forget acknowledged writes.
+            raise LogCorrupt(
+                str(self.log_path / segment_name(known)),
+                0,
+                "this segment is missing, and it was there before; nothing was changed. If log/ is on a volume of "
+                "its own, mount that, then start the node again; if the file is lost, replace the node",
+            )
+        if self._start_of_log() < marked:
+            # Safety: it may have the newest segment, and lack votes and acknowledged writes at the end of it.
+            raise WrongStore(
+                f"{self.log_path} is not the log that this node used last: it is an older copy, or lacks its "
+                f"{OWNER}; nothing was changed. Mount the right volume, or copy all of its files, then start the "
+                "node again; if that log is lost, replace the node"
+            )
 
     def mark_parts(self) -> None:
         """Note in log/ and state/ that this start uses them. Durable on return.
@@ -315,7 +320,7 @@ class DataDirectory:
     def forget_starts(self) -> None:
         """Take this directory and those of the peers as they are: an operator goes on with what is left."""
         record = read_record(self.path / "start.json") or {"start": 0}
-        write_record(self.path / "start.json", {"start": record["start"]})
+        write_record(self.path / "start.json", {"start": record["start"], "log_segment": self._newest_segment()})
         self.save_known_starts({})
 
     def return_to_owner(self) -> None:
@@ -338,6 +343,18 @@ class DataDirectory:
         """Release the lock and the directory."""
         self._locks.close()
 
+    def _last_start(self) -> dict[str, Any]:
+        """Return the record of the newest start, with the numbers `start`, `log_segment` and `marked`."""
+        path = self.path / "start.json"
+        record = _read_at_start(path)
+        if record is None:
+            # Nodes of 0.1.0 did not note their log: what the engine has on disk came from one.
+            record = {"start": 0, "log_segment": int(any(self.state_path.glob("*.sst")))}
+        record = {"log_segment": 0, "marked": 0, **record}
+        if not all(isinstance(record.get(name), int) for name in ("start", "log_segment", "marked")):
+            raise StateCorrupt(f"{path} is damaged: it does not name a start; replace this node")
+        return record
+
     def _change_start(self, **changes: Any) -> None:
         """Change the record of the newest start, if that is still the one of this process."""
         path = self.path / "start.json"
@@ -355,7 +372,11 @@ class DataDirectory:
     def _newest_segment(self) -> int:
         """Return the number of the log's newest segment, 0 if it has none. The name of the segment is durable."""
         sync_directory(self.log_path)
-        return max((parse_segment_name(name) or 0 for name in os.listdir(self.log_path)), default=0)
+        return _newest_segment_in(self.log_path)
+
+
+def _newest_segment_in(path: Path) -> int:
+    return max((parse_segment_name(name) or 0 for name in os.listdir(path)), default=0)
 
 
 def number_of_start(start: int) -> int:

@@ -15,8 +15,10 @@ import pytest
 
 from raftdoc.cli.stopped_node import open_stopped
 from raftdoc.client.control import call
-from raftdoc.ids import GroupId
+from raftdoc.ids import GroupId, Index
+from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.storage.keyspace import KeyKind, group_range, parse_head
+from raftdoc.storage.log.log import SharedLog, log_record
 from raftdoc.storage.log.segments import parse_segment_name
 from raftdoc.storage.rocksdb import RocksEngine
 from tests.cli.dev_process import DevProcess
@@ -145,3 +147,26 @@ def test_directory_of_something_else_is_refused(tmp_path: Path) -> None:
     assert ended.returncode == 78
     assert "is not the data directory of a node" in ended.stderr
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_log_that_is_gone_is_told(data: Path) -> None:
+    for file in (data / "log").iterdir():
+        file.unlink()
+    ended = inspect(data, "--digest")
+    assert (ended.returncode, "this segment is missing" in ended.stderr) == (65, True)
+
+
+def test_digest_finds_a_damaged_entry_that_a_start_does_not_read(data: Path) -> None:
+    log = SharedLog.open(data / "log", segment_bytes=1 << 20, reserve_bytes=0)
+    first = max((data / "log").glob("*.log"))
+    while max((data / "log").glob("*.log")) == first:
+        group = log.groups[GROUP]
+        entry = Entry(Index(group.last_index + 1), group.last_term, EntryKind.NOOP, 1, b"intact" * 100_000)
+        pending = log.append([log_record(GROUP, entries=(entry,))])
+        log.write([pending])
+        log.durable(pending)
+    log.close()
+    assert inspect(data, "--digest").returncode == 0
+    first.write_bytes(first.read_bytes().replace(b"intact", b"broken", 1))
+    ended = inspect(data, "--digest")
+    assert (ended.returncode, f"{first} at offset" in ended.stderr) == (65, True)

@@ -18,14 +18,16 @@ from raftdoc.cli.quorum_recovery import damaged_databases, lost_databases
 from raftdoc.cli.recovery_agreement import agree
 from raftdoc.cli.recovery_reports import FENCE, TERM_BLOCK, CatalogReport, LogReport, Report, read_report, write_report
 from raftdoc.cli.stopped_node import open_stopped
-from raftdoc.errors import HistoryDiffers
-from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, Index, NodeId, StoreId, Term
+from raftdoc.errors import HistoryDiffers, LogCorrupt
+from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, Incarnation, Index, NodeId, StoreId, Term
 from raftdoc.raft import Configuration
 from raftdoc.raft.membership import decode_configuration
 from raftdoc.raft.messages import Entry, EntryKind, HardState
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_machine import CatalogMachine
 from raftdoc.statemachine.catalog_records import DatabaseRecord, GroupRecord, NodeRecord, PartRecord
 from raftdoc.storage.data_directory import DataDirectory
+from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import SharedLog, log_record
 from raftdoc.storage.rocksdb import RocksEngine
 from raftdoc.transport.handshake import NONCE_BYTES, DialledHandshake, Local
@@ -285,3 +287,55 @@ async def test_a_node_that_is_asked_whether_it_runs_refuses_nothing() -> None:
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         record = NodeRecord(n2, StoreId("s"), "http://", f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "")
         assert await asyncio.to_thread(recover._answers, cluster, record)
+
+
+def start(node: str) -> None:
+    with closing(DataDirectory.open(Path(node), cluster=ClusterId("c"), node=NodeId(node))) as directory:
+        directory.begin_start(1)
+        directory.mark_parts()
+
+
+def unmount_log(node: str) -> None:
+    Path(node, "log").rename("volume")
+    Path(node, "log").mkdir()
+
+
+@pytest.mark.usefixtures("survivors")
+def test_a_node_without_its_log_is_not_recovered(capsys: pytest.CaptureFixture[str]) -> None:
+    """It would get a new log, and delete its state at the next start."""
+    start("n2")
+    unmount_log("n2")
+    assert main(["cluster", "recover", "n2", "--write-report", "n2.report"]) == 65
+    assert accept("n2") == 65
+    assert "mount that" in capsys.readouterr().err
+    assert not any(Path("n2/log").iterdir())
+
+
+@pytest.mark.usefixtures("survivors")
+def test_a_recovered_node_does_not_start_without_its_log() -> None:
+    start("n2")
+    assert accept("n2") == 0
+    unmount_log("n2")
+    with pytest.raises(LogCorrupt):
+        start("n2")
+
+
+@pytest.mark.usefixtures("survivors")
+def test_an_old_copy_of_the_log_is_recovered_with_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    """It may be all that is left."""
+    start("n2")
+    Path("n2/log/owner.json").unlink()
+    assert accept("n2") == 0
+    assert "is not the log that this node used last" in capsys.readouterr().err
+    start("n2")
+
+
+@pytest.mark.usefixtures("survivors")
+def test_a_state_that_is_ahead_of_its_log_is_not_recovered(capsys: pytest.CaptureFixture[str]) -> None:
+    """The node would take the entries of the recovery for those that it has applied."""
+    with closing(RocksEngine(Path("n1/state"))) as engine:
+        CatalogMachine(engine, GroupKeys(CATALOG_GROUP, Incarnation(0))).apply(entries_of("n2"))
+        engine.flush()
+    assert main(["cluster", "recover", "n1", "--survivors", "n1", "--accept-data-loss"]) == 65
+    assert main(["inspect", "n1"]) == 65
+    assert capsys.readouterr().err.count("but the log ends at 1") == 2
