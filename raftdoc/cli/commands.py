@@ -31,6 +31,17 @@ class CannotRun(RuntimeError):
     """The command cannot be run as it was called; the message says why, and what helps."""
 
 
+class Once(argparse.Action):
+    """For an option without a default that a user may repeat to add to it: argparse would keep only the last."""
+
+    def __call__(
+        self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, values: object, option: str | None = None
+    ) -> None:
+        if getattr(namespace, self.dest) is not None:
+            parser.error(f"{option} can be given only once: put everything into one {option} {self.metavar}")
+        setattr(namespace, self.dest, values)
+
+
 def add_command(
     commands: Subparsers, name: str, run: Callable[[argparse.Namespace], int], *, summary: str, description: str
 ) -> argparse.ArgumentParser:

@@ -15,6 +15,7 @@ from raftdoc.cli.commands import (
     EXIT_BAD_NEWS,
     EXIT_READER_GONE,
     EXIT_USAGE,
+    Once,
     Subparsers,
     add_command,
     complain,
@@ -63,8 +64,8 @@ def add_parser(commands: Subparsers) -> None:
         "file", type=output_name, help="the file to write, a folder (orders/), or - for the standard output"
     )
     parser.add_argument("--format", choices=FORMATS, help="format of the file (default: what the name ends in)")
-    parser.add_argument("--filter", metavar="JSON", help="only documents that match this filter (JSON)")
-    parser.add_argument("--fields", metavar="NAME,NAME", help="only these fields (default: all)")
+    parser.add_argument("--filter", action=Once, metavar="JSON", help="only documents that match this filter (JSON)")
+    parser.add_argument("--fields", action=Once, metavar="NAME,NAME", help="only these fields (default: all)")
     parser.add_argument("--plain", action="store_true", help="dates, decimals and ObjectIds in a table are plain text")
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raftdoc.cli.commands import (
     EXIT_BAD_NEWS,
     EXIT_USAGE,
+    Once,
     Subparsers,
     add_command,
     complain,
@@ -43,7 +44,9 @@ def add_parser(commands: Subparsers) -> None:
     add_connection(parser)
     parser.add_argument("database")
     parser.add_argument("collection", nargs="?", help="default: all of the database")
-    parser.add_argument("--filter", metavar="JSON", help="only documents that match, and when they begin and cease to")
+    parser.add_argument(
+        "--filter", action=Once, metavar="JSON", help="only documents that match, and when they begin and cease to"
+    )
     parser.add_argument("--snapshot", action="store_true", help="begin with the documents as they are")
     parser.add_argument("--since", default="now", metavar="TOKEN", help="now (default), start, or a token")
     parser.add_argument("--json", action="store_true", help="print objects, with their tokens")

@@ -122,7 +122,7 @@ class Setting(NamedTuple):
 
     @property
     def is_repeatable(self) -> bool:
-        return self.parse is values.node_addresses
+        return self.parse in (values.node_addresses, values.host_names, values.origins, values.audited)
 
     @property
     def default_shown(self) -> str:

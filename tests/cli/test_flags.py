@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from raftdoc.cli.main import main
+from raftdoc.cli.main import build_parser, main
+from raftdoc.cli.serve import _flags
+from raftdoc.server.config import Layer, parse_settings
 
 
 @pytest.mark.parametrize(
@@ -35,3 +37,31 @@ def test_a_dry_run_skips_what_would_be_skipped(tmp_path: Path, capfdbinary: pyte
     (tmp_path / "a.ndjson").write_text('{"a": 1}\n{"a": 2}\n')
     assert main(["import", "shop", "orders", str(tmp_path / "a.ndjson"), "--dry-run", "--skip", "1"]) == 0
     assert capfdbinary.readouterr().out == b'{"a":2}\n'
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [("audit", {"read", "write"}), ("http_names", {"a", "b"}), ("cors_origins", {"http://a", "http://b"})],
+)
+def test_a_list_of_a_node_has_the_values_of_all_its_flags(name: str, values: set[str]) -> None:
+    command = ["serve", "--node=n1", "--cluster-id=c", "--data=d", "--audit-file=f"]
+    command += [f"--{name.replace('_', '-')}={value}" for value in values]
+    flags = _flags(build_parser(["serve"]).parse_args(command))
+    assert getattr(parse_settings([Layer("the test", flags)]), name) == values
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "cluster recover n2 --survivors n1 --survivors n2",
+        "export shop orders a.csv --fields a --fields b",
+        'export shop orders a.csv --filter {"a":1} --filter {"b":1}',
+        'watch shop orders --filter {"a":1} --filter {"b":1}',
+    ],
+)
+def test_a_second_flag_does_not_replace_what_it_seems_to_add_to(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        build_parser().parse_args(command.split())
+    assert "only once" in capsys.readouterr().err
