@@ -12,6 +12,7 @@ import pytest
 from world import World
 
 from raftdoc.cluster.directory import database_machine
+from raftdoc.database.indexes.driver import IndexDriver
 from raftdoc.database.requests import OperationInfo
 from raftdoc.document import id_key
 from raftdoc.errors import Conflict, DuplicateKey, InvalidQuery, NotFound, NotIndexable
@@ -206,3 +207,23 @@ async def test_entries_of_a_dropped_index_are_removed_in_the_background() -> Non
         await world.database("n1").drop_index(world.request(), DB, C, "i")
         await world.until("nothing is left", lambda: not any(m.has_to_forget(0) for m in machines(world)))
         await are_alike(world)
+
+
+async def test_documents_that_expire_without_a_pause_hold_up_no_other_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World(1) as world:
+        await world.create()
+        database, (machine,) = world.database("n1"), machines(world)
+        monkeypatch.setattr(IndexDriver, "_passed_ms", lambda self: 0)
+        for name, times in (("events", range(1, 1000)), ("sessions", [5])):
+            await database.create_index(world.request(), DB, name, {"fields": {"t": 1}, "expire_after_s": 0})
+            items = [(ms, orjson.dumps({"_id": ms, "t": {"$date": {"$numberLong": str(ms)}}})) for ms in times]
+            await database.create_documents(world.request(), DB, name, items, atomic=False)
+        await put_many(world, 1000)
+        # Another event expires during each write.
+        before = machine.applied_index
+        monkeypatch.setattr(IndexDriver, "_passed_ms", lambda self: 2 + machine.applied_index - before)
+        await world.until("events expire", lambda: machine.applied_index > before)
+        await make_index(world, fields={"n": 1})
+        await world.until("it is built", lambda: states(world) == ["ready"])
+        await world.until("the session is gone", lambda: not machine.collection("sessions").document_count)
+        assert machine.collection("events").document_count

@@ -120,12 +120,17 @@ class IndexDriver:
                 step.cancel()
 
     async def _expire(self, replica: Replica, machine: DatabaseMachine, ref: IndexRef) -> None:
-        """Have documents deleted until none has expired, or those that have are held by a transaction."""
-        first = b""
-        while replica.is_leader and (first := machine.next_expired(ref, now_ms := self._passed_ms(), first)):
+        """Delete the documents that have expired by now, unless a transaction holds them.
+
+        Later ones wait for the next round. They may never end, and the other indexes of the group wait for this one.
+        """
+        first, now_ms = b"", self._passed_ms()
+        while replica.is_leader and (first := machine.next_expired(ref, now_ms, first)):
             bounds = (first, now_ms) if machine.feature_level >= EXPIRING_FROM_LEVEL else None
             if not (await self._start(replica, commands.expire(*ref, EXPIRE_DOCUMENTS_MAX, bounds))).data:
                 return
+            # A clock that was ahead may have been set right.
+            now_ms = min(now_ms, self._passed_ms())
 
     def _start(self, replica: Replica, command: bytes, *, is_patient: bool = False) -> asyncio.Future[Outcome]:
         # A step that failed is still to be done according to the state: the next round finds it, on the node that leads
