@@ -179,3 +179,27 @@ def test_what_a_request_reads_for_joins_is_part_of_its_costs() -> None:
     request = Request(deadline_ns=0, work=Budget(costs=Counters(documents_examined=7), joined_count=420_000))
     doing = Doing("aggregate_documents", "127.0.0.1", "shop", "orders", 1, request)
     assert doing.told(NodeId("n1"), 0)["docs_examined"] == 420_007
+
+
+async def test_a_node_whose_disk_hangs_is_named() -> None:
+    async with World(3) as world:
+        await world.create("shop")
+        leader = await world.leader()
+        hung = next(node for node in world.ids if node != leader)
+        world.processes[hung].persister.is_stuck = True
+        await world.database(leader).create_document(world.request(), "shop", "orders", "a", b'{"_id":"a"}')
+        await world.until("it notices", lambda: world.node(hung).health.is_disk_hung)
+        info = await world.database(leader).diagnostics.health.look(world.request())
+        world.processes[hung].persister.flow()
+        assert ("critical", "disk_hangs", hung) in [(each.severity, each.code, each.node) for each in info.findings]
+
+
+async def test_a_third_node_tells_that_one_does_not_reach_a_leader() -> None:
+    async with World(3) as world:
+        await world.create("shop")
+        leader = await world.leader()
+        cut_off, third = (node for node in world.ids if node != leader)
+        world.hub.cut(leader, cut_off)
+        await world.until("it notices", lambda: world.node(cut_off).has_lost(leader))
+        info = await world.database(third).diagnostics.health.look(world.request())
+        assert ("warning", "link_broken", cut_off) in [(each.severity, each.code, each.node) for each in info.findings]

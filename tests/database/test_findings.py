@@ -254,3 +254,14 @@ def test_a_node_that_has_given_all_its_replicas_is_drained() -> None:
     (found,) = [finding for finding in findings(cluster) if finding.code == "node_draining"]
     assert found.text == "n3 is drained: it has no replicas of databases."
     assert found.help.endswith("raftdoc cluster drain n3 --undo")
+
+
+def test_the_link_to_a_node_that_is_gone_is_not_called_broken() -> None:
+    cluster = replace(WELL, reports={N2: Report(lost=[N1]), N3: Report(lost=[N1])})
+    assert [finding.code for finding in findings(cluster)] == ["node_gone"]
+
+
+def test_a_join_is_not_said_to_go_on_while_its_node_does_not_answer() -> None:
+    (found,) = findings(replace(WELL, members=(*WELL.members, Member(NodeId("n4"), "joining"))))
+    assert found.text == "n4 is joining the cluster, but does not answer."
+    assert found.help.endswith("raftdoc cluster remove n4")

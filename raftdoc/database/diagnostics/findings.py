@@ -219,12 +219,33 @@ def _node_gone(cluster: Cluster) -> Iterator[Finding]:
             )
 
 
+def _link_broken(cluster: Cluster) -> Iterator[Finding]:
+    """The node that is asked may reach both ends."""
+    leaders = {node for node, report in cluster.reports.items() if report.leads}
+    for member in cluster.members:
+        report = cluster.reports.get(member.id)
+        if report is not None and member.state != "joining" and (lost := leaders.intersection(report.lost)):
+            yield Finding(
+                "warning",
+                "link_broken",
+                f"{member.id} does not reach {_names(lost)}: it cannot use or follow the groups that are led there.",
+                f"If this stays, look at the log of {member.id}, and at the network between them.",
+                member.id,
+            )
+
+
 def _node_moves(cluster: Cluster) -> Iterator[Finding]:
     doing = {"joining": "is joining the cluster", "draining": "gives its replicas to others", "leaving": "is leaving"}
     for member in cluster.members:
         if member.state in doing:
             text = f"{member.id} {doing[member.state]}."
             help = "This goes on by itself."
+            if member.state == "joining" and member.id not in cluster.reports:
+                text = f"{member.id} is joining the cluster, but does not answer."
+                help = (
+                    "No other node can join or leave meanwhile. If this stays, start it, or read its log. To give it "
+                    f"up: raftdoc cluster remove {member.id}"
+                )
             if member.state == "draining":
                 help = f"GET /v1/operations/drain-{member.id} shows how far it is, and what it waits for."
                 if not any(member.id in group.replicas for group in cluster.groups if group.id != CATALOG_GROUP):
@@ -299,6 +320,19 @@ def _disk_fills(cluster: Cluster) -> Iterator[Finding]:
         elif free is not None and size and free < size * DISK_SHARE_MIN:
             text = f"The disk of {node} is nearly full: {free / GIB:.1f} GiB of {size / GIB:.0f} GiB are free."
             yield Finding("warning", "disk_nearly_full", text, help, node)
+
+
+def _disk_hangs(cluster: Cluster) -> Iterator[Finding]:
+    """A write that never ends is not in `fsync_ms`."""
+    for node, report in cluster.reports.items():
+        if report.is_disk_hung:
+            yield Finding(
+                "critical",
+                "disk_hangs",
+                f"The disk of {node} has not finished a write for seconds: the node stores nothing new.",
+                "Look at its volume, and at the log of its kernel. The node goes on when the disk does.",
+                node,
+            )
 
 
 def _disk_slow(cluster: Cluster) -> Iterator[Finding]:
@@ -443,10 +477,12 @@ RULES: Final[tuple[Rule, ...]] = (
     _group_lost,
     _open_to_all,
     _disk_fills,
+    _disk_hangs,
     _clock_wrong,
     _time_ahead,
     _certificate_ends,
     _node_gone,
+    _link_broken,
     _replica_lags,
     _backup_late,
     _work_fails,

@@ -42,7 +42,9 @@ class ClusterHealth:
         """What the process knows of itself; the server sets it."""
         self.fault: Callable[[NodeId], str | None] = lambda _node: None
         """Why this node has no link to another; the server sets it too."""
-        nodes.open(REPORT, lambda _request: report(node, self.vitals(), chores.failing(), LAG_ENTRIES_MIN))
+        nodes.open(
+            REPORT, lambda _request: report(node, directory.nodes(), self.vitals(), chores.failing(), LAG_ENTRIES_MIN)
+        )
 
     async def look(self, request: Request) -> HealthInfo:
         """Ask every node, and return what is wrong."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
 from typing import Any, Final
 
@@ -48,7 +48,10 @@ class Report(Vitals):
     wall_ms: int = 0
     clock_skew_ms: int = 0
     is_disk_full: bool = False
+    is_disk_hung: bool = False
     is_draining: bool = False
+    lost: Sequence[NodeId] = ()
+    """The members that this node does not reach."""
     leads: Sequence[GroupId] = ()
     leaderless: Sequence[GroupId] = ()
     """Groups with a replica here that has heard of no leader."""
@@ -62,7 +65,9 @@ class Report(Vitals):
     """Background work that has met a bug on this node recently."""
 
 
-def report(node: Node, vitals: Vitals, failing: Sequence[Failing], lag_min: int) -> dict[str, Any]:
+def report(
+    node: Node, members: Iterable[NodeId], vitals: Vitals, failing: Sequence[Failing], lag_min: int
+) -> dict[str, Any]:
     """Return a Report as it travels. `lag_min` is how many entries count as far behind."""
     replicas = list(node.replicas.values())
     wall_ms = node.clock.wall_ms()
@@ -71,7 +76,9 @@ def report(node: Node, vitals: Vitals, failing: Sequence[Failing], lag_min: int)
         "wall_ms": wall_ms,
         "clock_skew_ms": node.wall_skew_ms(),
         "is_disk_full": node.health.is_disk_full,
+        "is_disk_hung": node.health.is_disk_hung,
         "is_draining": node.is_draining,
+        "lost": [member for member in members if member != node.node and node.has_lost(member)],
         "leads": [replica.group for replica in led],
         "leaderless": [replica.group for replica in replicas if replica.core.leader is None],
         "lags": [lag for replica in led for lag in _lags(node, replica) if lag[2] >= lag_min],
