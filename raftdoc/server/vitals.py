@@ -74,6 +74,7 @@ class Process:
     def vitals(self) -> Vitals:
         free_bytes, size_bytes = self._disk()
         settings = self._settings
+        is_local = settings.http.is_loopback and (settings.mongo is None or settings.mongo.is_loopback)
         return Vitals(
             version=raftdoc.__version__,
             started_ms=self._started_ms,
@@ -85,7 +86,7 @@ class Process:
             loop_lag_ms=self._history.lasting("loop_lag_ms"),
             certificates=self._certificates.days_left(),
             certificates_refused=self._certificates.refused_count,
-            is_exposed=settings.insecure and not settings.http.is_loopback and self._directory.is_open,
+            is_exposed=settings.insecure and not is_local and self._directory.is_open,
             is_unoptimised=self._is_unoptimised,
         )
 
