@@ -48,8 +48,8 @@ REPLACE_DESCRIPTION = """\
 Start the new node first, with an empty data directory and a name that no node ever had:
   raftdoc serve --node NEW --cluster-id NAME --secret-file FILE --data DIR --http HOST:PORT --peer HOST:PORT --join URL
 
-This command waits until the new node is a member, then removes the old one. The replicas of the old node go to the
-nodes that have the fewest, which is the new one.
+This command waits until the new node is a member and answers, then removes the old one. The replicas of the old node
+go to the nodes that have the fewest, which is the new one.
 """
 DRAIN_DESCRIPTION = """\
 The node stays in the cluster and still answers requests, with the data of the other nodes. In a cluster of three
@@ -82,6 +82,7 @@ BAD_STATUS = 400
 NOT_FOUND = 404
 UNKNOWN = "not known yet"
 NO_ANSWER = "no answer"
+DOWN = "a member, but does not answer"
 
 
 def add_parser(commands: Subparsers) -> None:
@@ -156,7 +157,7 @@ def _await_member(arguments: argparse.Namespace) -> int:
     return _until_member(arguments, arguments.node)
 
 
-def _until_member(arguments: argparse.Namespace, node: str) -> int:
+def _until_member(arguments: argparse.Namespace, node: str, *, must_answer: bool = False) -> int:
     """Wait until a node is a member, and print its state on the way."""
     shown: list[str] = []
 
@@ -169,6 +170,8 @@ def _until_member(arguments: argparse.Namespace, node: str) -> int:
                 shown.append(NO_ANSWER)
             return False
         state = str(answer.json()["state"]) if answer.status < BAD_STATUS else UNKNOWN
+        if must_answer and state == "member" and not answer.json()["alive"]:
+            state = DOWN
         if shown[-1:] != [state]:
             print(f"node {node} is {state}", flush=True)
             shown.append(state)
@@ -177,7 +180,7 @@ def _until_member(arguments: argparse.Namespace, node: str) -> int:
                     "waiting for it: start it with the cluster_id and the secret of the cluster, an empty data "
                     "directory, addresses of its own, and the URL of any node as join"
                 )
-        return state not in (UNKNOWN, "joining")
+        return state not in (UNKNOWN, "joining", DOWN)
 
     _pause(time.monotonic() + arguments.wait, is_over)
     return 0 if shown[-1:] == ["member"] else EXIT_BAD_NEWS
@@ -196,8 +199,11 @@ def _replace(arguments: argparse.Namespace) -> int:
     if arguments.old == arguments.node:
         # It is a member, so it would be removed at once, and nothing would take its place.
         arguments.command_parser.error(f"{arguments.old} cannot replace itself: NEW needs a name that no node ever had")
-    code = _until_member(arguments, arguments.node)
-    return code or _change(arguments, "DELETE", f"{MEMBERS}/{quote(arguments.old, safe='')}")
+    # Safety: a removal does not wait for a node that is down. The replicas of the old node would go nowhere.
+    if code := _until_member(arguments, arguments.node, must_answer=True):
+        complain(f"this command has not begun to remove {arguments.old}: run it again when the new node is there")
+        return code
+    return _change(arguments, "DELETE", f"{MEMBERS}/{quote(arguments.old, safe='')}")
 
 
 def _remove(arguments: argparse.Namespace) -> int:

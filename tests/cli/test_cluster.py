@@ -54,3 +54,19 @@ async def test_a_removal_of_the_node_that_is_asked_does_not_look_like_a_lost_clu
     errors = capsys.readouterr().err
     assert "the change was begun" in errors
     assert "is the cluster running" not in errors
+
+
+async def test_a_node_is_not_removed_in_favour_of_one_that_is_down(capsys: pytest.CaptureFixture[str]) -> None:
+    methods = set()
+
+    async def tell(request: Received, writer: asyncio.StreamWriter) -> None:
+        methods.add(request.method)
+        is_read = request.method == "GET"
+        writer.write(answer(200, b'{"state": "member", "alive": false}') if is_read else problem(409, "conflict"))
+
+    async with running(ScriptedServer(tell)) as (url,):
+        assert await asyncio.to_thread(main, ["cluster", "replace", "n2", "n4", "--wait", "0", "--url", url]) == 1
+    assert methods == {"GET"}
+    output, errors = capsys.readouterr()
+    assert "does not answer" in output
+    assert "has not begun to remove n2" in errors
