@@ -12,6 +12,7 @@ from raftdoc.database.requests import OperationInfo
 from raftdoc.errors import NotFound
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.sharding import View
+from raftdoc.statemachine import commands
 
 NAMES = tuple(f"d{number}" for number in range(6))
 
@@ -156,3 +157,17 @@ async def test_a_pass_goes_on_under_another_conductor() -> None:
         await world.kill(conductor)
         await world.start(conductor)
         assert (await until_done(world, info.operation, via)).state == "done"
+
+
+async def test_a_pass_names_the_groups_that_it_could_not_move() -> None:
+    async with World(5) as world:
+        await world.database("n1").create_database(world.request(), "shop", {})
+        record = world.processes[NodeId("n1")].directory.catalog.databases["shop"]
+        *lost, last = record.replicas
+        for id in lost:
+            await world.kill(id)
+        command = commands.set_node_state(last, "draining")
+        await world.router(last).write(CATALOG_GROUP, command, world.request().deadline_ns, has_key=True)
+        await world.database(last).rebalance(world.request(), dry_run=False)
+        done = await until_done(world, "rebalance-1", last)
+        assert done.detail == f"the replicas of these groups could not be moved yet: {record.group}"

@@ -19,7 +19,7 @@ from raftdoc.database.router import Router
 from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.limits import NS_PER_S
-from raftdoc.sharding import Relocation, View, leaderships, relocations
+from raftdoc.sharding import Relocation, View, leaderships, plan, relocations
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import GroupRecord, RebalancingRecord
 
@@ -135,9 +135,13 @@ class LeadershipPass:
         self._begun = [step for step in self._begun if not await self._has_arrived(step)]
         if self._begun and now_ns < self._until_ns:
             return None
-        groups = ", ".join(str(step.group) for step in self._begun)
-        note = f"the leadership of these groups could not be moved to the wanted node: {groups}" if groups else ""
-        return commands.end_rebalancing(self._number, note=note)
+        notes = []
+        # The pass does not wait for moves that the conductor has put off again.
+        if groups := ", ".join(str(move.group) for move in plan(view)):
+            notes.append(f"the replicas of these groups could not be moved yet: {groups}")
+        if groups := ", ".join(str(step.group) for step in self._begun):
+            notes.append(f"the leadership of these groups could not be moved to the wanted node: {groups}")
+        return commands.end_rebalancing(self._number, note="; ".join(notes))
 
     async def _has_arrived(self, step: Relocation) -> bool:
         """Return whether the group has the wanted leader, or is gone. The group is asked, because older news may be
