@@ -422,3 +422,9 @@ async def test_a_node_that_hangs_is_not_alive_and_nobody_takes_it_for_the_leader
         for members in database.cluster_status().members, await database.members(world.request()):
             assert [member.id for member in members if not member.alive] == [former]
         assert len({member.store_id for member in database.cluster_status().members}) == len(world.ids)
+
+
+async def test_a_removal_that_never_began_is_not_said_to_run() -> None:
+    async with World(1) as world:
+        with pytest.raises(NotFound, match="remove-n1"):
+            await world.database("n1").operation(world.request(), "remove-n1")

@@ -140,7 +140,7 @@ class Membership:
         await self._router.catalog_barrier(request)
         kind, _, name = id.partition("-")
         record = self._directory.catalog.nodes.get(NodeId(name))
-        if kind not in KINDS or record is None:
+        if kind not in KINDS or record is None or (kind == "remove" and record.state not in ("leaving", "removed")):
             raise NotFound("operation", id)
         return _progress(id, kind, record, len(self._groups_of(record.id)), self._notes(), self._views.view())
 
