@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import threading
 import urllib.request
 from collections.abc import Iterator
@@ -73,13 +74,28 @@ def test_a_store_that_forgets_a_file_is_found_out(archive: SmallArchive) -> None
         verify(archive, chain)
 
 
+class Late(BaseHTTPRequestHandler):
+    """Accepts a file only if the client waits for 10 s. A quick answer could come before the shortest timer ends."""
+
+    def do_PUT(self) -> None:
+        has_left, _, _ = select.select([self.connection], [], [], 10)
+        if not has_left:
+            self.send_response(200)
+            self.send_header("ETag", '"1"')
+            self.end_headers()
+
+
 def test_the_time_of_a_request_is_taken_from_the_environment(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stores, "PATIENCE", {"max_retries": 0})
     for name in ("AWS_TIMEOUT", "AWS_READ_TIMEOUT"):
         assert name in STORE_TIMES
         monkeypatch.setenv(name, "1ns")
-        with pytest.raises(OSError, match="s3://bucket/backups"):
-            stores.ObjectStore(PLACE).write("file", b"")
+        with HTTPServer(("127.0.0.1", 0), Late) as late, monkeypatch.context() as patch:
+            threading.Thread(target=late.serve_forever, args=(0.01,), daemon=True).start()
+            patch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{late.server_port}")
+            with pytest.raises(OSError, match="s3://bucket/backups"):
+                stores.ObjectStore(PLACE).write("file", b"")
+            late.shutdown()
         monkeypatch.setenv(name, STORE_TIMES[name])
         stores.ObjectStore(PLACE).write("file", b"")
 
