@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import datetime
 import io
+import re
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from raftdoc.cli.commands import counted
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.dialects import Row
 from raftdoc.cli.files.formulas import gaps_in
 from raftdoc.cli.files.notes import Notes
+from raftdoc.cli.files.sources import OLD_EXCEL_MAGIC
+
+# The record that begins a book of Excel 97 or later, a few short records, and the record of the code page.
+CODE_PAGE: Final = re.compile(rb"(\x09\x08\x10\x00\x00\x06\x05\x00.{12,200}?\x42\x00\x02\x00)..", re.DOTALL)
+UTF_16: Final = (1200).to_bytes(2, "little")
 
 
 def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tuple[str, list[Row]]:
@@ -28,7 +34,7 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
             "this is a spreadsheet: to read it, run pip install 'raftdoc[excel]', or save it as CSV UTF-8"
         ) from None
     try:
-        data = file.read()
+        data = _marked_as_unicode(file.read())
         book = python_calamine.load_workbook(io.BytesIO(data))
         name, rows = _chosen(book, sheet, notes)
     except (python_calamine.CalamineError, OverflowError) as error:
@@ -50,6 +56,14 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
     # A table may begin further to the right.
     left = min((column for cells in rows for column, cell in enumerate(cells) if cell != ""), default=0)
     return name, [Row(number, [_value(cell) for cell in cells[left:]]) for number, cells in enumerate(rows, 1)]
+
+
+def _marked_as_unicode(data: bytes) -> bytes:
+    """Return an .xls with the code page that its texts have; other formats stay as they are.
+
+    Since Excel 97 all texts are Unicode. JExcelApi names the code page 1252 anyway, and the reader would believe it.
+    """
+    return CODE_PAGE.sub(lambda found: found[1] + UTF_16, data) if data.startswith(OLD_EXCEL_MAGIC) else data
 
 
 def _first_time(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes]]) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import struct
 import zipfile
 from pathlib import Path
 
@@ -205,3 +206,34 @@ def test_a_date_gets_the_type_that_is_asked_for(tmp_path: Path) -> None:
     assert texts == ["2024-03-05", "2024-03-05T10:30:00Z", "2024-03-06"]
     dates = [document["at"]["$date"] for document in read(path, types={"at": "date"})]
     assert dates == ["2024-03-05T00:00:00Z", "2024-03-05T10:30:00Z", "2024-03-06T00:00:00Z"]
+
+
+def old_workbook(texts: list[str], code_page: int) -> bytes:
+    """Return an .xls of Excel 97 with one column."""
+
+    def record(kind: int, body: bytes = b"") -> bytes:
+        return struct.pack("<HH", kind, len(body)) + body
+
+    def entry(name: str, kind: int, child: int, sector: int, size: int) -> bytes:
+        fields = (name.encode("utf-16-le"), 2 * len(name) + 2, kind, 1, -1, -1, child, sector, size)
+        return struct.pack("<64sHBB3i36xiQ", *fields)
+
+    begin, end, page, strings, sheet, cell = 0x809, 0x0A, 0x42, 0xFC, 0x85, 0xFD
+    shared = b"".join(struct.pack("<HB", len(text), 1) + text.encode("utf-16-le") for text in texts)
+    book = record(begin, struct.pack("<HH12x", 0x600, 5)) + record(page, struct.pack("<H", code_page))
+    book += record(strings, struct.pack("<II", len(texts), len(texts)) + shared)
+    book += record(sheet, struct.pack("<IHBBc", 1024, 0, 1, 0, b"s")) + record(end)
+    book = book.ljust(1024, b"\0") + record(begin, struct.pack("<HH12x", 0x600, 16))
+    book += b"".join(record(cell, struct.pack("<H4xI", row, row)) for row in range(len(texts))) + record(end)
+    # The container has sectors of 512 bytes: one for their chains, one for the directory, and eight for the book.
+    head = struct.pack("<16x5H6x10i", 62, 3, 0xFFFE, 9, 6, 0, 1, 1, 0, 4096, -2, 0, -2, 0, 0)
+    chains = struct.pack("<10i", -3, -2, *range(3, 10), -2)
+    directory = entry("Root Entry", 5, 1, -2, 0) + entry("Workbook", 2, -1, 2, 4096)
+    start = (bytes.fromhex("d0cf11e0a1b11ae1") + head).ljust(512, b"\xff") + chains.ljust(512, b"\xff")
+    return start + directory.ljust(512, b"\0") + book.ljust(4096, b"\0")
+
+
+@pytest.mark.parametrize("code_page", [1200, 1252, 932])
+def test_texts_of_an_xls_are_unicode_whatever_code_page_it_names(tmp_path: Path, code_page: int) -> None:
+    path = written(tmp_path, "a.xls", old_workbook(["name", "Zoë", "東京"], code_page))
+    assert read(path) == [{"name": "Zoë"}, {"name": "東京"}]
