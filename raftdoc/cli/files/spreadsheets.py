@@ -39,6 +39,11 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
         name, rows = _chosen(book, sheet, notes)
     except (python_calamine.CalamineError, OverflowError) as error:
         raise BadFile(f"the spreadsheet cannot be read: {error}") from None
+    except BaseException as error:
+        # The library is written in Rust. Its panic is no Exception, and has no class that can be imported.
+        if type(error).__name__ != "PanicException":
+            raise
+        raise BadFile(f"the spreadsheet cannot be read ({error}): save it as .xlsx or CSV UTF-8") from None
     place, errors, negative = gaps_in(data, name)
     if place:
         raise BadFile(

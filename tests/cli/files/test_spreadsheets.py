@@ -237,3 +237,14 @@ def old_workbook(texts: list[str], code_page: int) -> bytes:
 def test_texts_of_an_xls_are_unicode_whatever_code_page_it_names(tmp_path: Path, code_page: int) -> None:
     path = written(tmp_path, "a.xls", old_workbook(["name", "Zoë", "東京"], code_page))
     assert read(path) == [{"name": "Zoë"}, {"name": "東京"}]
+
+
+def test_a_file_that_makes_the_library_panic_is_refused(tmp_path: Path) -> None:
+    """This .xlsb lists a sheet, and has no link to it."""
+    sheet = struct.pack("<III2sI2s", 0, 1, 1, b"r", 1, b"s")
+    path = tmp_path / "a.xlsb"
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr("xl/workbook.bin", b"\x9c\x01" + bytes([len(sheet)]) + sheet)
+        archive.writestr("xl/_rels/workbook.bin.rels", relationships([]))
+    with pytest.raises(BadFile, match="the spreadsheet cannot be read"):
+        read(path)
