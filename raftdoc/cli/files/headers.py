@@ -46,7 +46,7 @@ def find_header(rows: Sequence[Row], line: int | None, notes: Notes) -> Header |
     rows = [row for row in rows if _filled(row) and (line is None or row.line >= line)]
     if not rows:
         return None
-    place = 0
+    place = comment_count = 0
     if line is None:
         comment_count = _preamble_length(rows)
         place = comment_count + _header_place(rows[comment_count:])
@@ -57,7 +57,12 @@ def find_header(rows: Sequence[Row], line: int | None, notes: Notes) -> Header |
             shown = ", ".join(texts)
             notes.guess(f"the names of the columns are in line {rows[place].line}; left out above: {shown}")
     head = rows[place]
-    if line is None and _is_data(head, rows[place + 1 :]):
+    if rival := _names_among(rows[:comment_count], head):
+        text = f"line {rival.line} may be a comment, or have the names of the columns: {_text_of(rival)!r}"
+        is_data = _is_data(head, rows[place + 1 :])
+        other = f"--header {head.line - 1} and --columns" if is_data else f"--header {head.line}"
+        notes.ask(f"{text}. Use {other} if it is a comment", "--header", str(rival.line))
+    elif line is None and _is_data(head, rows[place + 1 :]):
         names = ",".join(f"column_{number}" for number in range(1, _width(head) + 1))
         text = f"line {head.line} looks like data, not like names of columns: {_text_of(head)!r}"
         notes.ask(f"{text}. Give names, or use --header {head.line} if these are the names", "--columns", names)
@@ -65,7 +70,7 @@ def find_header(rows: Sequence[Row], line: int | None, notes: Notes) -> Header |
 
 
 def _preamble_length(rows: Sequence[Row]) -> int:
-    """Return how many rows at the top are comments for certain.
+    """Return how many rows at the top look like comments.
 
     A row of the table may begin like a comment, and a comment may have separators. But most comments have none.
     """
@@ -75,6 +80,13 @@ def _preamble_length(rows: Sequence[Row]) -> int:
         return 0
     count = max((number for number, row in enumerate(comments, 1) if len(row.cells) not in lengths), default=0)
     return count if sum(len(row.cells) == 1 for row in comments[:count]) * 2 > count else 0
+
+
+def _names_among(comments: Sequence[Row], head: Row) -> Row | None:
+    """Return the first comment that fits the table, and begins like `#id` or `# id`, not like a sentence."""
+    widths = {_width(head), len(head.cells)} - {1}
+    fitting = (row for row in comments if _width(row) in widths and not any(map(_kind, row.cells)))
+    return next((row for row in fitting if len(str(row.cells[0]).split()) <= 2), None)
 
 
 def _header_place(rows: Sequence[Row]) -> int:

@@ -64,3 +64,20 @@ def test_the_last_of_many_comments_may_have_the_names(tmp_path: Path) -> None:
 )
 def test_rows_that_begin_like_comments_stay_rows(tmp_path: Path, text: str, count: int) -> None:
     assert len(read(written(tmp_path, "a.csv", text))) == count
+
+
+@pytest.mark.parametrize(
+    ("top", "line", "count"),
+    [
+        ("#host,role\n# ---\n# Bonn\n", 1, 2),
+        ("# host,role\n# ---\n# Bonn\n", 1, 2),
+        ("# a\n# b\n# c\n#colour,name\n#f00,red\n# by name\n", 4, 3),
+        ("# a\n# b\n#host,role,\n", 3, 2),
+    ],
+)
+def test_names_among_the_comments_are_not_left_out_unasked(tmp_path: Path, top: str, line: int, count: int) -> None:
+    path = written(tmp_path, "a.csv", top + "ash,web\nelm,mail\n")
+    with pytest.raises(Unclear) as caught:
+        read(path)
+    assert [question.answer for question in caught.value.questions] == [("--header", str(line))]
+    assert len(read(path, header=line)) == count
