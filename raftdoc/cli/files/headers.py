@@ -83,10 +83,10 @@ def _preamble_length(rows: Sequence[Row]) -> int:
 
 
 def _names_among(comments: Sequence[Row], head: Row) -> Row | None:
-    """Return the first comment that fits the table, and begins like `#id` or `# id`, not like a sentence."""
+    """Return the first comment that fits the table, and begins like `#id` or `# first name`, not like a sentence."""
     widths = {_width(head), len(head.cells)} - {1}
     fitting = (row for row in comments if _width(row) in widths and not any(map(_kind, row.cells)))
-    return next((row for row in fitting if len(str(row.cells[0]).split()) <= 2), None)
+    return next((row for row in fitting if len(str(row.cells[0]).split()) <= 3), None)
 
 
 def _header_place(rows: Sequence[Row]) -> int:
@@ -120,8 +120,8 @@ def _is_data(head: Row, below: Sequence[Row]) -> bool:
 
 
 def _data_kind(cell: object) -> str | None:
-    """As `_kind`, and 007 is a kind of its own: over ordinary numbers, 01 may be the name of a month."""
-    return CODE if isinstance(cell, str) and shape_of(cell) == CODE else _kind(cell)
+    """As `_kind`, and 007 is a kind of its own. 01 is not: it may be the name of a month."""
+    return CODE if isinstance(cell, str) and len(cell.strip()) > 2 and shape_of(cell) == CODE else _kind(cell)
 
 
 def _kind(cell: object) -> str | None:

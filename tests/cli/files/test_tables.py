@@ -351,3 +351,12 @@ def test_doubles_that_were_printed_with_spare_digits_are_the_same_doubles(tmp_pa
     assert [row["x"] for row in read(path, infer=True)] == numbers
     finer = "1.000000000000000057e-01"
     assert read(written(tmp_path, "a.csv", f"x\n{finer}\n"), infer=True) == [{"x": finer}]
+
+
+def test_numbers_of_months_may_be_names(tmp_path: Path) -> None:
+    assert read(written(tmp_path, "a.csv", "name,01,02\na,05,07\n")) == [{"name": "a", "01": "05", "02": "07"}]
+
+
+def test_a_name_of_two_words_in_a_comment_is_not_left_out_unasked(tmp_path: Path) -> None:
+    with pytest.raises(Unclear, match="line 1 may be a comment"):
+        read(written(tmp_path, "a.csv", "# first name,role\n# ---\n# Bonn\nAnn,web\nBob,mail\n"))
