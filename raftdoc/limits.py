@@ -240,7 +240,7 @@ SNAPSHOT_BYTES_PER_S: Final = 16 * MIB
 """What a node that has writes to do sends of snapshots."""
 SNAPSHOT_IDLE_BYTES_PER_S: Final = 512 * MIB
 SNAPSHOT_RESEND_MS: Final = 1000
-"""A stream without any answer for this long begins again where the receiver is."""
+"""After this long without an answer, the sender asks whether its chunks are lost."""
 SNAPSHOT_SILENCE_MS_MAX: Final = 30_000
 """Each side gives up a stream of which it has heard nothing for this long."""
 SNAPSHOT_BACKOFF_MS_MIN: Final = 200

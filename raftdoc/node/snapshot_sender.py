@@ -67,7 +67,9 @@ class Outgoing:
         "in_flight_bytes",
         "is_accepted",
         "logged_ns",
+        "marker_base",
         "meta",
+        "passed",
         "peer",
         "raw_bytes",
         "reader",
@@ -101,6 +103,10 @@ class Outgoing:
         self.sequence = 0
         """Of the next chunk."""
         self.acked = 0
+        self.marker_base = id
+        """The id of a marker is this plus the number of chunks before it."""
+        self.passed = 0
+        """So many chunks have arrived or are lost: a marker behind them was answered."""
         self.in_flight: deque[int] = deque()
         """Bytes of the chunks acked .. sequence - 1."""
         self.in_flight_bytes = 0
@@ -129,6 +135,9 @@ class Outgoing:
         """Continue from the position of the receiver."""
         self.stage = Stage.SENDING
         self.is_accepted = True
+        # Earlier markers say nothing of the chunks that are sent from now on.
+        self.marker_base += self.sequence
+        self.passed = 0
         self.sequence = self.acked = chunk_count
         self.in_flight.clear()
         self.in_flight_bytes = 0
@@ -139,6 +148,11 @@ class Outgoing:
         while self.acked < chunk_count and self.in_flight:
             self.in_flight_bytes -= self.in_flight.popleft()
             self.acked += 1
+
+    def note_marker(self, id: int) -> None:
+        """Note the answer to a marker; ignore any other id."""
+        if self.passed < id - self.marker_base <= self.sequence:
+            self.passed = id - self.marker_base
 
     def sent(self, byte_count: int) -> None:
         self.sequence += 1
@@ -202,7 +216,10 @@ class SnapshotSender:
     def on_status(self, peer: NodeId, group: GroupId, status: SnapshotStatus, now_ns: int) -> None:
         """Take the receiver's answer."""
         stream = self.streams.get((group, peer))
-        if stream is None or stream.id != status.stream:
+        if stream is None:
+            return
+        if stream.id != status.stream:
+            stream.note_marker(status.stream)
             return
         state = status.state
         if state == StreamState.BUSY:
@@ -297,9 +314,12 @@ class SnapshotSender:
             self._log(stream, "snapshot goes on", now_ns)
 
     def _ask(self, stream: Outgoing, now_ns: int) -> None:
-        """The receiver is silent: ask for its position, or for the result."""
+        """The receiver is silent: ask for the result, whether the chunks have left the link, or for its position."""
         if stream.stage is Stage.SENT and not stream.in_flight:
             self._send(stream, SnapshotEnd(stream.id, stream.sequence, stream.digest), now_ns)
+        elif stream.stage is not Stage.OFFERED and stream.in_flight and stream.passed <= stream.acked:
+            # The chunks may still be on a slow link, and copies would delay all that follow.
+            self._send(stream, SnapshotEnd(stream.marker_base + stream.sequence, 0, ()), now_ns)
         else:
             stream.stage = Stage.OFFERED
             self._offer(stream, now_ns)

@@ -10,6 +10,9 @@
 
 Frames may be lost, repeated or come in another order: a chunk out of its order is dropped, and the sender goes back to
 the place that a status names. A side that hears nothing for long gives up; the core then asks for another stream.
+
+Silence does not show that chunks are lost: the link may be slow. So the sender first puts a marker behind them. That is
+the end of a stream that does not exist, which every release answers with UNKNOWN and the same id.
 """
 
 from __future__ import annotations
