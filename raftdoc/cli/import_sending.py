@@ -22,6 +22,7 @@ from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, sou
 from raftdoc.cli.progress import Progress
 from raftdoc.document import id_key, is_same_json, with_id
 from raftdoc.errors import TooLarge
+from raftdoc.limits import DOCUMENT_BYTES_CEILING
 
 if TYPE_CHECKING:
     from raftdoc.client.call import Answer
@@ -33,6 +34,8 @@ BATCH_BYTES: Final = 4 * 1024 * 1024
 BATCHES_IN_FLIGHT: Final = 4
 FAULTS_SHOWN: Final = 10
 CALL_TIMEOUT_S: Final = 60.0
+LINE_BYTES_PER_S_MIN: Final = 128 * 1024
+"""Beside CALL_TIMEOUT_S, a batch gets the time that it needs on such a line, which it shares with the others."""
 UNDECIDED_S_MAX: Final = 120.0
 """How long a batch is sent again because parts of it were not decided."""
 KEY_REUSED: Final = "key_reused"
@@ -370,7 +373,8 @@ class Import:
         path = path_of("dbs", self._database, "collections", self._collection, "bulk" if self._is_upsert else "docs")
         path += "?ordered=false" if self._is_upsert else ""
         details: dict[str, Any] = {"body": body, "media": NDJSON, "accept": NDJSON, "key": key}
-        options = CallOptions(timeout_s=CALL_TIMEOUT_S)
+        line_s = BATCHES_IN_FLIGHT * min(len(body), DOCUMENT_BYTES_CEILING) / LINE_BYTES_PER_S_MIN
+        options = CallOptions(timeout_s=CALL_TIMEOUT_S + line_s)
         try:
             return await self._client.call("POST", path, options, is_write=True, database=self._database, **details)
         except InvalidRequest as error:
