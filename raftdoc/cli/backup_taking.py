@@ -320,6 +320,8 @@ class Taking:
                         lost_s += PAUSE_S
                         await asyncio.sleep(PAUSE_S)
                         break
+                    if lines is None:
+                        continue
                     silent_s, lost_s = patience_s, 0.0
                     for line in lines:
                         text, token = without_token(line)
@@ -329,8 +331,11 @@ class Taking:
                         yield record
                         self.token = token
 
-    async def _pieces(self, until: str) -> AsyncGenerator[list[bytes], None]:
-        """Yield the lines of one stream as they come: what there is at once, or the word that there is nothing."""
+    async def _pieces(self, until: str) -> AsyncGenerator[list[bytes] | None, None]:
+        """Yield the lines of one stream as they come: what there is at once, or the word that there is nothing.
+
+        None: a part of a long line has come, so the stream is not silent.
+        """
         from raftdoc.client.errors import error_of_problem
 
         begin = f"since={self.token}" if self.token else "snapshot=true"
@@ -349,6 +354,7 @@ class Taking:
         async for piece in stream:
             *lines, rest = (rest + piece).split(b"\n")
             if not lines:
+                yield None
                 continue
             if not lines[-1].startswith(b'{"$error"'):
                 yield lines

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from typing import Any, cast
 
+from raftdoc.cli.backup_taking import Taking
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.import_runs import Policy
 from raftdoc.cli.import_sending import BATCH_BYTES, BATCHES_IN_FLIGHT, Import, Tally
+from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
 from tests.client.virtual import Cluster
 
@@ -23,3 +28,31 @@ def test_batches_of_an_import_have_time_to_share_the_line() -> None:
 
     cluster.run(send)
     assert cluster.nodes[0].asked == ["POST"] * BATCHES_IN_FLIGHT
+
+
+class SlowFeed:
+    """A client whose feed has one document that needs 100 seconds."""
+
+    is_asked = False
+
+    async def call(self, *_: Any) -> Answer:
+        return Answer(200, {}, b'{"groups":[]}')
+
+    async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
+        assert not self.is_asked, "the backup began again"
+        self.is_asked = True
+        yield b'{"op":"insert","at":"0:1","collection":"c","_id":1,"time_ms":1,"document":{"_id":1,"a":"'
+        for _second in range(100):
+            await asyncio.sleep(1)
+            yield b"x"
+        yield b'"},"token":"1"}\n'
+
+
+def test_backup_waits_for_a_document_while_its_bytes_arrive() -> None:
+    async def read(_: AsyncClient) -> str:
+        async with aclosing(Taking(cast(AsyncClient, SlowFeed()), "shop").records()) as records:
+            record = await anext(records)
+            await asyncio.get_running_loop().shutdown_asyncgens()
+        return record.operation
+
+    assert Cluster(1).run(read) == "insert"
