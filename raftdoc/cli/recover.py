@@ -156,6 +156,14 @@ def _check(node: StoppedNode) -> None:
             raise
         complain(f"WARNING: a recovery loses what this log lacks. A start would refuse it: {error.detail}")
     node.check_state()
+    for report in node.groups():
+        if node.has_later_copy(report.group):
+            name = "catalog" if report.group == CATALOG_GROUP else report.database or "no database"
+            complain(
+                f"WARNING: state/ has a later copy of group {report.group} ({name}) than log/ knows, and the next "
+                "start deletes it. That is right if the node stopped while it received a snapshot. If log/ is an old "
+                "copy, this is the newest data: mount the right log, or copy this directory first"
+            )
 
 
 def _plan_name(files: list[Path]) -> str:

@@ -122,6 +122,10 @@ class StoppedNode:
         """Return an incarnation of a group of which nothing is stored."""
         return Incarnations(self._engine).fresh(group)
 
+    def has_later_copy(self, group: GroupId) -> bool:
+        """Return whether the state has a snapshot of a group, or the beginning of one, that the log does not know."""
+        return self.fresh_incarnation(group) > self.log.groups[group].incarnation + 1
+
     def digest(self, group: GroupId) -> tuple[dict[str, str], list[str]]:
         """Return the digests of a group worked out from what is stored, and the names whose kept digest differs."""
         keys = GroupKeys(group, self.log.groups[group].incarnation)

@@ -339,3 +339,15 @@ def test_a_state_that_is_ahead_of_its_log_is_not_recovered(capsys: pytest.Captur
     assert main(["cluster", "recover", "n1", "--survivors", "n1", "--accept-data-loss"]) == 65
     assert main(["inspect", "n1"]) == 65
     assert capsys.readouterr().err.count("but the log ends at 1") == 2
+
+
+@pytest.mark.usefixtures("survivors")
+def test_a_recovery_names_a_snapshot_that_its_log_does_not_know(capsys: pytest.CaptureFixture[str]) -> None:
+    """A log from before the snapshot fits the empty state that it names, and the next start deletes the snapshot."""
+    write("n1")
+    assert not capsys.readouterr().err
+    with closing(RocksEngine(Path("n1/state"))) as engine:
+        CatalogMachine(engine, GroupKeys(CATALOG_GROUP, Incarnation(1))).apply(entries_of("n2"))
+        engine.flush()
+    assert accept("n1") == 0
+    assert "a later copy of group 0 (catalog)" in capsys.readouterr().err
