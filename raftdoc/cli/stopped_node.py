@@ -204,6 +204,11 @@ def open_stopped(path: Path) -> Iterator[StoppedNode]:
     """
     directory = DataDirectory.open_to_read(path)
     try:
+        if directory.state_path.is_dir() and not any(directory.state_path.iterdir()):
+            raise StateCorrupt(
+                f"{directory.state_path} is empty; nothing was changed. If it is on a volume of its own, mount that; "
+                "if the state is lost, replace the node"
+            )
         stopped = StoppedNode(
             directory, DirectoryFiles(directory.log_path), RocksEngine(directory.state_path, read_only=True)
         )

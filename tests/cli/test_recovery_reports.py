@@ -351,3 +351,12 @@ def test_a_recovery_names_a_snapshot_that_its_log_does_not_know(capsys: pytest.C
         engine.flush()
     assert accept("n1") == 0
     assert "a later copy of group 0 (catalog)" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("survivors")
+def test_a_state_that_is_not_mounted_is_no_reason_to_give_up_a_survivor(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("n2/state").rename("volume")
+    Path("n2/state").mkdir()
+    assert accept("n2") == 65
+    assert main(["inspect", "n2"]) == 65
+    assert capsys.readouterr().err.count("mount that") == 2
