@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
+from math import inf
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
 from jepsen_lite.exchange import Answer, Request
 from jepsen_lite.workloads.workload import Evidence, command, insist, keyed, path_of, read_all
 from raftdoc.simulation.checkers.verdict import Report, report
+from raftdoc.simulation.history import Operation
 
 COLLECTION = "queue"
 
 
 class QueueWorkload:
-    """Elements are taken by find-and-modify: none is lost, and none is given to two clients."""
+    """Elements are taken by find-and-modify: none is lost or overlooked, and none is given to two clients."""
 
     ok_min: ClassVar[Mapping[str, int]] = {"enqueue": 8, "dequeue": 5}
     is_resolved: ClassVar[bool] = True
@@ -81,4 +85,22 @@ def _judge(evidence: Evidence, there: Mapping[str, Mapping[str, Any]]) -> list[s
     illegal += [f"taken by nobody: {held}" for held in there.values() if held.get("by") and held["by"] not in takers]
     by = Counter(held["by"] for held in there.values() if held.get("by"))
     illegal += [f"{id_} took {count} elements" for id_, count in by.items() if count > 1]
-    return illegal
+    return [*illegal, *_overlooked(enqueues, dequeues, there)]
+
+
+def _overlooked(
+    enqueues: Sequence[Operation], dequeues: Sequence[Operation], there: Mapping[str, Mapping[str, Any]]
+) -> Iterator[str]:
+    """Yield the dequeues that found nothing, although one element waited from their beginning to their end.
+
+    An element waits for certain from the answer to its enqueue until the dequeue that took it begins.
+    """
+    starts = {one.id: one.start for one in dequeues}
+    added = sorted((one.stop or 0, one.value) for one in enqueues if one.type == "ok" and one.value in there)
+    longest = list(accumulate(((starts.get(there[element].get("by"), inf), element) for _, element in added), max))
+    for one in dequeues:
+        if one.type == "ok" and one.result is None and (count := bisect_left(added, (one.start,))):
+            assert one.stop is not None
+            until, element = longest[count - 1]
+            if one.stop < until:
+                yield f"found nothing while {element} waited: {one}"
