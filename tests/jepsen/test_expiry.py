@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from jepsen_lite.faults.clocks import ClockFault
+from jepsen_lite.faults.registry import FAULTS
 from jepsen_lite.workloads.expiry import ExpiryWorkload
 from jepsen_lite.workloads.workload import Evidence
 
-from raftdoc.simulation.history import Recorder, operations
+from raftdoc.simulation.history import NEMESIS, Recorder, operations
 
 
 @pytest.mark.parametrize(
@@ -29,3 +31,32 @@ def test_what_expires_goes_and_what_was_given_more_time_stays(there: dict[str, b
     run.complete(run.invoke(5, 1, "add", None, ["perhaps", True]), 6, "info", None, error="timeout")
     (found,) = ExpiryWorkload.check(Evidence(run.events, operations(run.events), {}, there))
     assert list(found.details) == ([] if words is None else [words])
+
+
+def verdict_of_absence(absent_ms: int | None, *, fault: str = "kill", is_added_first: bool = True) -> str:
+    """Judge a run in which a client looks for a document that expires at 5000 ms."""
+    run = Recorder()
+    run.complete(run.invoke(0, NEMESIS, fault, None, "start"), 0, "ok", None)
+    add = run.invoke(0, 1, "add", None, ["e", False, 5000])
+    if is_added_first:
+        run.complete(add, 0, "ok", add.value)
+    look = run.invoke(0, 2, "look", None, "e")
+    if not is_added_first:
+        run.complete(add, 0, "ok", add.value)
+    run.complete(look, 0, "ok", absent_ms)
+    (found,) = ExpiryWorkload.check(Evidence(run.events, operations(run.events), {}, {}))
+    return found.verdict.value
+
+
+@pytest.mark.parametrize(("absent_ms", "verdict"), [(4000, "illegal"), (5000, "ok"), (None, "ok")])
+def test_a_document_with_a_short_life_must_not_go_early(absent_ms: int | None, verdict: str) -> None:
+    assert verdict_of_absence(absent_ms) == verdict
+
+
+def test_a_document_may_be_absent_while_it_is_added() -> None:
+    assert verdict_of_absence(4000, is_added_first=False) == "ok"
+
+
+def test_only_a_fault_of_clocks_excuses_an_early_end() -> None:
+    excusing = {name for name in FAULTS if verdict_of_absence(4000, fault=name) == "ok"}
+    assert excusing == {name for name, make in FAULTS.items() if isinstance(make(), ClockFault)}

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
+from math import inf
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
-from jepsen_lite.exchange import Request
+from jepsen_lite.exchange import Answer, Request
 from jepsen_lite.workloads.workload import (
     RETRY_S,
     SETTLE_TIMEOUT_S,
@@ -18,14 +19,17 @@ from jepsen_lite.workloads.workload import (
     command,
     insist,
     keyed,
+    nothing,
     path_of,
     read_all,
 )
+from raftdoc.limits import NS_PER_MS
 from raftdoc.simulation.checkers.verdict import Report, report
+from raftdoc.simulation.history import NEMESIS
 
 COLLECTION = "expiring"
-SOON_S = 5.0
-LONG_S = 7 * 24 * 3600.0
+SOON_MS = 5000
+LONG_MS = 7 * 24 * 3600 * 1000
 """More than any fault bends a clock."""
 STAYING_SHARE = 0.4
 PROLONGED_SHARE = 0.3
@@ -50,13 +54,17 @@ class ExpiryWorkload:
             # One of the last, which may be gone just now.
             element = f"e{random.randint(max(1, self._count - 20), self._count)}"
             headers = keyed(client, **{"Content-Type": UPDATE_PATCH})
-            request = Request("PATCH", path_of(COLLECTION, element), {"$set": _fields(stays=True)}, headers)
-            await client.perform("prolong", None, element, request)
+            fields = _fields(_wall_ms() + LONG_MS, stays=True)
+            request = Request("PATCH", path_of(COLLECTION, element), {"$set": fields}, headers)
+            if (await client.perform("prolong", None, element, request)).error == "document_not_found":
+                await _look(client, element)
             return
         self._count += 1
         element, stays = f"e{self._count}", random.random() < STAYING_SHARE
-        body = {"_id": element, **_fields(stays=stays, soon_s=random.uniform(0, SOON_S))}
-        await client.perform("add", None, [element, stays], Request("POST", path_of(COLLECTION), body, keyed(client)))
+        until_ms = _wall_ms() + (LONG_MS if stays else random.randrange(SOON_MS))
+        body = {"_id": element, **_fields(until_ms, stays=stays)}
+        request = Request("POST", path_of(COLLECTION), body, keyed(client))
+        await client.perform("add", None, [element, stays, until_ms], request)
 
     async def finish(self, client: Client) -> Any:
         """Wait until only those are there that stay, and return all: by id, whether they do."""
@@ -80,9 +88,41 @@ class ExpiryWorkload:
         illegal = [f"deleted before its time: {element}" for element in sorted(stay - set(there))]
         illegal += [f"has expired, and is there: {element}" for element, stays in there.items() if not stays]
         illegal += [f"from nowhere: {element}" for element in there if element not in possible]
-        return [report("expiry", illegal)]
+        return [report("expiry", [*illegal, *_gone_early(evidence)])]
 
 
-def _fields(*, stays: bool, soon_s: float = 0.0) -> dict[str, Any]:
-    until = datetime.fromtimestamp(time.time() + (LONG_S if stays else soon_s), UTC)
+async def _look(client: Client, element: str) -> None:
+    """Record a read. If the document is absent, its result is the time after the answer: a busy machine only makes
+    that later."""
+
+    def read(answer: Answer) -> int | None:
+        return None if answer.body else _wall_ms()
+
+    request = Request("GET", path_of(COLLECTION, element))
+    await client.perform(
+        "look", None, element, request, read=read, revise=lambda one: nothing(one, "document_not_found")
+    )
+
+
+def _gone_early(evidence: Evidence) -> Iterator[str]:
+    """Yield the documents that were absent after they were added, and before their time.
+
+    The nodes have the clock of the harness until a fault bends theirs. The time of a log may stay ahead after that.
+    """
+    bent = next((event.index for event in evidence.events if event.process == NEMESIS and "clock" in event.f), inf)
+    answered = [one for one in evidence.operations if one.type == "ok" and (one.stop or 0) < bent]
+    adds = {one.value[0]: one for one in answered if one.f == "add"}
+    for one in answered:
+        if one.f == "look" and one.result is not None and (add := adds.get(one.value)):
+            _, _, until_ms = add.value
+            if (add.stop or 0) < one.start and one.result < until_ms:
+                yield f"gone {until_ms - one.result} ms before its time: {one}"
+
+
+def _wall_ms() -> int:
+    return time.time_ns() // NS_PER_MS
+
+
+def _fields(until_ms: int, *, stays: bool) -> dict[str, Any]:
+    until = datetime.fromtimestamp(until_ms / 1000, UTC)
     return {"stays": stays, "until": {"$date": until.isoformat(timespec="milliseconds").replace("+00:00", "Z")}}
