@@ -72,10 +72,14 @@ async def test_a_list_that_nobody_uses_any_more_must_stay(verdict: str) -> None:
 
 
 @right_and_wrong
-async def test_a_register_that_nobody_uses_any_more_must_stay(verdict: str) -> None:
+@pytest.mark.parametrize("refusal_count", [0, 1])
+async def test_a_register_that_nobody_uses_any_more_must_stay(verdict: str, refusal_count: int) -> None:
     registers: dict[str, Any] = {}
+    refusals: list[Answer] = []
 
     def serve(request: Request) -> Answer:
+        if refusals:
+            return refusals.pop()
         key = request.path.rpartition("/")[2]
         if request.is_read:
             return ok(registers[key]) if key in registers else ABSENT
@@ -88,6 +92,7 @@ async def test_a_register_that_nobody_uses_any_more_must_stay(verdict: str) -> N
     await client.work(workload, 1000)
     if verdict == "illegal":
         del registers["r0"]
+    refusals += [REFUSED] * refusal_count
     assert (await client.finish(workload))["linearizability"] == verdict
 
 

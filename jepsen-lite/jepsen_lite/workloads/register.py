@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
 from jepsen_lite.clients import Client
 from jepsen_lite.exchange import Answer, Request
-from jepsen_lite.workloads.workload import Evidence, command, insist, keyed, nothing, path_of
+from jepsen_lite.workloads.workload import (
+    RETRY_S,
+    SETTLE_TIMEOUT_S,
+    Evidence,
+    NotSettled,
+    command,
+    insist,
+    keyed,
+    nothing,
+    path_of,
+)
 from raftdoc.simulation.checkers.linearizability import check_linearizability
 from raftdoc.simulation.checkers.models import REGISTER
 from raftdoc.simulation.checkers.resolution import resolve, settled
@@ -55,9 +66,9 @@ class RegisterWorkload:
         await acts[f](client, key)
 
     async def finish(self, client: Client) -> Any:
-        """Read each old key once, and each live key through every node, and record it: this finds lost data."""
-        for key in sorted(self._counts.keys() - self._keys):
-            await self._get(client, key)
+        """Read each key once, and each live key through every node, and record it: this finds lost data."""
+        for key in sorted(self._counts):
+            await self._get_last(client, key)
         for key in self._keys:
             for node in client.nodes:
                 await self._get(client, key, node)
@@ -84,7 +95,16 @@ class RegisterWorkload:
         if answer.outcome == "ok" and etag is not None and value is not None:
             self._known[key] = value, etag
 
-    async def _get(self, client: Client, key: str, node: str | None = None) -> None:
+    async def _get_last(self, client: Client, key: str) -> None:
+        """Read a key until a node answers: a read that fails shows no loss."""
+        clock = client.shared.clock
+        deadline_s = clock.given_s() + SETTLE_TIMEOUT_S
+        while (answer := await self._get(client, key)).outcome != "ok":
+            if clock.given_s() > deadline_s:
+                raise NotSettled(f"the register {key} cannot be read: {answer}")
+            await asyncio.sleep(RETRY_S)
+
+    async def _get(self, client: Client, key: str, node: str | None = None) -> Answer:
         answer = await client.perform(
             "get",
             key,
@@ -95,6 +115,7 @@ class RegisterWorkload:
             node=node,
         )
         self._learn(key, _value(answer), answer)
+        return answer
 
     async def _put(self, client: Client, key: str) -> None:
         value = self._new()
