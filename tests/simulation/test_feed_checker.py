@@ -149,8 +149,26 @@ def test_what_a_feed_with_documents_must_not_tell(events: list[Told], words: str
 
 
 def test_documents_are_not_those_of_before_the_reader_began() -> None:
-    assert faults([CHANGES[0], READY], has_documents=True, least=2) == []
+    assert faults([*CHANGES[:2], READY], has_documents=True, least=2) == []
     assert faults([CHANGES[0], READY], has_documents=True, least=3)[0].endswith("which was no longer so when it began")
+
+
+@pytest.mark.parametrize("count", [0, 1])
+def test_all_documents_of_before_the_reader_began_come_before_ready(count: int) -> None:
+    events = [*CHANGES[:count], READY, *CHANGES[count:]]
+    assert faults(events, has_documents=True, least=count) == []
+    assert faults(events, has_documents=True, least=2)[0].endswith("which was over before it began")
+
+
+def test_ready_does_not_come_within_a_transaction() -> None:
+    assert "never there together" in faults([*CHANGES[:4], READY, *CHANGES[4:]], has_documents=True)[0]
+
+
+def test_ready_comes_once_and_only_after_documents() -> None:
+    assert faults([], has_documents=True) == []
+    assert faults([], has_documents=True, is_through=True) == ["r: was told `ready` 0 times"]
+    assert faults([READY, CHANGES[0], READY], has_documents=True) == ["r: was told `ready` 2 times"]
+    assert faults([READY]) == ["r: was told `ready` 1 times"]
 
 
 def feed_of(random: Random, changes: Sequence[Told]) -> list[Told]:

@@ -104,10 +104,10 @@ class ChangeFeedWorkload:
         deadline_s = clock.given_s() + SETTLE_TIMEOUT_S
         told: list[Told] = []
         last_count = _last_count(reader.feed) * self._part_count
-        while len({(one.collection, one.id) for one in told if _is_last(one)}) < last_count:
+        while reader.awaits_ready or len({(one.collection, one.id) for one in told if _is_last(one)}) < last_count:
             told += await reader.read(client, JSON, node, is_cut=False)
             if clock.given_s() > deadline_s:
-                raise NotSettled(f"reader {reader.feed.name} is not told of the last write")
+                raise NotSettled(f"reader {reader.feed.name} is not told of the last write, or `ready`")
 
     async def _follow(self, client: Client) -> None:
         reader = self._readers.get(client.number)

@@ -44,6 +44,7 @@ class FeedReader:
         """`token`: where it begins, if not with the documents or with what comes."""
         self.feed = feed
         self.token = token
+        self.awaits_ready = feed.has_documents
 
     async def read(self, client: Client, media: str, node: str | None = None, *, is_cut: bool = False) -> list[Told]:
         """Read on, recorded, and return what was dealt with: not all, if the reader dies in the midst (`is_cut`)."""
@@ -64,6 +65,7 @@ class FeedReader:
             if not lines:
                 return answer._replace(outcome="fail", error="empty")
             self.token = lines[-1]["token"]
+            self.awaits_ready &= all(line["op"] != "ready" for line in lines)
             # Faults write as well, in collections of their own.
             lines = [line for line in lines if line["op"] == "ready" or line.get("collection") in COLLECTIONS]
             body = {"events": list(map(_told, lines)), "is_whole": is_whole, "problem": problem}

@@ -109,6 +109,9 @@ def replay(documents: dict[Key, object], event: Told) -> list[Key]:
 def _judge(changes: Sequence[Told], reading: Reading) -> Iterator[str]:
     seen = list(_seen_by(reading, changes))
     told = [event for event in reading.told if event.operation != "ready"]
+    ready_count = len(reading.told) - len(told)
+    if not int(reading.has_documents and reading.is_through) <= ready_count <= int(reading.has_documents):
+        yield f"was told `ready` {ready_count} times"
     if reading.has_documents:
         at = next((at for at, event in enumerate(reading.told) if event.operation == "ready"), None)
         yield from _judge_documents(seen, told if at is None else told[:at], reading)
@@ -248,7 +251,7 @@ def _judge_ready(
 ) -> Iterator[str]:
     """Judge that a reader had the documents of one moment at `ready`, and was told what changed from then on."""
     built = documents_of(before)
-    moments = list(_moments(seen, built))
+    moments = [at for at in _moments(seen, built) if at in {0, len(seen)} or seen[at - 1].group != seen[at].group]
     if not moments:
         yield f"had documents at `ready` that were never there together: {_shown(built)}"
         return
@@ -262,6 +265,8 @@ def _judge_ready(
         expected = seen[at + length].told if at + length < len(seen) else "nothing"
         yield f"was told {event} after `ready`, where {expected} comes next"
         return
+    if fitting[-1] < len(seen) and seen[fitting[-1]].place <= reading.least:
+        yield f"was told `ready` before {seen[fitting[-1]].told}, which was over before it began"
     yield from _halves(seen, fitting[0], reading, len(before) + 1)
 
 
