@@ -25,9 +25,13 @@ app.post("/products", async (request, response) => {
 });
 
 app.post("/products/:id/orders", async (request, response) => {
+  const count = request.body?.count;
+  if (!Number.isSafeInteger(count) || count < 1) {
+    return response.status(400).json({ error: "count must be a whole number above 0" });
+  }
   const ordered = await products.findOneAndUpdate(
-    { _id: new ObjectId(request.params.id), stock: { $gte: request.body.count } },
-    { $inc: { stock: -request.body.count, sold: request.body.count } },
+    { _id: new ObjectId(request.params.id), stock: { $gte: count } },
+    { $inc: { stock: -count, sold: count } },
     { returnDocument: "after" },
   );
   if (ordered === null) return response.status(409).json({ error: "not enough in stock" });

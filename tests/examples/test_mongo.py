@@ -64,6 +64,8 @@ def test_the_textbook_program_runs(cluster: DevProcess, program: Path) -> None:
             assert call(port, "POST", "/products", tea)[0] == 409
             assert call(port, "POST", "/products", {"name": "Cup", "kind": "pots", "price": 9, "stock": 1})[0] == 201
             assert [each["name"] for each in call(port, "GET", "/products?search=tea")[1]] == ["Green tea"]
+            for body in (None, {}, *({"count": count} for count in (-5, 0, 0.5, "1"))):
+                assert call(port, "POST", f"/products/{made['id']}/orders", body)[0] == 400
             status, ordered = call(port, "POST", f"/products/{made['id']}/orders", {"count": 2})
             assert (status, ordered["stock"], ordered["sold"]) == (200, 1, 2)
             assert call(port, "POST", f"/products/{made['id']}/orders", {"count": 2})[0] == 409
