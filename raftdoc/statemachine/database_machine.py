@@ -508,6 +508,15 @@ class DatabaseMachine:
         """Return the running builds. A closed database has none."""
         return builds(self._driven_collections()) if self._driven else []
 
+    def build_counts(self, ref: IndexRef) -> tuple[int, int]:
+        """Return how many documents a build has read, and how many its collection has. Zeros: the index is gone."""
+        collection = self._collections.get(ref.collection)
+        if collection is not None and collection.id == ref.collection_id:
+            for index in collection.indexes:
+                if index.definition.id == ref.index_id:
+                    return index.documents_done, collection.document_count
+        return 0, 0
+
     def next_stop(self, build: Build, *, documents_max: int, bytes_max: int) -> bytes | None:
         """Return the end of the build step that begins at `built_to`. None: the end of the collection.
 

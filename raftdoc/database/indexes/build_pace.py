@@ -1,4 +1,4 @@
-"""The speed of an index build: as fast as possible without other writes, and at a fixed rate beside them."""
+"""The speed of an index build: as fast as possible without other writes, and at a limited rate beside them."""
 
 from __future__ import annotations
 
@@ -19,6 +19,18 @@ from raftdoc.node.replica import Replica
 
 CATCH_UP_STEPS: Final = 4
 """After a delay, at most this many missed steps are made up for at once."""
+HASTE_MAX: Final = 16
+HASTE_DOCUMENTS: Final = 200
+"""Steps grow by their usual size each time that a build has fallen behind by this many documents."""
+
+
+def haste(*, built: int, added: int) -> int:
+    """Return the factor for the size of steps, so that a build reads three documents for every two that writers add.
+
+    New ids are mostly the highest. At a fixed rate below that of the writers, a build would never reach the end.
+    """
+    behind = max(0, added * 3 // 2 - built)
+    return min(1 + behind // HASTE_DOCUMENTS, HASTE_MAX)
 
 
 class Pace:

@@ -13,7 +13,7 @@ from typing import Final
 
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.chores import Chores
-from raftdoc.database.indexes.build_pace import Pace
+from raftdoc.database.indexes.build_pace import Pace, haste
 from raftdoc.errors import UpgradeUnfinished
 from raftdoc.ids import GroupId
 from raftdoc.limits import (
@@ -92,14 +92,19 @@ class IndexDriver:
         """Propose the steps of a build, several at a time, until the index is built or dropped, or a step fails."""
         start: bytes | None = build.built_to
         pace = Pace(self._node, replica)
+        built_before, count_before = machine.build_counts(build.ref)
         steps: deque[asyncio.Future[Outcome]] = deque()
         stops: deque[bytes | None] = deque()
         try:
             while steps or start is not None:
                 step_count_max, documents_max = pace.look()
                 if start is not None and len(steps) < step_count_max:
+                    built, count = machine.build_counts(build.ref)
+                    factor = haste(built=built - built_before, added=count - count_before) if pace.is_busy else 1
                     stop = machine.next_stop(
-                        Build(build.ref, start), documents_max=documents_max, bytes_max=INDEX_STEP_BYTES_MAX
+                        Build(build.ref, start),
+                        documents_max=factor * documents_max,
+                        bytes_max=factor * INDEX_STEP_BYTES_MAX,
                     )
                     command = commands.build_index(*build.ref, start, stop)
                     steps.append(self._start(replica, command, is_patient=pace.is_busy))
