@@ -375,6 +375,12 @@ class DatabaseMachine:
             last = key
         return documents, None
 
+    def last_id_key(self, collection: str) -> bytes:
+        """Return the highest id key of a collection; empty: it has no documents. Raises as `list_documents` does."""
+        prefix = self._collection(collection).prefix
+        last = next(iter(self._engine.scan(prefix, prefix_stop(prefix), reverse=True)), None)
+        return b"" if last is None else last[0][len(prefix) :]
+
     @property
     def service(self) -> Service | None:
         """What this group serves of a database with parts. None: the database has one part."""

@@ -704,3 +704,26 @@ async def test_atomic_upserts_at_the_same_time_all_change_one_document(world: Wo
     wanted = {"filter": {field: -1}, "update": {"$inc": {"qty": 1}}, "upsert": True, "multi": True, "atomic": True}
     await asyncio.gather(*[change(world, new_id=id, **wanted) for id in "abc"])
     assert [document["qty"] for document in (await documents(world)).values() if "qty" in document] == [3]
+
+
+@pytest.mark.parametrize("wanted", [{"is_delete": True}, {"update": {"$inc": {"n": 1}}}], ids=["delete", "update"])
+@pytest.mark.parametrize("key", [None, "once"])
+async def test_a_change_of_many_does_not_follow_steady_inserts(
+    world: World, monkeypatch: pytest.MonkeyPatch, wanted: dict[str, Any], key: str | None
+) -> None:
+    next_batch, bulks = Search.next_batch, list("abcdefghij")
+
+    async def insert_first(search: Search, after: bytes | None, bounds: Bounds) -> object:
+        if bulks:
+            letter = bulks.pop(0)
+            items = [(f"{letter}{number}", orjson.dumps({"_id": f"{letter}{number}"})) for number in range(STEPS_MAX)]
+            await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=False)
+        return await next_batch(search, after, bounds)
+
+    await fill(world, MANY)
+    monkeypatch.setattr(Search, "next_batch", insert_first)
+    changed = await change(world, key=key, filter={}, multi=True, **wanted)
+    assert bulks
+    assert changed.modified >= MANY
+    if key is not None:
+        assert (await change(world, key=key, filter={}, multi=True, **wanted)).modified == changed.modified

@@ -77,6 +77,8 @@ class Search:
         self._ids: _Ids | None = None
         self._life: tuple[GroupId, int] | None = None
         """The group and the id of the collection of the first batch."""
+        self._last: bytes | None = None
+        """The highest id key when the second batch began."""
         self.total = 0
         """How many documents are gone through, about; known after the first batch."""
 
@@ -124,6 +126,8 @@ class Search:
         if after is not None and self._life not in (None, life):
             raise NotFound("collection", self._collection)
         self._life = life
+        if after is not None and keys is None and self._is_through(replica, after):
+            return [], None
         until_ns = self._reads.now_ns() + bounds.search_ns
         batch: list[Found] = []
         document_bytes = key_bytes = 0
@@ -143,6 +147,12 @@ class Search:
             if self._reads.now_ns() >= until_ns:
                 return batch, after
             self._reads.check_here(replica)
+
+    def _is_through(self, replica: Replica, after: bytes) -> bool:
+        """Return whether all documents behind an id key are newer than this search. Such inserts may never end."""
+        if self._last is None:
+            self._last = database_machine(replica).last_id_key(self._collection)
+        return after >= self._last
 
     async def again(self, keys: Sequence[bytes]) -> list[Found]:
         """Return the current versions of the documents with these id keys that still match."""
@@ -181,8 +191,8 @@ class Search:
         return bool(self._reads.has_outcome_here(self._request, self._database, key))
 
     def restart(self) -> None:
-        """Have the next batch look again for what an index finds."""
-        self._ids = None
+        """Have the next batch look again for what an index finds, and for the end of the collection."""
+        self._ids = self._last = None
 
     async def _find_ids(self) -> list[bytes] | None:
         ids = self._ids
