@@ -20,7 +20,7 @@ from world import LateClock, World
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.access.accounts import UserChange
-from raftdoc.database.files.keeper import NOTES_AT_ONCE
+from raftdoc.database.files.keeper import NOTES_AT_ONCE, FileKeeper
 from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, FILES, UPKEEP, StoredFile, file_of, guessed_type
 from raftdoc.database.files.turns import Turns, Written
 from raftdoc.database.files.upload import SENT_MAX
@@ -841,3 +841,22 @@ async def test_a_list_passes_a_document_that_is_no_file(world: World, odd: dict[
     first = await database.files.list(world.request(), "shop", limit=1)
     rest = await database.files.list(world.request(), "shop", limit=9, after=first.after)
     assert [file.name for file in (*first.files, *rest.files)] == ["a", "c"]
+
+
+async def test_a_round_of_the_keeper_ends_although_more_notes_become_due(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other databases of the node wait for it."""
+    numbers, delete = list(range(1, 10)), FileKeeper._delete
+
+    async def delete_and_add(keeper: FileKeeper, database: str, note: dict[str, Any]) -> None:
+        await delete(keeper, database, note)
+        if numbers:
+            await put_due(world, numbers.pop(), files_id="gone")
+
+    monkeypatch.setattr("raftdoc.database.files.keeper.NOTES_AT_ONCE", 1)
+    monkeypatch.setattr("raftdoc.database.files.keeper.DATABASE_MS", 0)
+    monkeypatch.setattr(FileKeeper, "_delete", delete_and_add)
+    async with World(1) as world:
+        await world.create("shop")
+        await put_due(world, 0, files_id="gone")
+        await world.processes[world.ids[0]].file_keeper.tidy("shop")
+        assert 0 < len(numbers) < 9

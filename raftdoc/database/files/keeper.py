@@ -38,6 +38,8 @@ log = logging.getLogger("raftdoc.database")
 ROUND_INTERVAL_S: Final = 10
 FILE_MS: Final = 60 * 1000
 """What one round may take for one file. A large one takes several."""
+DATABASE_MS: Final = 60 * 1000
+"""After this time, a round looks for no more notes of one database: the other databases wait."""
 NOTES_AT_ONCE: Final = 100
 CHUNKS_AT_ONCE: Final = 256
 FIRST_OBJECT_ID: Final = {"$oid": "0" * 24}
@@ -70,7 +72,7 @@ class FileKeeper:
         return led
 
     async def tidy(self, database: str) -> None:
-        """Delete what is due.
+        """Delete what is due, for about DATABASE_MS at most.
 
         The notes of a database that is being restored are old. Until it is complete, it has to hold what its
         backup does.
@@ -78,6 +80,7 @@ class FileKeeper:
         Users can write to the same collections, and give them rules and indexes. A note that is refused because of
         that waits for a later round.
         """
+        until_ns = self._store.now_ns() + DATABASE_MS * NS_PER_MS
         while self._directory.is_complete(database):
             now: Any = tagged_date(self._store.wall_ms(), "")
             # Turns have numbers: they come before.
@@ -96,7 +99,7 @@ class FileKeeper:
                     refusal = error.detail
             if refusal is not None:
                 log.warning("chunks of a file cannot be deleted database=%s reason=%s", database, refusal)
-            if refusal is not None or len(notes) < NOTES_AT_ONCE:
+            if refusal is not None or len(notes) < NOTES_AT_ONCE or self._store.now_ns() >= until_ns:
                 return
 
     async def _delete(self, database: str, note: dict[str, Any]) -> None:
