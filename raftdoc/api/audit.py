@@ -42,7 +42,9 @@ class RequestAudit:
         if not self._has(route) and not (status in NOT_LET_IN and has_credential):
             return
         place = call.parameters[: route.place]
-        self._audit.note(
+        is_refused = status is not None and (400 <= status < 500 or status == 507)
+        note = self._audit.note_refusal if is_refused else self._audit.note
+        note(
             call.request.caller,
             call.channel.address,
             call.channel.certificate_name,

@@ -15,6 +15,7 @@ from world import World
 
 from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.database.access import audit
+from raftdoc.errors import DiskFull
 from raftdoc.telemetry.metrics import Registry
 from tests.api.wire import Answer, Wire
 
@@ -295,3 +296,31 @@ async def test_a_refused_certificate_is_a_failed_login(
     await server.close(drain_s=1)
     _, *lines = map(json.loads, file.read_text(encoding="utf-8").splitlines())
     assert [(line["certificate"], line["status"]) for line in lines] == [("eve", 401)]
+
+
+async def test_refusals_do_not_fill_the_memory_while_the_disk_is_full(
+    call: Callable[..., Any], server: HttpServer, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit, "WAITING_BYTES_MAX", 1000)
+    with monkeypatch.context() as patch:
+        patch.setattr(audit.os, "write", no_room)
+        statuses = [(await call("PUT", f"/v1/dbs/d{number}")).status for number in range(30)]
+    await server.close(drain_s=1)
+    *lines, last = map(json.loads, file.read_text(encoding="utf-8").splitlines())
+    assert len(lines) < 10
+    assert [line["status"] for line in lines].count(201) == statuses.count(201)
+    assert (last["operation"], last["count"]) == ("refusals_left_out", 30 - len(lines))
+
+
+async def test_a_disk_that_hangs_stops_what_has_to_be_noted(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit, "WAITING_BYTES_MAX", 1000)
+    monkeypatch.setattr(audit, "LINES_AT_ONCE", 7)
+    noted = audit.Audit(file, frozenset())
+    # The loop does not turn, so no write ends.
+    for number in range(30):
+        noted.note(None, "", "", number=number)
+    with pytest.raises(DiskFull):
+        noted.check()
+    await noted.close()
+    noted.check()
+    assert numbers_in(file) == list(range(30))

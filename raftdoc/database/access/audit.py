@@ -4,7 +4,8 @@ What changes access, schema or members, and every failed login, is always in it;
 operator asks for them. No document, filter, password or token is.
 
 Lines are written in a thread, in their order. If the disk does not take them they are kept, and nothing more is done
-that has to be in the audit until it does: so the audit never has a gap, and all else goes on.
+that has to be in the audit until it does: so the audit never has a gap, and all else goes on. Refused requests can come
+without an end meanwhile. When too many lines wait, these are only counted.
 """
 
 from __future__ import annotations
@@ -28,6 +29,9 @@ log = logging.getLogger("raftdoc.database")
 FILE_BYTES_MAX: Final = 64 << 20
 FILES_KEPT: Final = 10
 """Older ones, beside the one that is written."""
+WAITING_BYTES_MAX: Final = 64 << 20
+"""Of the lines in memory. Beyond it, only operations that have begun add theirs."""
+LINES_AT_ONCE: Final = 4096
 DATA_VERBS: Final = frozenset({Verb.READ, Verb.WRITE})
 
 
@@ -48,6 +52,9 @@ class Audit:
             raise InvalidSettings(f"audit_file {path} cannot be written: {error.strerror}") from error
         self._lines: list[bytes] = []
         """Not written yet."""
+        self._byte_count = 0
+        """Of these lines."""
+        self._left_out_count = 0
         self._writing: asyncio.Future[None] | None = None
         self._is_stuck = False
 
@@ -62,7 +69,7 @@ class Audit:
         Raises:
             DiskFull: nothing was done.
         """
-        if self._is_stuck:
+        if self._is_stuck or self._byte_count >= WAITING_BYTES_MAX:
             self._write()
             raise DiskFull(f"the audit file {self._path} cannot be written, and this has to be in it")
 
@@ -77,17 +84,30 @@ class Audit:
             **what,
         }
         self._lines.append(encode_json(line) + b"\n")
+        self._byte_count += len(self._lines[-1])
         self._write()
+
+    def note_refusal(self, caller: Caller | None, address: str, certificate: str, **what: object) -> None:
+        """Take note of a refused request or login. Only count it if too many lines wait."""
+        if self._byte_count < WAITING_BYTES_MAX:
+            self.note(caller, address, certificate, **what)
+        else:
+            self._left_out_count += 1
+            self._write()
 
     async def close(self) -> None:
         """Write what is left."""
+        if self._writing is not None:
+            # This attempt may have failed already.
+            await asyncio.wait([self._writing])
         if self._file >= 0:
             # The disk may have room again.
             self._write()
         while self._writing is not None:
             await asyncio.wait([self._writing])
         if self._lines:
-            log.error("lines of the audit are lost count=%d file=%s", len(self._lines), self._path)
+            lost_count = len(self._lines) + self._left_out_count
+            log.error("lines of the audit are lost count=%d file=%s", lost_count, self._path)
             self._lines.clear()
         if self._file >= 0:
             os.close(self._file)
@@ -95,7 +115,7 @@ class Audit:
 
     def _write(self) -> None:
         if self._writing is None and self._lines:
-            lines, self._lines = self._lines, []
+            lines = self._lines[:LINES_AT_ONCE]
             loop = asyncio.get_running_loop()
             self._writing = loop.run_in_executor(None, self._append, b"".join(lines))
             self._writing.add_done_callback(lambda future: self._written(future, lines))
@@ -107,13 +127,17 @@ class Audit:
             if not self._is_stuck:
                 log.error("the audit cannot be written, so nothing is done that belongs in it reason=%s", error)
             self._is_stuck = True
-            self._lines = lines + self._lines
             return
+        del self._lines[: len(lines)]
+        self._byte_count -= sum(map(len, lines))
         if error is not None:
             raise error
         if self._is_stuck:
             log.info("the audit is written again")
         self._is_stuck = False
+        if self._left_out_count:
+            count, self._left_out_count = self._left_out_count, 0
+            self.note(None, "", "", operation="refusals_left_out", count=count)
         self._write()
 
     def _append(self, text: bytes) -> None:

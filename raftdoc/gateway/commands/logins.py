@@ -141,7 +141,7 @@ class Logins:
     def _failed(self, command: Command, error: RaftdocError, user: str = "") -> CommandRefused:
         session = command.session
         if self._audit is not None:
-            self._audit.note(
+            self._audit.note_refusal(
                 None,
                 session.address,
                 session.certificate,
