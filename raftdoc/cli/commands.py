@@ -32,13 +32,13 @@ class CannotRun(RuntimeError):
 
 
 class Once(argparse.Action):
-    """For an option without a default that a user may repeat to add to it: argparse would keep only the last."""
+    """Warns a user who repeats an option to add to it. The last one counts: scripts for 0.1.0 may rely on that."""
 
     def __call__(
         self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, values: object, option: str | None = None
     ) -> None:
         if getattr(namespace, self.dest) is not None:
-            parser.error(f"{option} can be given only once: put everything into one {option} {self.metavar}")
+            complain(f"WARNING: only the last {option} counts: put everything into one {option} {self.metavar}")
         setattr(namespace, self.dest, values)
 
 

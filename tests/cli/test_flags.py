@@ -59,9 +59,9 @@ def test_a_list_of_a_node_has_the_values_of_all_its_flags(name: str, values: set
         'watch shop orders --filter {"a":1} --filter {"b":1}',
     ],
 )
-def test_a_second_flag_does_not_replace_what_it_seems_to_add_to(
+def test_a_second_flag_replaces_the_first_as_in_the_first_release_but_warns(
     command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with pytest.raises(SystemExit):
-        build_parser().parse_args(command.split())
-    assert "only once" in capsys.readouterr().err
+    *_, flag, last = command.split()
+    assert getattr(build_parser().parse_args(command.split()), flag[2:]) == last
+    assert f"only the last {flag} counts" in capsys.readouterr().err
