@@ -37,9 +37,9 @@ class TlsCluster(LocalCluster):
     def urls(self) -> list[str]:
         return [url.replace("http:", "https:") for url in super().urls]
 
-    def _is_ready(self, node: str) -> bool:
+    def _answers(self, node: str, path: str) -> bool:
         try:
-            return call("GET", f"{self.urls[0]}/readyz", tls=self._context).status == 200
+            return call("GET", f"{self.urls[0]}{path}", tls=self._context).status == 200
         except NodeUnreachable:
             return False
 
