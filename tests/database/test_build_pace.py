@@ -9,21 +9,11 @@ from random import Random
 
 import orjson
 import pytest
+from loop_clock import LoopClock
 from world import World
 
 from raftdoc.database.indexes.build_pace import HASTE_MAX, haste
-from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
-
-
-class LoopClock:
-    def now_ns(self) -> int:
-        return round((1000 + asyncio.get_running_loop().time()) * NS_PER_S)
-
-    raw_ns = now_ns
-
-    def wall_ms(self) -> int:
-        return 1_800_000_000_000 + self.now_ns() // NS_PER_MS
 
 
 class VirtualWorld(World):

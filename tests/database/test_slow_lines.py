@@ -10,10 +10,11 @@ from random import Random
 from typing import Any
 
 import pytest
+from loop_clock import LoopClock
 from world import World
 
 from raftdoc.ids import NodeId
-from raftdoc.limits import KIB, MIB, NS_PER_MS, NS_PER_S
+from raftdoc.limits import KIB, MIB
 from raftdoc.node.outbox import BULKY
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.transport.memory import MemoryHub, MemoryTransport
@@ -21,16 +22,6 @@ from raftdoc.wire.codec import Item, encode_messages
 from raftdoc.wire.messages import SnapshotChunk
 
 AWAY = NodeId("n3")
-
-
-class LoopClock:
-    def now_ns(self) -> int:
-        return round((1000 + asyncio.get_running_loop().time()) * NS_PER_S)
-
-    raw_ns = now_ns
-
-    def wall_ms(self) -> int:
-        return 1_800_000_000_000 + self.now_ns() // NS_PER_MS
 
 
 class SlowHub(MemoryHub):
