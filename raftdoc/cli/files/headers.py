@@ -46,27 +46,32 @@ def find_header(rows: Sequence[Row], line: int | None, notes: Notes) -> Header |
     rows = [row for row in rows if _filled(row) and (line is None or row.line >= line)]
     if not rows:
         return None
-    place = comment_count = 0
     if line is None:
-        comment_count = _preamble_length(rows)
-        place = comment_count + _header_place(rows[comment_count:])
-        if place:
-            texts = [repr(_text_of(row)) for row in rows[:place]]
-            if comment_count > COMMENTS_SHOWN:
-                texts[COMMENTS_SHOWN:comment_count] = ["..."]
-            shown = ", ".join(texts)
-            notes.guess(f"the names of the columns are in line {rows[place].line}; left out above: {shown}")
+        rows = rows[_guess_place(rows, notes) :]
+    return Header(_names(rows[0], rows[1:], notes), rows[0].line)
+
+
+def _guess_place(rows: Sequence[Row], notes: Notes) -> int:
+    """Return which row has the names. Tell of the rows above it, and ask if the choice is in doubt."""
+    comment_count = _preamble_length(rows)
+    place = comment_count + _header_place(rows[comment_count:])
+    if place:
+        texts = [repr(_text_of(row)) for row in rows[:place]]
+        if comment_count > COMMENTS_SHOWN:
+            texts[COMMENTS_SHOWN:comment_count] = ["..."]
+        shown = ", ".join(texts)
+        notes.guess(f"the names of the columns are in line {rows[place].line}; left out above: {shown}")
     head = rows[place]
+    is_data = _is_data(head, rows[place + 1 :])
     if rival := _names_among(rows[:comment_count], head):
         text = f"line {rival.line} may be a comment, or have the names of the columns: {_text_of(rival)!r}"
-        is_data = _is_data(head, rows[place + 1 :])
         other = f"--header {head.line - 1} and --columns" if is_data else f"--header {head.line}"
         notes.ask(f"{text}. Use {other} if it is a comment", "--header", str(rival.line))
-    elif line is None and _is_data(head, rows[place + 1 :]):
+    elif is_data:
         names = ",".join(f"column_{number}" for number in range(1, _width(head) + 1))
         text = f"line {head.line} looks like data, not like names of columns: {_text_of(head)!r}"
         notes.ask(f"{text}. Give names, or use --header {head.line} if these are the names", "--columns", names)
-    return Header(_names(head, rows[place + 1 :], notes), head.line)
+    return place
 
 
 def _preamble_length(rows: Sequence[Row]) -> int:
