@@ -106,7 +106,7 @@ class Outgoing:
         self.marker_base = id
         """The id of a marker is this plus the number of chunks before it."""
         self.passed = 0
-        """So many chunks have arrived or are lost: a marker behind them was answered."""
+        """The number of chunks that have arrived or are lost: the receiver has answered a marker behind them."""
         self.in_flight: deque[int] = deque()
         """Bytes of the chunks acked .. sequence - 1."""
         self.in_flight_bytes = 0

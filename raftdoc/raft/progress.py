@@ -63,7 +63,7 @@ class Progress:
         self.probe_bytes = 0
         """PROBE: the payload of that message."""
         self.expected_ns = 0
-        """How long an acknowledgement may take: twice a recent long round trip, or twice the last wait in vain."""
+        """An acknowledgement may take this long: twice a recent long round trip, or twice the last timeout."""
         self.inflight: deque[tuple[Index, int]] = deque()
         """REPLICATE: (last index, payload bytes) of each append that is out."""
         self.inflight_bytes = 0
@@ -189,7 +189,7 @@ class Progress:
             self.expected_ns = max(self.expected_ns, 2 * patience_ns)
 
     def _transit_ns(self, byte_count: int) -> int:
-        """Return for how long so many bytes may be on their way.
+        """Return the time that these bytes may need to arrive.
 
         On a slow link, a copy that is sent too early delays the next entry, which then gets even more copies.
         """
