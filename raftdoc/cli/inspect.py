@@ -28,7 +28,7 @@ An applied index is that of the state on disk: the next start applies the later 
 
 Exit code 0: no fault was found. 1: a digest differs, so the collection that is named is damaged on this node. 65: a
 checksum is wrong (only --digest reads the whole log), or the log is incomplete or does not fit the state. 78: this is
-not a data directory, its log is an old copy, or its node is running.
+not a data directory, it or its log is an old copy, or its node is running.
 """
 
 
@@ -80,6 +80,7 @@ def run(arguments: argparse.Namespace) -> int:
 def _fault(node: StoppedNode, *, with_entries: bool) -> Fatal | None:
     """Return what would stop the node, although its groups can be shown."""
     try:
+        node.directory.check_not_retired()
         node.directory.check_log()
         node.check_state()
         if with_entries:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdoc.cli.commands import EXIT_BAD_NEWS, Once, Subparsers, add_command, complain, table
-from raftdoc.errors import Fatal, InvalidSettings, LogCorrupt, WrongStore
+from raftdoc.errors import Fatal, InvalidSettings, LogCorrupt, StateCorrupt, WrongStore
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, NodeId, StoreId
 
 if TYPE_CHECKING:
@@ -148,22 +148,32 @@ def _recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is
 
 def _check(node: StoppedNode) -> None:
     """Refuse a node whose log cannot continue its state. Only warn of an older log: it may be all that is left."""
+    is_log_old = False
     try:
         node.directory.check_log()
     except (LogCorrupt, WrongStore) as error:
         if not node.log.groups:
             # Safety: the node would get a new log, and its next start would delete the whole state.
             raise
+        is_log_old = True
         complain(f"WARNING: a recovery loses what this log lacks. A start would refuse it: {error.detail}")
     node.check_state()
     for report in node.groups():
-        if node.has_later_copy(report.group):
-            name = "catalog" if report.group == CATALOG_GROUP else report.database or "no database"
-            complain(
-                f"WARNING: state/ has a later copy of group {report.group} ({name}) than log/ knows, and the next "
-                "start deletes it. That is right if the node stopped while it received a snapshot. If log/ is an old "
-                "copy, this is the newest data: mount the right log, or copy this directory first"
+        if not node.has_later_copy(report.group):
+            continue
+        name = "catalog" if report.group == CATALOG_GROUP else report.database or "no database"
+        finding = f"state/ has a later copy of group {report.group} ({name}) than log/ knows"
+        if is_log_old and not report.applied_index:
+            # Safety: a finished install removes the copy that this log names, so the later one is the only one.
+            raise StateCorrupt(
+                f"{finding}, and a recovery would delete it; nothing was changed. Mount the log that this node used "
+                "last, or a copy of state/ that is as old as this log"
             )
+        complain(
+            f"WARNING: {finding}, and the next start deletes it. That is right if the node stopped while it received "
+            "a snapshot. If log/ is an old copy, this is the newest data: mount the right log, or copy this directory "
+            "first"
+        )
 
 
 def _plan_name(files: list[Path]) -> str:

@@ -202,9 +202,8 @@ class DataDirectory:
             StateCorrupt: the record is damaged.
             DiskFailed: it cannot be read or written.
         """
+        self.check_not_retired()
         path, record = self.path / "start.json", self._last_start()
-        if record.get("old_copy"):
-            raise WrongStore(f"{self.path} cannot be used any more: {record['old_copy']}")
         marked = record["marked"]
         start = BootId((number_of_start(record["start"]) + 1) << START_RANDOM_BITS | random)
         try:
@@ -221,6 +220,11 @@ class DataDirectory:
         self._start = start
         self.earlier_timeout_ms = earlier_ms
         return start
+
+    def check_not_retired(self) -> None:
+        """Raise WrongStore if the cluster has refused this directory as an old copy."""
+        if reason := self._last_start().get("old_copy"):
+            raise WrongStore(f"{self.path} cannot be used any more: {reason}")
 
     def check_log(self) -> None:
         """Check that log/ is the one that the node used last. This writes nothing.

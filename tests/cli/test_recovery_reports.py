@@ -18,7 +18,7 @@ from raftdoc.cli.quorum_recovery import damaged_databases, lost_databases
 from raftdoc.cli.recovery_agreement import agree
 from raftdoc.cli.recovery_reports import FENCE, TERM_BLOCK, CatalogReport, LogReport, Report, read_report, write_report
 from raftdoc.cli.stopped_node import open_stopped
-from raftdoc.errors import HistoryDiffers, LogCorrupt
+from raftdoc.errors import HistoryDiffers, LogCorrupt, WrongStore
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, Incarnation, Index, NodeId, StoreId, Term
 from raftdoc.raft import Configuration
 from raftdoc.raft.membership import decode_configuration
@@ -360,3 +360,27 @@ def test_a_state_that_is_not_mounted_is_no_reason_to_give_up_a_survivor(capsys: 
     assert accept("n2") == 65
     assert main(["inspect", "n2"]) == 65
     assert capsys.readouterr().err.count("mount that") == 2
+
+
+@pytest.mark.usefixtures("survivors")
+def test_an_old_log_is_not_recovered_over_the_snapshot_that_replaced_it(capsys: pytest.CaptureFixture[str]) -> None:
+    start("n1")
+    with closing(RocksEngine(Path("n1/state"))) as engine:
+        CatalogMachine(engine, GroupKeys(CATALOG_GROUP, Incarnation(1))).apply(entries_of("n2"))
+        engine.flush()
+    Path("n1/log/owner.json").unlink()
+    assert main(["cluster", "recover", "n1", "--survivors", "n1", "--accept-data-loss"]) == 65
+    assert "a recovery would delete it" in capsys.readouterr().err
+    with pytest.raises(WrongStore):
+        start("n1")
+
+
+@pytest.mark.usefixtures("survivors")
+def test_inspect_tells_that_the_cluster_has_refused_a_directory(capsys: pytest.CaptureFixture[str]) -> None:
+    with closing(DataDirectory.open(Path("n2"), cluster=ClusterId("c"), node=NodeId("n2"))) as directory:
+        directory.begin_start(1)
+        directory.retire("n1 knows a later start")
+    assert main(["inspect", "n2"]) == 78
+    assert "n1 knows a later start" in capsys.readouterr().err
+    assert accept("n2") == 0, "it may be all that is left"
+    assert main(["inspect", "n2"]) == 0
