@@ -112,7 +112,8 @@ class Runtime:
             registry=self._registry,
         )
         # Every node begins elsewhere on the way to its first flush, so that a quorum is always fast.
-        self._assembly = Assembly(platform, _node_settings(settings, data, flush_phase=random.random()))
+        # Near 1, the first few writes would be flushed, and gone from the log that `raftdoc inspect` shows.
+        self._assembly = Assembly(platform, _node_settings(settings, data, flush_phase=random.uniform(0, 0.9)))
         self.node = self._assembly.node
         self.caretakers = self._assembly.caretakers
         self._directory = self._assembly.directory
