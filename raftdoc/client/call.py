@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from hashlib import blake2b
@@ -24,6 +25,7 @@ MERGE_PATCH: Final = "application/merge-patch+json"
 JSON_PATCH: Final = "application/json-patch+json"
 ACCEPT_ENCODING: Final = f"Accept-Encoding: {', '.join(CODINGS)}\r\n"
 SAFE_METHODS: Final = frozenset({"GET", "HEAD"})
+_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 T = TypeVar("T")
 
 
@@ -247,6 +249,20 @@ def _field_value(text: object, what: str = "a revision or a key") -> str:
     if not isinstance(text, str) or not text.isascii() or not text.isprintable():
         raise InvalidUse(f"{what} must be printable ASCII, not {text!r:.60}")
     return str.__str__(text)
+
+
+def outcome_path(key: str, database: str | None) -> str:
+    """Return the path of the outcome of a write that had `key` in its header.
+
+    A node stores the key without the blanks and the quotes around it.
+
+    Raises:
+        InvalidUse: no header can have this key.
+    """
+    key = _field_value(key, "a key").strip()
+    if quoted := _QUOTED.fullmatch(key):
+        key = re.sub(r"\\(.)", r"\1", quoted[1])
+    return path_of("requests", key) if database is None else path_of("dbs", database, "requests", key)
 
 
 def key_of_part(key: str, number: int) -> str:

@@ -31,7 +31,7 @@ from raftdoc.client.access import (
 )
 from raftdoc.client.backoff import RetryBudget
 from raftdoc.client.batches import FIRST_LEVEL, Lane, Lanes, Line
-from raftdoc.client.call import Answer, Call, make_call, packed, path_of
+from raftdoc.client.call import Answer, Call, make_call, outcome_path, packed, path_of
 from raftdoc.client.connection import Head
 from raftdoc.client.credentials import credentials_of
 from raftdoc.client.database import AsyncDatabase
@@ -165,7 +165,7 @@ class AsyncClient(NamesElsewhere):
         `state` is done, or unfinished where a part of a large write was done. Without a database it is the creation or
         deletion of one.
         """
-        path = path_of("requests", key) if database is None else path_of("dbs", database, "requests", key)
+        path = outcome_path(key, database)
         with missing_is_answer("request_not_found"):
             return (await self.call("GET", path, self._options, database=database)).object()
         return None

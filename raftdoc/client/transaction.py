@@ -25,7 +25,7 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.client.backoff import wait_s
-from raftdoc.client.call import Answer, key_of_part, path_of
+from raftdoc.client.call import Answer, key_of_part, outcome_path, path_of
 from raftdoc.client.caller import Caller
 from raftdoc.client.collection import AsyncCollection, Filter
 from raftdoc.client.cursor import AsyncCursor
@@ -462,7 +462,7 @@ class Attempts:
             InvalidRequest: the key belongs to another request, such as a `put`.
         """
         while True:
-            path = path_of("dbs", self._database, "requests", self._key())
+            path = outcome_path(self._key(), self._database)
             record: Body = {}
             with missing_is_answer("request_not_found"):
                 record = (await self._caller.call("GET", path, run.left(), database=self._database)).object()

@@ -153,6 +153,21 @@ async def test_under_an_own_key_all_is_done_once_and_a_repeated_call_returns_wha
     assert {request.path.split("/")[4] for request in shop.server.received[count:]} == {"requests"}, "it did not run"
 
 
+@pytest.mark.parametrize(
+    ("key", "segment"),
+    [('"3e0"', "3e0"), (" k  ", "k"), (' "k" ', "k"), (r'"a\"b\\"', "a%22b%5C"), ('"a"b"', "%22a%22b%22")],
+)
+async def test_a_key_is_looked_up_as_the_node_has_read_it_from_the_header(key: str, segment: str) -> None:
+    """A revision has quotes, and a column of a fixed width has blanks."""
+    done = {"outcome": "applied", "answer": {"returned": "first"}}
+    shop = Remembering({segment: done}, DONE)
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        assert await client.request_outcome(key, database="shop") == done
+        assert await client.request_outcome(key) == done
+        await client["shop"].with_options(idempotency_key=key).transaction(take)
+    assert not shop.sent
+
+
 async def test_another_transaction_whose_key_goes_on_with_a_number_is_not_taken_for_a_later_run() -> None:
     done = {"outcome": "applied", "answer": {"returned": "theirs"}}
     shop = Remembering({"cart%2F1": done}, problem(409, "transaction_conflict"), DONE)
