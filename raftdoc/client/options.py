@@ -102,6 +102,9 @@ class CallOptions:
             _check_number("max_staleness_ms", self.max_staleness_ms, least=0, most=86_400_000)
             if self.consistency != "stale":
                 raise InvalidUse("max_staleness_ms needs consistency='stale'")
+        key = self.idempotency_key
+        if key is not None and not (isinstance(key, str) and key):
+            raise InvalidUse(f"idempotency_key must be a string that is not empty, not {key!r:.60}")
         if self.session is not None and not isinstance(self.session, Session):
             raise InvalidUse(f"session must be the result of client.session(), not {self.session!r:.60}")
 

@@ -123,6 +123,9 @@ def test_addresses_are_a_list_of_text(urls: Any) -> None:
         (CallOptions, "timeout_s", float("nan")),
         (CallOptions, "timeout_s", True),
         (CallOptions, "consistency", None),
+        (CallOptions, "idempotency_key", ""),
+        (CallOptions, "idempotency_key", 0),
+        (CallOptions, "idempotency_key", 17),
     ],
 )
 def test_options_of_the_wrong_type_are_refused(kind: Any, name: str, value: object) -> None:
