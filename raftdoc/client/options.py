@@ -147,16 +147,17 @@ class Session:
 
     def __init__(self) -> None:
         self._indexes: dict[str, int] = {}
-        self._groups: dict[str | None, set[str]] = {}
-        """Those that have answered, by the database of the call."""
+        self._groups: dict[str | None, dict[str, None]] = {}
+        """Those that have answered, by the database of the call, in the order of their last answers."""
 
     def note(self, token: str, database: str | None = None) -> None:
         """Take the `Raftdoc-Index` of an answer."""
-        groups = self._groups.setdefault(database, set())
+        groups = self._groups.setdefault(database, {})
         for part in token.split(","):
             group, _, index = part.partition(":")
             if len(index) < 20 and index.isdecimal():
-                groups.add(group)
+                groups.pop(group, None)
+                groups[group] = None
                 self._indexes[group] = max(int(index), self._indexes.get(group, 0))
 
     @property
@@ -166,8 +167,9 @@ class Session:
 
     def token_for(self, database: str | None) -> str:
         """What `Raftdoc-Min-Index` has to be for a call. Where there is no room for all groups, it has those that the
-        call's database was in, and the catalog."""
+        call's database was in last, and the catalog."""
         if len(self._indexes) <= TOKEN_GROUPS_MAX:
             return self.token
-        groups = sorted({CATALOG, *self._groups.get(database, ())} & self._indexes.keys())
+        recent = list(self._groups.get(database, ()))[-TOKEN_GROUPS_MAX:]
+        groups = sorted({CATALOG, *recent} & self._indexes.keys())
         return ",".join(f"{group}:{self._indexes[group]}" for group in groups)

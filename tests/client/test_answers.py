@@ -307,3 +307,13 @@ async def test_a_session_over_very_many_databases_sends_what_concerns_the_call()
     session.note("7:3", "d7")
     assert session.token_for("d7") == f"0:5,7:{10**12}"
     assert session.token_for("new") == "0:5"
+
+
+def test_a_session_forgets_the_groups_that_a_name_had_long_ago() -> None:
+    """A database gets new groups each time it is created, and a rename can bring older ones."""
+    session = Session()
+    for number in [*range(1, 1001), 7]:
+        session.note(f"{number}:{10**12}", "d")
+    token = session.token_for("d")
+    assert len(token) < 8000
+    assert {f"{number}:{10**12}" for number in [*range(900, 1001), 7]} <= set(token.split(","))
