@@ -187,6 +187,8 @@ async def _take(
 def _restore(arguments: argparse.Namespace) -> int:
     from raftdoc.backup.manifest import shown_time
 
+    if arguments.name == "":
+        arguments.command_parser.error("--as is empty: name the new database, or leave the option out")
     if arguments.only and (arguments.name or arguments.parts):
         arguments.command_parser.error(
             "--only puts documents back into the living database: it cannot have --as or --parts"
