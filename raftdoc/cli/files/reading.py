@@ -133,6 +133,11 @@ def _with_id_of(record: Record, name: str) -> Record:
 
 def _files_in(folder: Path, notes: Notes) -> list[Path]:
     """Return files that are one table, as Spark and its kin write them, and `raftdoc export`."""
+    if (folder / "_delta_log").is_dir():
+        raise BadFile(
+            f"{folder} is a Delta table, whose files can also hold deleted and replaced rows: read it with a program "
+            "for Delta, write its rows as plain Parquet, and import that"
+        )
     names = sorted(folder.iterdir())
     # Names with these beginnings are notes of the program that wrote the folder.
     found = [each for each in names if not each.name.startswith((".", "_"))]

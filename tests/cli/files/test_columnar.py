@@ -224,3 +224,12 @@ def test_large_documents_are_not_all_in_memory_at_once(tmp_path: Path, monkeypat
         assert tracemalloc.get_traced_memory()[1] < 10_000_000
     finally:
         tracemalloc.stop()
+
+
+def test_a_delta_table_is_refused_because_it_keeps_its_old_files(tmp_path: Path) -> None:
+    wrote(tmp_path / "part-0.parquet", [{"n": 1}, {"n": 2}])
+    wrote(tmp_path / "part-1.parquet", [{"n": 2}])
+    (tmp_path / "_delta_log").mkdir()
+    written(tmp_path / "_delta_log", "00000000000000000001.json", '{"remove": {"path": "part-0.parquet"}}')
+    with pytest.raises(BadFile, match="is a Delta table"):
+        read(tmp_path)
