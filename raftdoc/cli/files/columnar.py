@@ -143,7 +143,11 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
         # No batch goes beyond its group, which has few rows if they are large.
         groups = (table.iter_batches(ROWS_OF_GROUP // 10, [group]) for group in range(table.num_row_groups))
         for batch in chain.from_iterable(groups):
-            for row in pyarrow.Table.from_batches([batch]).cast(schema, safe=False).to_pylist():
+            columns = [
+                batch[field.name].cast(field.type, safe=False) if field.name in changed else batch[field.name]
+                for field in schema
+            ]
+            for row in pyarrow.Table.from_arrays(columns, schema.names).to_pylist():
                 number += 1
                 row.update({name: _with_dates(row[name], kind) for name, kind in changed.items()})
                 yield record_of(_encoded(row, number, ignore_blanks=ignore_blanks), number)
@@ -167,6 +171,9 @@ def _for_python(kind: pyarrow.DataType) -> pyarrow.DataType:
         return pyarrow.time64("us")
     if types.is_duration(kind) and kind.unit == "ns":
         return pyarrow.duration("us")
+    if types.is_null(kind):
+        # Within a list, the library loses values of this type when it casts them to the same type.
+        return pyarrow.bool_()
     if types.is_map(kind):
         key, item = _for_python(kind.key_type), _for_python(kind.item_type)
         return kind if (key, item) == (kind.key_type, kind.item_type) else pyarrow.map_(key, item)

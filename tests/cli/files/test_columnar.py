@@ -233,3 +233,18 @@ def test_a_delta_table_is_refused_because_it_keeps_its_old_files(tmp_path: Path)
     written(tmp_path / "_delta_log", "00000000000000000001.json", '{"remove": {"path": "part-0.parquet"}}')
     with pytest.raises(BadFile, match="is a Delta table"):
         read(tmp_path)
+
+
+def test_a_list_keeps_what_is_always_null(tmp_path: Path) -> None:
+    import pyarrow
+    import pyarrow.parquet
+
+    line = pyarrow.struct({"note": pyarrow.null(), "at": pyarrow.timestamp("ms")})
+    columns = {
+        "gaps": [[None] * 3],
+        "view": pyarrow.array([[None] * 3], pyarrow.list_view(pyarrow.null())),
+        "lines": pyarrow.array([[{"at": 0}] * 3], pyarrow.list_(line)),
+    }
+    pyarrow.parquet.write_table(pyarrow.table(columns), tmp_path / "a.parquet")
+    lines = [{"note": None, "at": {"$date": "1970-01-01T00:00:00.000Z"}}] * 3
+    assert read(tmp_path / "a.parquet") == [{"gaps": [None] * 3, "view": [None] * 3, "lines": lines}]
