@@ -38,6 +38,8 @@ ROWS_OF_GROUP: Final = 50_000
 BYTES_OF_GROUP: Final = 64 * 1024 * 1024
 """Of its documents as JSON. A group is in memory several times while it is written or read."""
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+NOT_A_TIME: Final = -(2**63)
+"""NaT of pandas, in a column that cannot have nulls."""
 NOT_INSTALLED: Final = "Parquet needs an extra: pip install 'raftdoc[parquet]'"
 
 
@@ -160,15 +162,13 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
 def _for_python(kind: pyarrow.DataType) -> pyarrow.DataType:
     """Return a type that Python can hold: its times have microseconds, and the years 1 to 9999.
 
-    So a moment in nanoseconds is a number, and so is one in milliseconds, as documents have them for any year.
+    So a moment is a number, and so is a time of day, whose days the library would drop.
     """
     import pyarrow
     from pyarrow import types
 
-    if types.is_timestamp(kind) and kind.unit in ("ms", "ns"):
+    if types.is_timestamp(kind) or types.is_time64(kind):
         return pyarrow.int64()
-    if types.is_time64(kind):
-        return pyarrow.time64("us")
     if types.is_duration(kind) and kind.unit == "ns":
         return pyarrow.duration("us")
     if types.is_null(kind):
@@ -191,9 +191,8 @@ def _with_dates(value: Any, kind: pyarrow.DataType) -> Any:
 
     if value is None:
         return None
-    if isinstance(kind, pyarrow.TimestampType) and kind.unit == "ns":
-        microseconds, nanoseconds = divmod(value, 1000)
-        return _date(EPOCH + datetime.timedelta(microseconds=microseconds), nanoseconds)
+    if isinstance(kind, pyarrow.TimestampType | pyarrow.Time64Type) and kind.unit in ("us", "ns"):
+        return _fine_time(value, kind.unit, is_moment=isinstance(kind, pyarrow.TimestampType))
     if isinstance(kind, pyarrow.TimestampType) and kind.unit == "ms":
         try:
             return _date(EPOCH + datetime.timedelta(milliseconds=value))
@@ -206,6 +205,18 @@ def _with_dates(value: Any, kind: pyarrow.DataType) -> Any:
     if isinstance(kind, pyarrow.StructType):
         return {field.name: _with_dates(value[field.name], field.type) for field in kind}
     return value
+
+
+def _fine_time(number: int, unit: str, *, is_moment: bool) -> dict[str, str] | str | None:
+    """Return the moment or the time of day for a number of microseconds or nanoseconds."""
+    if number == NOT_A_TIME:
+        return None
+    microseconds, nanoseconds = divmod(number, 1000 if unit == "ns" else 1)
+    since = datetime.timedelta(microseconds=microseconds)
+    if is_moment:
+        return _date(EPOCH + since, nanoseconds)
+    # fastparquet writes a duration as a time of day.
+    return str(since if since.days else (EPOCH + since).time())
 
 
 def _date(moment: datetime.datetime, nanoseconds: int = 0) -> dict[str, str]:

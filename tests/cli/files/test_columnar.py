@@ -248,3 +248,22 @@ def test_a_list_keeps_what_is_always_null(tmp_path: Path) -> None:
     pyarrow.parquet.write_table(pyarrow.table(columns), tmp_path / "a.parquet")
     lines = [{"note": None, "at": {"$date": "1970-01-01T00:00:00.000Z"}}] * 3
     assert read(tmp_path / "a.parquet") == [{"gaps": [None] * 3, "view": [None] * 3, "lines": lines}]
+
+
+def test_a_time_at_or_beyond_the_end_of_its_range_keeps_its_meaning(tmp_path: Path) -> None:
+    import pyarrow
+    import pyarrow.parquet
+
+    hour_us = 3_600_000_000
+    columns = {
+        "clock": (pyarrow.time64("ns"), hour_us * 1000 + 1001, "01:00:00.000001"),
+        "midnight": (pyarrow.time64("us"), 24 * hour_us, "1 day, 0:00:00"),
+        "long": (pyarrow.time64("us"), 49 * hour_us, "2 days, 1:00:00"),
+        "negative": (pyarrow.time64("us"), -hour_us, "-1 day, 23:00:00"),
+        "no_duration": (pyarrow.time64("us"), -(2**63), None),
+        "no_date": (pyarrow.timestamp("ns"), -(2**63), None),
+        "last": (pyarrow.timestamp("us", "+01:00"), 253_402_300_799_000_000, {"$date": "9999-12-31T23:59:59.000Z"}),
+    }
+    table = pyarrow.table({name: pyarrow.array([value]).view(kind) for name, (kind, value, _) in columns.items()})
+    pyarrow.parquet.write_table(table, tmp_path / "a.parquet")
+    assert read(tmp_path / "a.parquet") == [{name: wanted for name, (_, _, wanted) in columns.items()}]
