@@ -11,6 +11,7 @@ import io
 import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import chain
 from typing import IO, TYPE_CHECKING, Any, Final
 
@@ -30,6 +31,7 @@ from raftdoc.cli.files.column_types import (
     merged,
 )
 from raftdoc.cli.files.json_documents import record_of
+from raftdoc.cli.files.notes import Notes
 
 if TYPE_CHECKING:
     import pyarrow
@@ -142,6 +144,9 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
             raise BadFile(f"the Parquet file has several columns with the name {twice[0]!r}, and a document has one")
         schema = pyarrow.schema([field.with_type(_for_python(field.type)) for field in table.schema_arrow])
         changed = {old.name: old.type for old, new in zip(table.schema_arrow, schema, strict=True) if old != new}
+        ranges = {
+            name: each for name, each in _named_ranges(table.schema_arrow) if len(each) == table.metadata.num_rows
+        }
         # No batch goes beyond its group, which has few rows if they are large.
         groups = (table.iter_batches(ROWS_OF_GROUP // 10, [group]) for group in range(table.num_row_groups))
         for batch in chain.from_iterable(groups):
@@ -150,6 +155,7 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
                 for field in schema
             ]
             for row in pyarrow.Table.from_arrays(columns, schema.names).to_pylist():
+                row.update({name: each[number] for name, each in ranges.items()})
                 number += 1
                 row.update({name: _with_dates(row[name], kind) for name, kind in changed.items()})
                 yield record_of(_encoded(row, number, ignore_blanks=ignore_blanks), number)
@@ -157,6 +163,31 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
         raise
     except (pyarrow.ArrowException, OSError, ValueError, OverflowError) as error:
         raise BadFile(f"the Parquet file cannot be read after row {number}: {error}") from None
+
+
+def note_lost_index(file: io.BufferedReader, notes: Notes) -> None:
+    """Tell of a range that does not fit the rows: each part of a table has the range of the whole table."""
+    check_installed()
+    import pyarrow.parquet
+
+    # `read_parquet` reports a file that cannot be read.
+    with suppress(pyarrow.ArrowException, OSError, ValueError):
+        table = pyarrow.parquet.ParquetFile(file)
+        for name, values in _named_ranges(table.schema_arrow):
+            if len(values) != table.metadata.num_rows:
+                notes.guess(
+                    f"left out the index {name!r} of pandas, because a file does not say which values its rows have: "
+                    "to keep it, write the table with index=True"
+                )
+
+
+def _named_ranges(schema: pyarrow.Schema) -> Iterator[tuple[str, range]]:
+    """Yield the name and the values of an index of evenly spaced integers: pandas writes no column for it."""
+    # The rows can be read even if the metadata is missing or not valid.
+    with suppress(KeyError, TypeError, ValueError):
+        for index in schema.pandas_metadata["index_columns"]:
+            if isinstance(index, dict) and index["name"] is not None and str(index["name"]) not in schema.names:
+                yield str(index["name"]), range(index["start"], index["stop"], index["step"])
 
 
 def _for_python(kind: pyarrow.DataType) -> pyarrow.DataType:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from raftdoc.cli.files.bad_file import BadFile, Record
-from raftdoc.cli.files.columnar import read_parquet
+from raftdoc.cli.files.columnar import note_lost_index, read_parquet
 from raftdoc.cli.files.dialects import Dialect, Row, sample_of, separators_of
 from raftdoc.cli.files.json_documents import read_json, record_of
 from raftdoc.cli.files.names import FORMATS, SEPARATORS, STANDARD, TABLES, format_of
@@ -225,6 +225,8 @@ class _Files:
         name, options = str(path), self._options
         with open_input(name) as source:
             kind = _kind_of(source.file, name, options)
+            if kind == "parquet" and source.file.seekable():
+                note_lost_index(source.file, self._notes)
         _check_options(kind, options)
         if kind in {EMPTY, "parquet"}:
             return _Plan(kind)

@@ -15,7 +15,7 @@ from hypothesis import given
 from raftdoc.cli.files import columnar
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.outputs import open_output, write_documents
-from tests.cli.files.reading_files import read, written
+from tests.cli.files.reading_files import noted, read, written
 from tests.cli.files.test_outputs import DOCUMENTS as DOCUMENTS_OF_ALL_KINDS
 
 pytest.importorskip("pyarrow", reason="the extra `parquet` is not installed")
@@ -267,3 +267,34 @@ def test_a_time_at_or_beyond_the_end_of_its_range_keeps_its_meaning(tmp_path: Pa
     table = pyarrow.table({name: pyarrow.array([value]).view(kind) for name, (kind, value, _) in columns.items()})
     pyarrow.parquet.write_table(table, tmp_path / "a.parquet")
     assert read(tmp_path / "a.parquet") == [{name: wanted for name, (_, _, wanted) in columns.items()}]
+
+
+def with_index(path: Path, index: object) -> Path:
+    """Write two rows, and describe their index as pandas does."""
+    import pyarrow
+    import pyarrow.parquet
+
+    table = pyarrow.table({"v": ["a", "b"]}, metadata={"pandas": json.dumps({"index_columns": [index]})})
+    pyarrow.parquet.write_table(table, path, row_group_size=1)
+    return path
+
+
+RANGE = {"kind": "range", "name": "id", "start": 10, "stop": 20, "step": 5}
+
+
+def test_a_named_range_of_pandas_is_a_column(tmp_path: Path) -> None:
+    path = with_index(tmp_path / "a.parquet", RANGE)
+    assert read(path) == [{"id": 10, "v": "a"}, {"id": 15, "v": "b"}]
+    assert noted(path).guesses == []
+
+
+@pytest.mark.parametrize("index", ["v", RANGE | {"name": None}, RANGE | {"name": "v"}, RANGE | {"step": 0}, {}])
+def test_another_index_of_pandas_adds_nothing(tmp_path: Path, index: object) -> None:
+    assert read(with_index(tmp_path / "a.parquet", index)) == [{"v": "a"}, {"v": "b"}]
+
+
+def test_a_range_of_more_rows_than_the_file_has_is_told(tmp_path: Path) -> None:
+    path = with_index(tmp_path / "a.parquet", RANGE | {"stop": 100})
+    assert read(path) == [{"v": "a"}, {"v": "b"}]
+    (told,) = noted(path).guesses
+    assert told.startswith("left out the index 'id' of pandas")
