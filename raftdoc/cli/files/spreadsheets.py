@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import io
 import re
+import zipfile
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
@@ -12,13 +13,20 @@ from typing import Any, Final
 from raftdoc.cli.commands import counted
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.dialects import Row
-from raftdoc.cli.files.formulas import gaps_in
+from raftdoc.cli.files.formulas import STRICTER, gaps_in
 from raftdoc.cli.files.notes import Notes
-from raftdoc.cli.files.sources import OLD_EXCEL_MAGIC
+from raftdoc.cli.files.sources import OLD_EXCEL_MAGIC, ZIP_MAGIC
 
 # The record that begins a book of Excel 97 or later, a few short records, and the record of the code page.
 CODE_PAGE: Final = re.compile(rb"(\x09\x08\x10\x00\x00\x06\x05\x00.{12,200}?\x42\x00\x02\x00)..", re.DOTALL)
 UTF_16: Final = (1200).to_bytes(2, "little")
+ODS_CONTENT: Final = "content.xml"
+# White space around the cells and the paragraphs of an .ods, which is no part of their text.
+INDENT: Final = re.compile(rb">\s+(?=<(?:text:p[\s/>]|office:annotation[\s>]|/?table:))")
+# The start of a cell that has a text or a comment, but no attribute for its type or its value.
+UNTYPED_CELL: Final = re.compile(
+    rb"""<table:table-cell(?:\s+(?!office:)[\w:-]+=(?:"[^"]*"|'[^']*'))*+(?=\s*><(?:text:p|office:annotation)[\s>])"""
+)
 
 
 def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tuple[str, list[Row]]:
@@ -34,7 +42,7 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
             "this is a spreadsheet: to read it, run pip install 'raftdoc[excel]', or save it as CSV UTF-8"
         ) from None
     try:
-        data = _marked_as_unicode(file.read())
+        data = _with_typed_cells(_marked_as_unicode(file.read()))
         book = python_calamine.load_workbook(io.BytesIO(data))
         name, rows = _chosen(book, sheet, notes)
     except (python_calamine.CalamineError, OverflowError) as error:
@@ -69,6 +77,27 @@ def _marked_as_unicode(data: bytes) -> bytes:
     Since Excel 97 all texts are Unicode. JExcelApi names the code page 1252 anyway, and the reader would believe it.
     """
     return CODE_PAGE.sub(lambda found: found[1] + UTF_16, data) if data.startswith(OLD_EXCEL_MAGIC) else data
+
+
+def _with_typed_cells(data: bytes) -> bytes:
+    """Return an .ods in which each cell with a text has a type; other formats stay as they are.
+
+    Spreadsheet programs show a cell without a type as text, but the reader would take it for an empty one.
+    It would also add the indentation of the XML to a text.
+    """
+    if not data.startswith(ZIP_MAGIC):
+        return data
+    # An archive with a password raises RuntimeError.
+    with suppress(KeyError, RuntimeError, ValueError, *STRICTER), zipfile.ZipFile(io.BytesIO(data)) as archive:
+        original = archive.read(ODS_CONTENT)
+        content = UNTYPED_CELL.sub(rb'\g<0> office:value-type="string"', INDENT.sub(b">", original))
+        if content != original:
+            typed = io.BytesIO()
+            with zipfile.ZipFile(typed, "w") as copy:
+                for name in archive.namelist():
+                    copy.writestr(name, content if name == ODS_CONTENT else archive.read(name))
+            return typed.getvalue()
+    return data
 
 
 def _first_time(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes]]) -> str | None:

@@ -248,3 +248,38 @@ def test_a_file_that_makes_the_library_panic_is_refused(tmp_path: Path) -> None:
         archive.writestr("xl/_rels/workbook.bin.rels", relationships([]))
     with pytest.raises(BadFile, match="the spreadsheet cannot be read"):
         read(path)
+
+
+def open_document(*rows: str) -> bytes:
+    """Return an .ods with one sheet. Each row is the XML of its cells."""
+    names = ("office", "table", "text")
+    spaces = " ".join(f'xmlns:{name}="urn:oasis:names:tc:opendocument:xmlns:{name}:1.0"' for name in names)
+    table = "".join(f"<table:table-row>{row}</table:table-row>" for row in rows)
+    body = f'<office:spreadsheet><table:table table:name="s">{table}</table:table></office:spreadsheet>'
+    data = io.BytesIO()
+    with zipfile.ZipFile(data, "w") as archive:
+        archive.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
+        archive.writestr("META-INF/manifest.xml", "<manifest/>")
+        archive.writestr(
+            "content.xml",
+            f"<office:document-content {spaces}><office:body>{body}</office:body></office:document-content>",
+        )
+    return data.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("rest", "value"),
+    [
+        ("><text:p>ink</text:p>", "ink"),
+        (' table:style-name="a">\n<text:p text:style-name="b">ink</text:p>', "ink"),
+        ("><office:annotation><text:p>note</text:p></office:annotation><text:p>ink</text:p>", "ink"),
+        ("><office:annotation><text:p>note</text:p></office:annotation>", None),
+        (' office:value-type="string">\n <text:p>a </text:p>\n <text:p>b</text:p>\n', "a \nb"),
+        ("><text:p/>", None),
+        (' table:formula="of:=2>1" office:value-type="float" office:value="1"><text:p>yes</text:p>', 1),
+    ],
+)
+def test_a_cell_of_an_ods_without_a_type_is_text(tmp_path: Path, rest: str, value: object) -> None:
+    cell = "<table:table-cell><text:p>{}</text:p></table:table-cell>".format
+    data = open_document(cell("name") + cell("item"), f"{cell('ada')}<table:table-cell{rest}</table:table-cell>")
+    assert read(written(tmp_path, "a.ods", data)) == [{"name": "ada", "item": value}]
