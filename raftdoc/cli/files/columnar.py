@@ -156,8 +156,8 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
             ]
             for row in pyarrow.Table.from_arrays(columns, schema.names).to_pylist():
                 row.update({name: each[number] for name, each in ranges.items()})
-                number += 1
                 row.update({name: _with_dates(row[name], kind) for name, kind in changed.items()})
+                number += 1
                 yield record_of(_encoded(row, number, ignore_blanks=ignore_blanks), number)
     except BadFile:
         raise

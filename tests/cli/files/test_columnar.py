@@ -298,3 +298,13 @@ def test_a_range_of_more_rows_than_the_file_has_is_told(tmp_path: Path) -> None:
     assert read(path) == [{"v": "a"}, {"v": "b"}]
     (told,) = noted(path).guesses
     assert told.startswith("left out the index 'id' of pandas")
+
+
+def test_a_date_that_cannot_be_read_names_the_last_good_row(tmp_path: Path) -> None:
+    import pyarrow
+    import pyarrow.parquet
+
+    table = pyarrow.table({"at": pyarrow.array([0, 0, 2**63 - 1], pyarrow.timestamp("us"))})
+    pyarrow.parquet.write_table(table, tmp_path / "a.parquet")
+    with pytest.raises(BadFile, match="after row 2:"):
+        read(tmp_path / "a.parquet")
