@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from itertools import count, islice
 from random import Random
+from typing import Any
 
 import orjson
 import pytest
@@ -13,7 +14,9 @@ from loop_clock import LoopClock
 from world import World
 
 from raftdoc.database.indexes.build_pace import HASTE_MAX, haste
+from raftdoc.limits import INDEX_STEP_BYTES_MAX, KIB
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
+from raftdoc.statemachine import index_commands
 
 
 class VirtualWorld(World):
@@ -51,3 +54,34 @@ def test_a_build_ends_beside_inserts_that_are_faster_than_its_usual_pace() -> No
 @pytest.mark.parametrize(("added", "factor"), [(-50_000, 1), (0, 1), (60_000, 1), (1_000_000, HASTE_MAX)])
 def test_steps_grow_only_when_the_build_falls_behind_and_within_a_bound(added: int, factor: int) -> None:
     assert haste(built=100_000, added=added) == factor
+
+
+def test_haste_does_not_raise_the_bytes_of_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only these bytes bound the index entries that one step makes of arrays."""
+    apply_step, step_documents = index_commands._build, list[int]()
+
+    def count_step(target: Any, collection: Any, index: Any, start: bytes, stop: bytes | None) -> None:
+        before = index.documents_done
+        apply_step(target, collection, index, start, stop)
+        step_documents.append(index.documents_done - before)
+
+    async def build() -> None:
+        async with VirtualWorld(1, clock=LoopClock()) as world:
+            await world.create()
+            database, ids = world.database("n1"), count()
+
+            async def insert(document_count: int) -> None:
+                items = [(id, orjson.dumps({"_id": id, "a": "x" * 8 * KIB})) for id in islice(ids, document_count)]
+                await database.create_documents(world.request(), "shop", "c", items, atomic=False)
+
+            await insert(800)
+            _, index = await database.create_index(world.request(), "shop", "c", {"fields": {"tags": 1}})
+            while (await database.operation(world.request(), index.operation)).state == "running":
+                await insert(1)
+                await asyncio.sleep(0.001)
+
+    monkeypatch.setattr("raftdoc.database.indexes.driver.haste", lambda **_: HASTE_MAX)
+    monkeypatch.setattr(index_commands, "_build", count_step)
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
+        runner.run(build())
+    assert max(step_documents) * 8 * KIB <= INDEX_STEP_BYTES_MAX

@@ -101,10 +101,9 @@ class IndexDriver:
                 if start is not None and len(steps) < step_count_max:
                     built, count = machine.build_counts(build.ref)
                     factor = haste(built=built - built_before, added=count - count_before) if pace.is_busy else 1
+                    # Safety: only the bytes of a step bound the memory of the entries that it makes of arrays.
                     stop = machine.next_stop(
-                        Build(build.ref, start),
-                        documents_max=factor * documents_max,
-                        bytes_max=factor * INDEX_STEP_BYTES_MAX,
+                        Build(build.ref, start), documents_max=factor * documents_max, bytes_max=INDEX_STEP_BYTES_MAX
                     )
                     command = commands.build_index(*build.ref, start, stop)
                     steps.append(self._start(replica, command, is_patient=pace.is_busy))
