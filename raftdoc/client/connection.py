@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, cast
 from raftdoc import errors as protocol_errors
 from raftdoc.client.errors import InvalidAnswer, Lost, RaftdocError
 from raftdoc.client.nodes import stays_here
+from raftdoc.tls.progress import progress_of
 from raftdoc.wire.http_answers import AnswerParser
 from raftdoc.wire.http_bodies import NO_BODY, Body
 from raftdoc.wire.http_fields import Fields
@@ -95,6 +96,11 @@ class Connection(asyncio.Protocol):
             self._transport.write(data)
         if self._writable is not None:
             await self._writable
+
+    def progress(self) -> int:
+        """Return a number that rises while the node takes the bytes of a request; 0 if the connection has ended."""
+        transport = self._transport
+        return 0 if transport is None or transport.is_closing() else progress_of(transport)
 
     def give_up_body(self) -> None:
         """End the connection after the answer: the node did not want the rest of the request."""

@@ -60,6 +60,10 @@ class Lease:
     def node(self) -> NodeState:
         return self._pool.node
 
+    def progress(self) -> int:
+        """Return a number that rises while the node takes the bytes of the request."""
+        return self._connection.progress()
+
     async def ask(
         self, deadline_s: float, *, patience_s: float | None = None, on_wait: Callable[[Lease], None] | None = None
     ) -> Head:

@@ -313,8 +313,12 @@ class Journey(Generic[T]):
         call, retrier = self._call, self._retrier
         cluster, node = retrier.cluster, lease.node
         pause_s = patience_s(call.options.timeout_s)
+        progress = lease.progress()
         while True:
-            if not lease.has_head and not await cluster.is_well(node, call.database, pause_s):
+            is_well = lease.has_head or await cluster.is_well(node, call.database, pause_s)
+            before, progress = progress, lease.progress()
+            # A large request can fill a slow line, and delay the question. A copy would share that line.
+            if not is_well and progress <= before:
                 retrier.note_silence(node)
                 has_another = any(other not in self._tried for other in cluster.nodes())
                 if call.is_safe and has_another and retrier.budget.take():

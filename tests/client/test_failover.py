@@ -290,3 +290,27 @@ def test_members_that_the_client_cannot_reach_cost_it_time_only_at_the_beginning
     took_s = cluster.run(use)
     assert max(took_s) < 3
     assert max(took_s[2:]) < 0.1
+
+
+@pytest.mark.parametrize(("health", "request_count"), [("well", 1), ("hangs", 2)])
+def test_no_other_node_is_asked_while_a_node_takes_the_bytes_of_a_request(health: Health, request_count: int) -> None:
+    cluster = Cluster()
+    leader = cluster.nodes[0]
+
+    def sent_count() -> int:
+        return sum(node.asked.count("PUT") for node in cluster.nodes)
+
+    async def use(client: AsyncClient) -> None:
+        await warm(client)
+        # The request fills the line, so questions about the node wait behind it.
+        leader.line_s, leader.work_s, leader.health = 1.5, 19, health
+        put = asyncio.create_task(client.database("d").collection("c").put("a", {}))
+        for unsent_bytes in range(200, 0, -1):
+            leader.unsent_bytes = unsent_bytes
+            await asyncio.sleep(0.1)
+        assert sent_count() == 1
+        await put
+        await check_at_rest(client)
+
+    cluster.run(use, timeout_s=60)
+    assert sent_count() == request_count

@@ -32,6 +32,8 @@ class Node:
     """Until any answer has come back."""
     work_s: float = 0.0
     """What a call takes beside that; questions about the node itself take nothing."""
+    unsent_bytes: int = 0
+    """What the client sees in the write buffer of each connection to this node."""
     asked: list[str] = field(default_factory=list)
     """The methods of the calls that came."""
     question_count: int = 0
@@ -94,6 +96,9 @@ class Wire(asyncio.Transport):
 
     def write(self, data: Any) -> None:
         self._node.receive(self, bytes(data))
+
+    def get_write_buffer_size(self) -> int:
+        return self._node.unsent_bytes
 
     def deliver(self, data: bytes) -> None:
         if not self._is_closing and self._node.health not in ("hangs", "gone"):

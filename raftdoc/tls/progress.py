@@ -1,0 +1,29 @@
+"""Whether the other side of a connection takes bytes, with TLS or without."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+import sys
+from typing import Final
+
+BYTES_ACKED: Final = struct.Struct("120xQ")
+"""The place of `tcpi_bytes_acked` in Linux's `struct tcp_info`."""
+
+
+def progress_of(transport: asyncio.Transport) -> int:
+    """Return a number that rises when the other side takes bytes, as long as nothing more is written."""
+    return acknowledged_bytes(transport) - transport.get_write_buffer_size()
+
+
+def acknowledged_bytes(transport: asyncio.Transport) -> int:
+    """Return how many bytes the other machine has acknowledged; 0 if the system does not tell.
+
+    The size of the write buffer does not show that: TLS passes all its bytes on at once, and counts only later ones.
+    """
+    sock = transport.get_extra_info("socket")
+    if sys.platform != "linux" or sock is None or sock.fileno() == -1:
+        return 0
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_ACKED.size)
+    return int(BYTES_ACKED.unpack(info)[0]) if len(info) == BYTES_ACKED.size else 0
