@@ -189,3 +189,12 @@ def test_the_report_shows_the_key_that_is_not_linearizable(tmp_path: Path) -> No
     assert "nothing that is marked" in text
     assert "get(r0: None)=3" in text
     assert "run/report.html" in (tmp_path / "index.html").read_text()
+
+
+@pytest.mark.parametrize(("value", "verdict"), [(1019, "ok"), (3, "illegal")])
+def test_the_witness_judges_a_register_in_a_database_with_parts(tmp_path: Path, value: int, verdict: str) -> None:
+    run = healthy()
+    run.complete(run.invoke(3, "get", None), "ok", value)
+    for record in run.requests.values():
+        record["index"] = f"7:99,{record['index']}"
+    assert verdicts(write_run(tmp_path, run))["witness"] == verdict

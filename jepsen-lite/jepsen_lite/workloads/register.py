@@ -179,6 +179,11 @@ def _witness(evidence: Evidence) -> Report:
         return report("witness", [], ["the cluster was not asked about its keys: it did not heal"])
     placed = {id_: found[0] for id_, found in evidence.effects.items() if found}
     operations = [one for one in evidence.operations if one.type != "fail" and not _comes_and_goes(one.key or "")]
+    # With parts, a lookup names all groups. Only a read names the one that has the register.
+    groups = {one.key: one.raft.group for one in operations if one.f == "get" and one.raft is not None}
+    for one in operations:
+        if one.id is not None and one.id in placed and one.key in groups:
+            placed[one.id] = placed[one.id]._replace(group=groups[one.key])
     return check_witness(operations, REGISTER, placed=placed)
 
 
