@@ -241,8 +241,10 @@ def is_transient(error: RaftdocError) -> bool:
 
 def _message(error: RaftdocError) -> str:
     if isinstance(error, DuplicateKey):
-        # Programs look for this text.
-        return f"E11000 duplicate key error: {error.detail}"
+        # Programs look for this text, and for the name of the index in it. `$merge` knows only the fields.
+        index = error.index or ("_id_" if _key_of(error).keys() <= {"_id"} else None)
+        named = "" if index is None else f" index: {index} dup key"
+        return f"E11000 duplicate key error{named}: {error.detail}"
     return f"{error.detail} (at {error.pointer})" if error.pointer else error.detail
 
 

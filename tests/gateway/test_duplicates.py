@@ -1,0 +1,58 @@
+"""Libraries such as ShareDB read in the text of a duplicate key error which index has refused the write."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+from pymongo.errors import BulkWriteError, DuplicateKeyError
+from world import World
+
+
+def indexes_in(message: str) -> list[str]:
+    return re.findall(r"^E11000 duplicate key error index: (\S+) dup key: ", message)
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+@pytest.mark.parametrize(
+    ("parts", "document", "index"),
+    [(1, {"_id": 1, "name": "ink"}, "_id_"), (3, {"_id": 1, "name": "ink"}, "_id_"), (1, {"name": "tea"}, "name_1")],
+)
+async def test_a_duplicate_names_its_index(
+    world: World, client: Any, parts: int, document: dict[str, Any], index: str, in_transaction: bool
+) -> None:
+    await world.database("n1").create_database(world.request(), "store", {"parts": parts})
+    goods = client.store.goods
+    await goods.insert_one({"_id": 1, "name": "tea"})
+    await goods.create_index("name", unique=parts == 1)
+    upsert = {"q": {**document, "is_new": True}, "u": {"$set": {"n": 1}}, "upsert": True}
+    commands: list[dict[str, Any]] = [
+        {"insert": "goods", "documents": [document]},
+        {"insert": "goods", "documents": [document, document], "ordered": False},
+        {"update": "goods", "updates": [upsert]},
+        {"update": "goods", "updates": [upsert, upsert], "ordered": False},
+        {"findAndModify": "goods", "query": upsert["q"], "update": upsert["u"], "upsert": True},
+    ]
+    for command in commands:
+        async with client.start_session() as session:
+            if in_transaction:
+                await session.start_transaction()
+            answer = await client.store.command(command, session=session, check=False)
+        for error in answer.get("writeErrors", [answer]):
+            assert indexes_in(error["errmsg"]) == [index], command
+
+
+async def test_a_long_key_of_a_unique_index_is_not_taken_for_an_id(orders: Any) -> None:
+    await orders.create_index("name", unique=True)
+    with pytest.raises(BulkWriteError) as failed:
+        await orders.insert_many([{"name": "tea" * 300} for _ in range(300)], ordered=False)
+    assert [indexes_in(error["errmsg"]) for error in failed.value.details["writeErrors"]] == [["name_1"]] * 299
+
+
+async def test_a_merge_by_another_field_does_not_blame_the_id(orders: Any) -> None:
+    await orders.create_index("name", unique=True)
+    await orders.insert_one({"name": "tea"})
+    with pytest.raises(DuplicateKeyError) as refused:
+        await orders.aggregate([{"$merge": {"into": orders.name, "on": "name", "whenMatched": "fail"}}])
+    assert "_id_" not in str(refused.value)
