@@ -6,7 +6,7 @@ import re
 from typing import Any
 
 import pytest
-from pymongo.errors import BulkWriteError, DuplicateKeyError
+from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
 from world import World
 
 
@@ -56,3 +56,13 @@ async def test_a_merge_by_another_field_does_not_blame_the_id(orders: Any) -> No
     with pytest.raises(DuplicateKeyError) as refused:
         await orders.aggregate([{"$merge": {"into": orders.name, "on": "name", "whenMatched": "fail"}}])
     assert "_id_" not in str(refused.value)
+
+
+@pytest.mark.parametrize(("value", "count", "code"), [([1, 2], 1, 67), ("tea" * 9000, 1, 67), (1, 2, 11000)], ids=type)
+async def test_a_failed_build_reports_a_duplicate_only_if_there_is_one(
+    orders: Any, value: object, count: int, code: int
+) -> None:
+    await orders.insert_many([{"a": value, "b": value} for _ in range(count)])
+    with pytest.raises(OperationFailure) as refused:
+        await orders.create_index(["a", "b"], unique=True)
+    assert refused.value.code == code

@@ -12,7 +12,7 @@ from bson.int64 import Int64
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.database.indexes.indexes import IndexStatus
+from raftdoc.database.indexes.indexes import HIDDEN_FAILURE, IndexStatus
 from raftdoc.database.requests import Consistency
 from raftdoc.database.together import together
 from raftdoc.document import JsonValue, encode_json
@@ -364,7 +364,9 @@ class Catalog:
             if status.info.definition.state == "failed":
                 await self._database.drop_index(command.step(), command.database, collection, name)
                 failure = status.info.failure
-                if status.info.definition.unique:
+                # An index keeps only the text of its failure. If that is hidden, a duplicate is the likely cause.
+                is_duplicate = f" of the unique index {name} " in failure or failure == HIDDEN_FAILURE
+                if status.info.definition.unique and is_duplicate:
                     raise DuplicateKey(failure, index=name)
                 raise CommandRefused(failure, CANNOT_CREATE_INDEX)
             now_ns = self._database.now_ns()
