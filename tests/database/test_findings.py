@@ -187,6 +187,16 @@ def test_a_group_without_a_majority_is_the_first_thing_that_is_told() -> None:
     assert worst(found) == "critical"
 
 
+@pytest.mark.parametrize("fsync_ms", [None, 1200])
+def test_advice_for_elections_that_do_not_end_names_the_disks_and_the_timeout(fsync_ms: int | None) -> None:
+    """In the first minute, no report says that a disk is slow."""
+    reports = dict.fromkeys(WELL.reports, Report(leaderless=(CATALOG_GROUP, SHOP), fsync_ms=fsync_ms))
+    first = findings(replace(WELL, reports=reports))[0]
+    assert first.code == "group_without_leader"
+    assert "disks" in first.help
+    assert "election_timeout_ms" in first.help
+
+
 def test_a_node_that_reaches_no_other_says_first_that_the_others_may_be_well() -> None:
     """An operator who recovers this node makes a second cluster."""
     first, *others = findings(replace(WELL, reports={N3: Report(leaderless=(CATALOG_GROUP, SHOP))}))

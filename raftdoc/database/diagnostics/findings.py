@@ -133,7 +133,8 @@ def _group_without_leader(cluster: Cluster) -> Iterator[Finding]:
             "Start those that do not run; if they do, look at their processors and their network."
             + ("" if is_alone else " If too many are lost for good: raftdoc cluster recover --help")
             if missing
-            else "An election takes a second. If this stays, look at the network between the nodes.",
+            else "An election takes a second. If this stays, look at the network between the nodes, and at their "
+            "disks. If the disks are slow, raise election_timeout_ms to five times what a write takes.",
             group=group.id,
             database=group.database,
         )
