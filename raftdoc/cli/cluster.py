@@ -272,10 +272,15 @@ def _follow(arguments: argparse.Namespace, operation: str) -> int:
 
     deadline = time.monotonic() + arguments.wait
     shown: list[str] = []
+    fault = ""
 
     def is_over() -> bool:
+        nonlocal fault
         answer = _call(arguments, "GET", f"/v1/operations/{quote(operation, safe='')}")
         progress = answer.json()
+        if progress.get("code") == "operation_not_found":
+            fault = f"{operation} does not run any more: another request has undone it"
+            return True
         text = str(progress["detail"])
         if shown[-1:] != [text]:
             print(text, flush=True)
@@ -283,8 +288,8 @@ def _follow(arguments: argparse.Namespace, operation: str) -> int:
         return answer.status < BAD_STATUS and progress["state"] == "done"
 
     try:
-        if _pause(deadline, is_over):
-            return 0
+        if not _pause(deadline, is_over):
+            fault = f"not finished within {arguments.wait} s; it continues: GET /v1/operations/{operation}"
     except NodeUnreachable as error:
         complain(
             str(error),
@@ -292,8 +297,9 @@ def _follow(arguments: argparse.Namespace, operation: str) -> int:
             "run the command again with the --url of another node",
         )
         return os.EX_UNAVAILABLE
-    complain(f"not finished within {arguments.wait} s; it continues: GET /v1/operations/{operation}")
-    return EXIT_BAD_NEWS
+    if fault:
+        complain(fault)
+    return EXIT_BAD_NEWS if fault else 0
 
 
 def _call(arguments: argparse.Namespace, method: str, path: str, body: dict[str, Any] | None = None) -> Answer:

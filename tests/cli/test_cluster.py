@@ -70,3 +70,13 @@ async def test_a_node_is_not_removed_in_favour_of_one_that_is_down(capsys: pytes
     output, errors = capsys.readouterr()
     assert "does not answer" in output
     assert "has not begun to remove n2" in errors
+
+
+async def test_a_drain_that_was_undone_is_not_said_to_continue(capsys: pytest.CaptureFixture[str]) -> None:
+    async def tell(request: Received, writer: asyncio.StreamWriter) -> None:
+        is_read = request.method == "GET"
+        writer.write(problem(404, "operation_not_found") if is_read else answer(202, b'{"operation": "drain-n1"}'))
+
+    async with running(ScriptedServer(tell)) as (url,):
+        assert await asyncio.to_thread(main, ["cluster", "drain", "n1", "--wait", "0", "--url", url]) == 1
+    assert "drain-n1 does not run any more" in capsys.readouterr().err

@@ -428,3 +428,10 @@ async def test_a_removal_that_never_began_is_not_said_to_run() -> None:
     async with World(1) as world:
         with pytest.raises(NotFound, match="remove-n1"):
             await world.database("n1").operation(world.request(), "remove-n1")
+
+
+async def test_a_drain_that_never_began_is_not_said_to_run() -> None:
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), "shop", {})
+        with pytest.raises(NotFound, match="drain-n1"):
+            await world.database("n1").operation(world.request(), "drain-n1")

@@ -142,7 +142,11 @@ class Membership:
         record = self._directory.catalog.nodes.get(NodeId(name))
         if kind not in KINDS or record is None or (kind == "remove" and record.state not in ("leaving", "removed")):
             raise NotFound("operation", id)
-        return _progress(id, kind, record, len(self._groups_of(record.id)), self._notes(), self._views.view())
+        left = len(self._groups_of(record.id))
+        if kind == "drain" and left and record.state == "member":
+            # The drain never began, or was undone.
+            raise NotFound("operation", id)
+        return _progress(id, kind, record, left, self._notes(), self._views.view())
 
     async def transfer(self, group: GroupId, target: NodeId | None) -> None:
         """Begin to hand the leadership of a group over, wherever its leader is. It stays there for a while.
