@@ -60,6 +60,8 @@ REBALANCING = """\
 Nodes get equally many replicas, equally much data and equally much work without this command, a little at a time. The
 command does at once what waits, or was put off after a failure. --dry-run shows each step and its reason. While the
 leadership of a group is handed over, writes to the group wait for a moment.
+
+Exit code 1: a replica or a leadership could not be moved, or the pass did not end in time.
 """
 TRANSFER_DESCRIPTION = """\
 `raftdoc status` lists the groups; group 0 is the catalog. Without --to, the leader chooses the best follower.
@@ -285,7 +287,11 @@ def _follow(arguments: argparse.Namespace, operation: str) -> int:
         if shown[-1:] != [text]:
             print(text, flush=True)
             shown.append(text)
-        return answer.status < BAD_STATUS and progress["state"] == "done"
+        if answer.status >= BAD_STATUS or progress["state"] != "done":
+            return False
+        if progress["done"] < progress["total"]:
+            fault = f"{operation} has ended with steps left: see `raftdoc status`, then run the command again"
+        return True
 
     try:
         if not _pause(deadline, is_over):

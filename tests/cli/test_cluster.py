@@ -80,3 +80,17 @@ async def test_a_drain_that_was_undone_is_not_said_to_continue(capsys: pytest.Ca
     async with running(ScriptedServer(tell)) as (url,):
         assert await asyncio.to_thread(main, ["cluster", "drain", "n1", "--wait", "0", "--url", url]) == 1
     assert "drain-n1 does not run any more" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("done", "code"), [(1, 0), (0, 1)])
+async def test_a_pass_that_leaves_groups_unmoved_is_bad_news(done: int, code: int) -> None:
+    step = b'{"group": 1, "database": "d", "kind": "replica", "from": "n1", "to": "n2", "why": "n1 is drained"}'
+
+    async def tell(request: Received, writer: asyncio.StreamWriter) -> None:
+        if request.method == "POST":
+            writer.write(answer(202, b'{"operation": "rebalance-1", "steps": [%b]}' % step))
+        else:
+            writer.write(answer(200, b'{"state": "done", "detail": "", "done": %d, "total": 1}' % done))
+
+    async with running(ScriptedServer(tell)) as (url,):
+        assert await asyncio.to_thread(main, ["cluster", "rebalance", "--url", url]) == code

@@ -171,3 +171,4 @@ async def test_a_pass_names_the_groups_that_it_could_not_move() -> None:
         await world.database(last).rebalance(world.request(), dry_run=False)
         done = await until_done(world, "rebalance-1", last)
         assert done.detail == f"the replicas of these groups could not be moved yet: {record.group}"
+        assert done.done < done.total

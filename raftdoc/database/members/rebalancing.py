@@ -73,7 +73,8 @@ class Rebalancing:
                 KIND,
                 "done",
                 record.note or "every replica and every leadership is in its place",
-                record.total,
+                # The catalog does not keep how many steps failed.
+                record.total - 1 if record.note else record.total,
                 record.total,
             )
         left = await self._left()
