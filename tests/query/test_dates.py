@@ -156,3 +156,10 @@ def test_start_of_the_week_counts_only_for_weeks() -> None:
 
 def test_missing_format_reads_no_date() -> None:
     assert value_of({"$dateFromString": {"dateString": "2024-02-03", "format": "$gone"}}) is None
+
+
+def test_minutes_behind_a_hyphen_are_not_taken_for_a_zone() -> None:
+    assert parse_date("2024-02-03 10-30") is None
+    assert parse_date("2024-02-03 9-05") is None
+    for text in "2024-02-03T10-05", "2024-02-03 10:00-05", "2024-02-03 10-05:00", "2024-02-03 15":
+        assert parse_date(text) == parse_date("2024-02-03T15:00:00Z")

@@ -31,8 +31,9 @@ _MONTHS: Final = (
     "January", "February", "March", "April", "May", "June", "July", "August", "September", "October", "November",
     "December",
 )  # fmt: skip
+# In "2024-02-03 10-30", the end is more likely minutes than a zone. So this form is refused.
 _ISO = re.compile(
-    r"(-?\d{4})-(\d\d?)(?:-(\d\d?)(?:[T ](\d\d?)(?::(\d\d)(?::(\d\d)(?:[.,](\d{1,9}))?)?)?"
+    r"(-?\d{4})-(\d\d?)(?:-(\d\d?)(?:(?! \d\d?-\d\d$)[T ](\d\d?)(?::(\d\d)(?::(\d\d)(?:[.,](\d{1,9}))?)?)?"
     r"\s*(Z|UTC|GMT|[+-]\d\d:?(?:\d\d)?)?)?)?",
     re.ASCII,
 )
