@@ -97,6 +97,10 @@ class OutboundLink(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = stream = _stream(transport)
+        if self.opened.done():
+            # The link was ended during the dial.
+            stream.abort()
+            return
         self._handshake.certified = _certified(stream)
         configure_socket(stream, self._settings)
         stream.set_write_buffer_limits(high=self._settings.write_buffer_bytes_max)

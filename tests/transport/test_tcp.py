@@ -21,11 +21,12 @@ from raftdoc.ids import GroupId, Index, NodeId, Term
 from raftdoc.limits import PEER_QUEUE_RESERVE_FACTOR
 from raftdoc.raft.messages import AppendEntries, BootId, Entry
 from raftdoc.telemetry.metrics import Registry
-from raftdoc.transport.handshake import Local
+from raftdoc.transport.handshake import NONCE_BYTES, DiallerHandshake, Local
+from raftdoc.transport.links import OutboundLink
 from raftdoc.transport.metrics import TransportMetrics
 from raftdoc.transport.settings import TcpSettings
 from raftdoc.transport.tcp import TcpTransport
-from raftdoc.transport.transport import Lane
+from raftdoc.transport.transport import Lane, parse_address
 from raftdoc.wire.codec import Item, Versions, decode_messages
 from raftdoc.wire.messages import AnswerPiece, DatabaseCall, Forward, Forwarded
 
@@ -659,3 +660,14 @@ async def test_what_is_sent_while_a_link_to_an_older_node_comes_up_is_of_its_ver
         assert a.reports == []
     finally:
         await world.close()
+
+
+async def test_a_link_that_is_aborted_while_it_is_dialled_never_opens() -> None:
+    handshake = DiallerHandshake(local_of(N1, 1), N2, Lane.BULK, bytes(NONCE_BYTES))
+    link = OutboundLink(handshake, TcpSettings(), admit=lambda _: None, on_writable=lambda: None)
+    async with deaf_server() as (address, peers):
+        link.abort("not needed")
+        await asyncio.get_running_loop().create_connection(lambda: link, *parse_address(address))
+        await until(lambda: link.lost.done() and bool(peers))
+    assert link.reason == "not needed"
+    assert link.peer is None
