@@ -130,7 +130,7 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
 
     async def explain(self) -> dict[str, Any]:
         """Return the plan of the query, and its cost."""
-        body = self._query.body() | _bounds(self._query.limit, self._query.skip)
+        body = self._query.body() | _bounds(min(self._query.limit, PAGE_DOCUMENTS_MAX), self._query.skip)
         answer = await self._caller.call(
             "POST",
             f"{self._path}/explain",

@@ -55,3 +55,13 @@ async def test_who_changes_his_filter_while_he_reads_gets_all_pages_of_the_first
     asked = [json.loads(request.body) for request in server.received]
     assert [body["filter"] for body in asked] == [{"at": {"$gte": 1}}] * 3
     assert [body.get("cursor") for body in asked] == [None, "c1", "c2"]
+
+
+@pytest.mark.parametrize(("limit", "sent"), [(0, None), (5, 5), (10_001, 10_000)])
+async def test_explain_asks_for_no_more_than_a_page_can_have(limit: int, sent: int | None) -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(answer(200, request.body))
+
+    async with running(ScriptedServer(act)) as urls, AsyncClient(urls) as client:
+        asked = await client.database("d").collection("c").find().limit(limit).explain()
+    assert asked.get("limit") == sent
