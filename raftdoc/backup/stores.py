@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from raftdoc.backup.schedule import STORES
 from raftdoc.errors import InvalidRequest
+from raftdoc.errors.panics import is_panic
 
 SCHEMES: Final = tuple(f"{scheme}://" for scheme in (*STORES, "memory"))
 PATIENCE: Final[Any] = {"max_retries": 5, "retry_timeout": timedelta(seconds=30)}
@@ -99,8 +100,8 @@ class ObjectStore:
         except self._fault as error:
             raise OSError(f"{self._url}: {_reason(error)}") from None
         except BaseException as error:
-            # The library panics if it cannot make a request of its settings. That class cannot be imported.
-            if type(error).__name__ != "PanicException":
+            # The library panics if it cannot make a request of its settings.
+            if not is_panic(error):
                 raise
             raise OSError(f"{self._url}: {UNUSABLE}: {error}") from None
 
