@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice, takewhile
@@ -63,10 +64,14 @@ def _guess_place(rows: Sequence[Row], notes: Notes) -> int:
         notes.guess(f"the names of the columns are in line {rows[place].line}; left out above: {shown}")
     head = rows[place]
     is_data = _is_data(head, rows[place + 1 :])
+    other = f"--header {head.line - 1} and --columns" if is_data else f"--header {head.line}"
     if rival := _names_among(rows[:comment_count], head):
         text = f"line {rival.line} may be a comment, or have the names of the columns: {_text_of(rival)!r}"
-        other = f"--header {head.line - 1} and --columns" if is_data else f"--header {head.line}"
         notes.ask(f"{text}. Use {other} if it is a comment", "--header", str(rival.line))
+    elif comment_count * 2 > len(rows) and all(map(_is_tag, rows[:comment_count])):
+        text = f"the lines above line {head.line} may be comments, or the file has one column of tags"
+        answer = "--header", str(rows[0].line), "--delimiter", "tab"
+        notes.ask(f"{text}. Use {other} if they are comments", *answer)
     elif is_data:
         names = ",".join(f"column_{number}" for number in range(1, _width(head) + 1))
         text = f"line {head.line} looks like data, not like names of columns: {_text_of(head)!r}"
@@ -85,6 +90,11 @@ def _preamble_length(rows: Sequence[Row]) -> int:
         return 0
     count = max((number for number, row in enumerate(comments, 1) if len(row.cells) not in lengths), default=0)
     return count if sum(len(row.cells) == 1 for row in comments[:count]) * 2 > count else 0
+
+
+def _is_tag(row: Row) -> bool:
+    """Return whether a row is one word like `#cats` or `#f00`."""
+    return len(row.cells) == 1 and re.fullmatch(r"#\w[\w-]*", str(row.cells[0])) is not None
 
 
 def _names_among(comments: Sequence[Row], head: Row) -> Row | None:

@@ -81,3 +81,14 @@ def test_names_among_the_comments_are_not_left_out_unasked(tmp_path: Path, top: 
         read(path)
     assert [question.answer for question in caught.value.questions] == [("--header", str(line))]
     assert len(read(path, header=line)) == count
+
+
+@pytest.mark.parametrize("separator", [",", ";"])
+@pytest.mark.parametrize("count", [2, 50])
+def test_a_column_of_tags_is_not_left_out_unasked(tmp_path: Path, separator: str, count: int) -> None:
+    path = written(tmp_path, "a.csv", "#tag\n" + "#cats\n" * count + f"dogs{separator}mice\nash{separator}elm\n")
+    with pytest.raises(Unclear) as caught:
+        read(path)
+    assert [question.answer for question in caught.value.questions] == [("--header", "1", "--delimiter", "tab")]
+    assert len(read(path, header=1, delimiter="\t")) == count + 2
+    assert read(path, header=count + 2) == [{"dogs": "ash", "mice": "elm"}]
