@@ -111,3 +111,8 @@ def test_the_containers_are_one_cluster(services: dict[str, Any]) -> None:
         # At this address clients outside find it.
         assert services[name]["ports"] == [f"{node.http_advertise.removeprefix('http://')}:{node.http.port}"]
         assert services[name]["volumes"] == [f"{name}:/var/lib/raftdoc"]
+
+
+def test_the_image_has_the_extras_that_settings_of_a_node_need() -> None:
+    (extras,) = re.findall(r'pip install .*"\.\[(.+)\]"', DOCKERFILE)
+    assert {"backup", "mongo"} <= set(extras.split(","))
