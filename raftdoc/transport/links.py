@@ -8,11 +8,11 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
-import sys
 from collections.abc import Callable
-from typing import Final, Protocol, cast
+from typing import Protocol, cast
 
 from raftdoc.limits import FRAME_BYTES_MAX
+from raftdoc.tls.progress import progress_of
 from raftdoc.transport.door import TLS_HANDSHAKE
 from raftdoc.transport.encryption import certified_names
 from raftdoc.transport.handshake import (
@@ -28,9 +28,6 @@ from raftdoc.transport.settings import TcpSettings
 from raftdoc.transport.transport import Lane, Peer, Refusal
 from raftdoc.wire.codec import HANDSHAKE_BYTES_MAX, Item, decode_messages
 from raftdoc.wire.frames import HEADER, Frame, FrameDecoder, FrameKind, WireError, encode_frame
-
-BYTES_ACKED: Final = struct.Struct("120xQ")
-"""The place of `tcpi_bytes_acked` in Linux's `struct tcp_info`."""
 
 
 class OutboundLink(asyncio.Protocol):
@@ -362,23 +359,6 @@ def _certified(transport: asyncio.Transport) -> frozenset[str] | None:
     if transport.get_extra_info("ssl_object") is None:
         return None
     return certified_names(transport.get_extra_info("peercert"))
-
-
-def progress_of(transport: asyncio.Transport) -> int:
-    """Return a number that rises when the other side takes bytes, as long as nothing more is written."""
-    return acknowledged_bytes(transport) - transport.get_write_buffer_size()
-
-
-def acknowledged_bytes(transport: asyncio.Transport) -> int:
-    """Return how many bytes the other machine has acknowledged; 0 if the system does not tell.
-
-    The size of the write buffer does not show that: TLS passes all its bytes on at once, and counts only later ones.
-    """
-    sock = transport.get_extra_info("socket")
-    if sys.platform != "linux" or sock is None or sock.fileno() == -1:
-        return 0
-    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_ACKED.size)
-    return int(BYTES_ACKED.unpack(info)[0]) if len(info) == BYTES_ACKED.size else 0
 
 
 def end_with_reset(transport: asyncio.Transport, *, is_wanted: bool = True) -> None:
