@@ -16,6 +16,7 @@ from raftdoc.cli.files.dialects import Row
 from raftdoc.cli.files.formulas import STRICTER, gaps_in
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.sources import OLD_EXCEL_MAGIC, ZIP_MAGIC
+from raftdoc.errors.panics import is_panic
 
 # The record that begins a book of Excel 97 or later, a few short records, and the record of the code page.
 CODE_PAGE: Final = re.compile(rb"(\x09\x08\x10\x00\x00\x06\x05\x00.{12,200}?\x42\x00\x02\x00)..", re.DOTALL)
@@ -26,6 +27,10 @@ INDENT: Final = re.compile(rb">\s+(?=<(?:text:p[\s/>]|office:annotation[\s>]|/?t
 # The start of a cell that has a text or a comment, but no attribute for its type or its value.
 UNTYPED_CELL: Final = re.compile(
     rb"""<table:table-cell(?:\s+(?!office:)[\w:-]+=(?:"[^"]*"|'[^']*'))*+(?=\s*><(?:text:p|office:annotation)[\s>])"""
+)
+# The stream of an encrypted .xlsx or .xlsb; or the record of a password, at the beginning of an .xls.
+ENCRYPTED: Final = re.compile(
+    "EncryptedPackage".encode("utf-16-le") + rb"|\x09\x08\x10\x00\x00\x06\x05\x00.{12,16}\x2f\x00", re.DOTALL
 )
 
 
@@ -41,15 +46,17 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
         raise BadFile(
             "this is a spreadsheet: to read it, run pip install 'raftdoc[excel]', or save it as CSV UTF-8"
         ) from None
+    data = _marked_as_unicode(file.read())
     try:
-        data = _with_typed_cells(_marked_as_unicode(file.read()))
+        data = _with_typed_cells(data)
         book = python_calamine.load_workbook(io.BytesIO(data))
         name, rows = _chosen(book, sheet, notes)
     except (python_calamine.CalamineError, OverflowError) as error:
+        if ENCRYPTED.search(data):
+            raise BadFile("the spreadsheet is encrypted: open it, and save it without a password") from None
         raise BadFile(f"the spreadsheet cannot be read: {error}") from None
     except BaseException as error:
-        # The library is written in Rust. Its panic is no Exception, and has no class that can be imported.
-        if type(error).__name__ != "PanicException":
+        if not is_panic(error):
             raise
         raise BadFile(f"the spreadsheet cannot be read ({error}): save it as .xlsx or CSV UTF-8") from None
     place, errors, negative = gaps_in(data, name)

@@ -239,6 +239,19 @@ def test_texts_of_an_xls_are_unicode_whatever_code_page_it_names(tmp_path: Path,
     assert read(path) == [{"name": "Zoë"}, {"name": "東京"}]
 
 
+@pytest.mark.parametrize("name", ["a.xls", "a.xlsx"])
+def test_an_encrypted_workbook_is_refused_with_advice(tmp_path: Path, name: str) -> None:
+    data = old_workbook(["name"], 1200)
+    if name == "a.xls":
+        # The record of a password takes the place of that of the code page.
+        data = data.replace(struct.pack("<3H", 0x42, 2, 1200), struct.pack("<3H", 0x2F, 2, 1))
+    else:
+        # An encrypted .xlsx has the container of an .xls, with another stream.
+        data = data.replace("Workbook".ljust(16, "\0").encode("utf-16-le"), "EncryptedPackage".encode("utf-16-le"))
+    with pytest.raises(BadFile, match="save it without a password"):
+        read(written(tmp_path, name, data))
+
+
 def test_a_file_that_makes_the_library_panic_is_refused(tmp_path: Path) -> None:
     """This .xlsb lists a sheet, and has no link to it."""
     sheet = struct.pack("<III2sI2s", 0, 1, 1, b"r", 1, b"s")
