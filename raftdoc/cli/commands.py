@@ -149,6 +149,13 @@ def table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
 
 
+def not_empty(text: str) -> str:
+    """Return a name, for argparse. An unset variable gives an empty one, and `Path("")` is the current folder."""
+    if not text:
+        raise argparse.ArgumentTypeError("it is empty; is a variable not set?")
+    return text
+
+
 def whole_number(least: int, most: int) -> Callable[[str], int]:
     """Return a parser of numbers in a range, for argparse."""
 

@@ -20,6 +20,7 @@ from raftdoc.cli.commands import (
     add_command,
     complain,
     counted,
+    not_empty,
 )
 from raftdoc.cli.connection import add_connection, client_of, options_of, refusal, urls_of
 from raftdoc.cli.files.bad_file import BadFile
@@ -58,10 +59,12 @@ Exit code 0: all documents are written. 1: the cluster refused or could not be r
 def add_parser(commands: Subparsers) -> None:
     parser = add_command(commands, "export", run, summary="write documents to a file", description=DESCRIPTION)
     add_connection(parser)
-    parser.add_argument("database")
-    parser.add_argument("collection")
+    parser.add_argument("database", type=not_empty)
+    parser.add_argument("collection", type=not_empty)
     parser.add_argument(
-        "file", type=output_name, help="the file to write, a folder (orders/), or - for the standard output"
+        "file",
+        type=lambda name: output_name(not_empty(name)),
+        help="the file to write, a folder (orders/), or - for the standard output",
     )
     parser.add_argument("--format", choices=FORMATS, help="format of the file (default: what the name ends in)")
     parser.add_argument("--filter", action=Once, metavar="JSON", help="only documents that match this filter (JSON)")

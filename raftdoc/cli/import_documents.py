@@ -17,6 +17,7 @@ from raftdoc.cli.commands import (
     Subparsers,
     add_command,
     complain,
+    not_empty,
     require_input,
     require_output,
     whole_number,
@@ -62,9 +63,11 @@ TYPE_HELP = f"types of columns: {', '.join(TYPES)}"
 def add_parser(commands: Subparsers) -> None:
     parser = add_command(commands, "import", run, summary="create documents from a file", description=DESCRIPTION)
     add_connection(parser)
-    parser.add_argument("database")
-    parser.add_argument("collection")
-    parser.add_argument("file", help="the file to read, a folder of such files, or - for the standard input")
+    parser.add_argument("database", type=not_empty)
+    parser.add_argument("collection", type=not_empty)
+    parser.add_argument(
+        "file", type=not_empty, help="the file to read, a folder of such files, or - for the standard input"
+    )
     parser.add_argument("--upsert", action="store_true", help="replace documents whose _id already exists")
     parser.add_argument("--drop", action="store_true", help="first drop the collection with its indexes and its schema")
     parser.add_argument(

@@ -27,6 +27,7 @@ from raftdoc.cli.commands import (
     add_group,
     complain,
     counted,
+    not_empty,
     require_input,
     table,
 )
@@ -83,7 +84,7 @@ written. 77: it needs a login.
 def add_parser(commands: Subparsers) -> None:
     group = add_group(commands, "files", summary="store, fetch, list and delete files", description=DESCRIPTION)
     put = _add(group, "put", run_put, "store a file, or a folder", PUT)
-    put.add_argument("source", metavar="SOURCE", help="a file, a folder with --recursive, or -")
+    put.add_argument("source", type=not_empty, metavar="SOURCE", help="a file, a folder with --recursive, or -")
     put.add_argument("name", metavar="NAME", nargs="?", help="in the database (default: the name of SOURCE)")
     put.add_argument("--content-type", metavar="TYPE", help="default: what the ending of the name says")
     put.add_argument("-r", "--recursive", action="store_true", help="all files of a folder")
@@ -116,7 +117,7 @@ def _add(
 
     parser = add_command(group, name, start, summary=summary, description=description)
     add_connection(parser)
-    parser.add_argument("database", metavar="DATABASE")
+    parser.add_argument("database", type=not_empty, metavar="DATABASE")
     return parser
 
 

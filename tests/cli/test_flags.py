@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 
 import pytest
@@ -65,3 +66,20 @@ def test_a_second_flag_replaces_the_first_as_in_the_first_release_but_warns(
     *_, flag, last = command.split()
     assert getattr(build_parser().parse_args(command.split()), flag[2:]) == last
     assert f"only the last {flag} counts" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "import shop orders '' --drop",
+        "import shop '' a.json",
+        "import '' orders a.json",
+        "export shop orders ''",
+        "files put shop '' --recursive",
+        "copy shop ''",
+    ],
+)
+def test_an_unset_variable_names_no_folder_and_no_database(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        build_parser().parse_args(shlex.split(command))
+    assert "it is empty" in capsys.readouterr().err
