@@ -14,6 +14,7 @@ import orjson
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.columnar import note_lost_index, read_parquet
 from raftdoc.cli.files.dialects import Dialect, Row, sample_of, separators_of
+from raftdoc.cli.files.folders import files_of_table
 from raftdoc.cli.files.json_documents import read_json, record_of
 from raftdoc.cli.files.names import FORMATS, SEPARATORS, STANDARD, TABLES, format_of
 from raftdoc.cli.files.notes import Notes
@@ -95,7 +96,7 @@ def open_documents(
             with kept(source.file) as store:
                 yield from _opened([Path(store)], replace(options, kind=kind), notes, look)
     elif path.is_dir():
-        yield from _opened(_files_in(path, notes), options, notes, look, is_folder=True)
+        yield from _opened(files_of_table(path, notes), options, notes, look, is_folder=True)
     else:
         yield from _opened([path], options, notes, look)
 
@@ -129,27 +130,6 @@ def _with_id_of(record: Record, name: str) -> Record:
         raise BadFile(f"{record.place} has no {name}, which is to be its _id")
     id = orjson.dumps(value).decode() if isinstance(value, int | float) else value
     return record_of(orjson.dumps(document | {"_id": id}), record.line)._replace(file=record.file)
-
-
-def _files_in(folder: Path, notes: Notes) -> list[Path]:
-    """Return files that are one table, as Spark and its kin write them, and `raftdoc export`."""
-    if (folder / "_delta_log").is_dir():
-        raise BadFile(
-            f"{folder} is a Delta table, whose files can also hold deleted and replaced rows: read it with a program "
-            "for Delta, write its rows as plain Parquet, and import that"
-        )
-    names = sorted(folder.iterdir())
-    # Names with these beginnings are notes of the program that wrote the folder.
-    found = [each for each in names if not each.name.startswith((".", "_"))]
-    if own := [each.name for each in names if each.name.startswith("_") and format_of(each.name) is not None]:
-        notes.guess(f"left out, as notes of the program that wrote the folder: {', '.join(own)}")
-    if inner := next((each for each in found if each.is_dir()), None):
-        column, is_partition, _ = inner.name.partition("=")
-        lacking = f". Its documents will lack {column}, unless the files have that column too" if is_partition else ""
-        raise BadFile(f"{folder} has folders in it: import each for itself, such as {inner}{lacking}")
-    if not found:
-        raise BadFile(f"the folder {folder} has no files")
-    return found
 
 
 class _Plan(NamedTuple):

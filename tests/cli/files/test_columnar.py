@@ -235,6 +235,19 @@ def test_a_delta_table_is_refused_because_it_keeps_its_old_files(tmp_path: Path)
         read(tmp_path)
 
 
+@pytest.mark.parametrize("folder", [".", "data", "data/year=2024"])
+@pytest.mark.parametrize("mark", ["_delta_log/0.json", "metadata/snap-7-0-a.avro", ".hoodie/hoodie.properties"])
+def test_no_folder_of_a_table_with_versions_is_imported(tmp_path: Path, mark: str, folder: str) -> None:
+    partition = tmp_path / "data/year=2024"
+    partition.mkdir(parents=True)
+    wrote(partition / "part-0.parquet", [{"n": 1}])
+    assert read(partition) == [{"n": 1}]
+    (tmp_path / mark).parent.mkdir()
+    (tmp_path / mark).touch()
+    with pytest.raises(BadFile, match="deleted and replaced rows"):
+        read(tmp_path / folder)
+
+
 def test_a_list_keeps_what_is_always_null(tmp_path: Path) -> None:
     import pyarrow
     import pyarrow.parquet
