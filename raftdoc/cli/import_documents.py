@@ -148,6 +148,9 @@ def run(arguments: argparse.Namespace) -> int:
             complain(str(error), "nothing was created")
             return EXIT_USAGE
         complain(*notes.guesses)
+        # Only tables are looked over: other files tell of their guesses while they are read.
+        told = len(notes.guesses)
+        stack.callback(lambda: complain(*notes.guesses[told:]))
         return _show(source, notes, arguments.skip) if arguments.dry_run else _create(arguments, source, notes)
 
 

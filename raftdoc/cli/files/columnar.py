@@ -122,7 +122,7 @@ def write_stored(stored: IO[bytes], kind: Kind, file: IO[bytes]) -> None:
             writer.write_table(pyarrow.Table.from_pylist(rows, schema))
 
 
-def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Record]:
+def read_parquet(file: io.BufferedReader, notes: Notes, *, ignore_blanks: bool) -> Iterator[Record]:
     """Yield the rows of a Parquet file as documents, with the types of their columns. The line of a record is its row.
 
     Raises:
@@ -144,9 +144,7 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
             raise BadFile(f"the Parquet file has several columns with the name {twice[0]!r}, and a document has one")
         schema = pyarrow.schema([field.with_type(_for_python(field.type)) for field in table.schema_arrow])
         changed = {old.name: old.type for old, new in zip(table.schema_arrow, schema, strict=True) if old != new}
-        ranges = {
-            name: each for name, each in _named_ranges(table.schema_arrow) if len(each) == table.metadata.num_rows
-        }
+        ranges = dict(_fitting_ranges(table.schema_arrow, table.metadata.num_rows, notes))
         # No batch goes beyond its group, which has few rows if they are large.
         groups = (table.iter_batches(ROWS_OF_GROUP // 10, [group]) for group in range(table.num_row_groups))
         for batch in chain.from_iterable(groups):
@@ -165,20 +163,16 @@ def read_parquet(file: io.BufferedReader, *, ignore_blanks: bool) -> Iterator[Re
         raise BadFile(f"the Parquet file cannot be read after row {number}: {error}") from None
 
 
-def note_lost_index(file: io.BufferedReader, notes: Notes) -> None:
-    """Tell of a range that does not fit the rows: each part of a table has the range of the whole table."""
-    check_installed()
-    import pyarrow.parquet
-
-    # `read_parquet` reports a file that cannot be read.
-    with suppress(pyarrow.ArrowException, OSError, ValueError):
-        table = pyarrow.parquet.ParquetFile(file)
-        for name, values in _named_ranges(table.schema_arrow):
-            if len(values) != table.metadata.num_rows:
-                notes.guess(
-                    f"left out the index {name!r} of pandas, because a file does not say which values its rows have: "
-                    "to keep it, write the table with index=True"
-                )
+def _fitting_ranges(schema: pyarrow.Schema, row_count: int, notes: Notes) -> Iterator[tuple[str, range]]:
+    """Yield the ranges that fit the rows, and tell of the others: each part of a table has the range of the whole."""
+    for name, values in _named_ranges(schema):
+        if len(values) == row_count:
+            yield name, values
+        else:
+            notes.guess(
+                f"left out the index {name!r} of pandas, because a file does not say which values its rows have: "
+                "to keep it, write the table with index=True"
+            )
 
 
 def _named_ranges(schema: pyarrow.Schema) -> Iterator[tuple[str, range]]:

@@ -8,12 +8,13 @@ import json
 import re
 from collections.abc import Iterator
 from itertools import chain
-from typing import Final
+from typing import Any, Final
 
 import orjson
 
 from raftdoc.cli.files.bad_file import BadFile, Question, Record, Unclear
 from raftdoc.cli.files.extended_json import plain
+from raftdoc.cli.files.notes import Notes
 from raftdoc.document import parse_document
 from raftdoc.document.document import text_room
 from raftdoc.errors import InvalidRequest
@@ -21,7 +22,8 @@ from raftdoc.limits import DOCUMENT_BYTES_CEILING
 
 READ_BYTES: Final = 1024 * 1024
 TEXT_BYTES_MAX: Final = DOCUMENT_BYTES_CEILING + text_room(DOCUMENT_BYTES_CEILING)
-SPACE: Final = " \t\r\n"
+SPACE: Final = " \t\r\n\x1e"
+"""Between documents. The last character begins each one in a sequence of RFC 7464."""
 _PLACE: Final = re.compile(r"line (\d+), column (\d+): ")
 _STRING_OR_NAN: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"|\bNaN\b', re.DOTALL)
 _COMMENT: Final = re.compile(r"(?://|#)[^\n]*(?=\n)|/\*.*?\*/", re.DOTALL)
@@ -30,6 +32,10 @@ _CUT_NUMBER: Final = re.compile(r"(?:\.|[eE][+-]?)?\Z")
 """What the decoder leaves of a text that ends within a number."""
 LINE_COMMENTS: Final = (b"//", b"#")
 MEMBER_ADVICE: Final = "If a list in it has the documents, name that list with --member"
+ONE_OBJECT: Final = (
+    "read a file that is one object as one document. If it is a table, write it as a list of its rows "
+    '(in pandas, with orient="records")'
+)
 
 
 def record_of(text: bytes, line: int) -> Record:
@@ -54,7 +60,9 @@ def record_of(text: bytes, line: int) -> Record:
     return Record(parsed.normal, parsed.id, line)
 
 
-def read_json(file: io.BufferedReader, *, is_array_expected: bool, member: str | None = None) -> Iterator[Record]:
+def read_json(
+    file: io.BufferedReader, notes: Notes, *, is_array_expected: bool, member: str | None = None
+) -> Iterator[Record]:
     """Yield the documents of a text in UTF-8.
 
     `is_array_expected`: a file that is one object with a list of objects in it is asked about, for the list may be what
@@ -74,13 +82,23 @@ def read_json(file: io.BufferedReader, *, is_array_expected: bool, member: str |
     if first is None:
         return iter(())
     if second is None:
-        _ask_about_lists(first)
+        whole = orjson.loads(first.text)
+        _ask_about_lists(whole)
+        if _is_like_table(whole):
+            notes.guess(ONE_OBJECT)
         return iter((first,))
     return chain((first, second), records)
 
 
-def _ask_about_lists(record: Record) -> None:
-    for name, value in orjson.loads(record.text).items():
+def _is_like_table(whole: dict[str, Any]) -> bool:
+    """Return whether an object has only rows or only columns, as pandas and Firebase write a table."""
+    if {"columns", "data"} <= whole.keys():
+        return True
+    return len(whole) > 1 and all(isinstance(value, dict) for value in whole.values())
+
+
+def _ask_about_lists(whole: dict[str, Any]) -> None:
+    for name, value in whole.items():
         if isinstance(value, list) and value and all(isinstance(element, dict) for element in value):
             text = (
                 f"the file is one object, and its member {name!r} is a list of {len(value)} objects. These may be the "

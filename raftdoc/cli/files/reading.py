@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from raftdoc.cli.files.bad_file import BadFile, Record
-from raftdoc.cli.files.columnar import note_lost_index, read_parquet
+from raftdoc.cli.files.columnar import read_parquet
 from raftdoc.cli.files.dialects import Dialect, Row, sample_of, separators_of
 from raftdoc.cli.files.folders import files_of_table
 from raftdoc.cli.files.json_documents import read_json, record_of
@@ -90,7 +90,7 @@ def open_documents(
             if kind not in TABLES:
                 _check_options(kind, options)
                 # Documents may come one by one, for hours.
-                records = _without_look(source.file, kind, options)
+                records = _without_look(source.file, kind, options, notes)
                 yield Reading(with_ids_of(records, options.id), source.share)
                 return
             with kept(source.file) as store:
@@ -205,8 +205,6 @@ class _Files:
         name, options = str(path), self._options
         with open_input(name) as source:
             kind = _kind_of(source.file, name, options)
-            if kind == "parquet" and source.file.seekable():
-                note_lost_index(source.file, self._notes)
         _check_options(kind, options)
         if kind in {EMPTY, "parquet"}:
             return _Plan(kind)
@@ -233,7 +231,7 @@ class _Files:
             return self._survey.documents(plan.layout, self._rows(source, plan))
         if plan.kind in TABLES:
             return iter(())
-        return _without_look(source.file, plan.kind, replace(self._options, encoding=plan.encoding))
+        return _without_look(source.file, plan.kind, replace(self._options, encoding=plan.encoding), self._notes)
 
     def _rows(self, source: Input, plan: _Plan) -> Iterator[Row]:
         if plan.dialect is not None:
@@ -264,14 +262,14 @@ def _check_options(kind: str, options: ReadOptions) -> None:
             raise BadFile(f"{name} has no meaning for {kind}: leave it out, or say the format with --format")
 
 
-def _without_look(file: io.BufferedReader, kind: str, options: ReadOptions) -> Iterator[Record]:
+def _without_look(file: io.BufferedReader, kind: str, options: ReadOptions, notes: Notes) -> Iterator[Record]:
     """Yield the documents of a file that has no columns of text."""
     if kind == EMPTY:
         return iter(())
     if kind == "parquet":
-        return read_parquet(file, ignore_blanks=options.table.ignore_blanks)
+        return read_parquet(file, notes, ignore_blanks=options.table.ignore_blanks)
     is_array_expected = kind == "json" and options.kind is None
-    return read_json(text_of(file, options.encoding), is_array_expected=is_array_expected, member=options.member)
+    return read_json(text_of(file, options.encoding), notes, is_array_expected=is_array_expected, member=options.member)
 
 
 def _kind_of(file: io.BufferedReader, name: str, options: ReadOptions) -> str:

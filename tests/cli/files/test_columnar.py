@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import datetime
 import decimal
+import gzip
 import json
 import tracemalloc
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,7 @@ from hypothesis import given
 
 from raftdoc.cli.files import columnar
 from raftdoc.cli.files.bad_file import BadFile
+from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.outputs import open_output, write_documents
 from tests.cli.files.reading_files import noted, read, written
 from tests.cli.files.test_outputs import DOCUMENTS as DOCUMENTS_OF_ALL_KINDS
@@ -220,7 +223,7 @@ def test_large_documents_are_not_all_in_memory_at_once(tmp_path: Path, monkeypat
     tracemalloc.start()
     try:
         with path.open("rb") as source:
-            next(columnar.read_parquet(source, ignore_blanks=False))
+            next(columnar.read_parquet(source, Notes(), ignore_blanks=False))
         assert tracemalloc.get_traced_memory()[1] < 10_000_000
     finally:
         tracemalloc.stop()
@@ -306,8 +309,10 @@ def test_another_index_of_pandas_adds_nothing(tmp_path: Path, index: object) -> 
     assert read(with_index(tmp_path / "a.parquet", index)) == [{"v": "a"}, {"v": "b"}]
 
 
-def test_a_range_of_more_rows_than_the_file_has_is_told(tmp_path: Path) -> None:
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_a_range_of_more_rows_than_the_file_has_is_told(tmp_path: Path, pack: Callable[[bytes], bytes]) -> None:
     path = with_index(tmp_path / "a.parquet", RANGE | {"stop": 100})
+    path.write_bytes(pack(path.read_bytes()))
     assert read(path) == [{"v": "a"}, {"v": "b"}]
     (told,) = noted(path).guesses
     assert told.startswith("left out the index 'id' of pandas")

@@ -9,6 +9,7 @@ import pytest
 
 from raftdoc.cli.files.bad_file import BadFile, Unclear
 from raftdoc.cli.files.json_documents import READ_BYTES
+from raftdoc.cli.main import main
 from tests.cli.files.reading_files import read, written
 
 TWO = [{"a": 1}, {"a": 2.0, "b": "x\ny"}]
@@ -206,3 +207,24 @@ def test_a_large_object_gets_the_advice_to_name_its_list(tmp_path: Path, mebibyt
     path = written(tmp_path, "a.json", json.dumps({"features": [{"a": "x" * 2**20}] * mebibytes}, indent=1))
     with pytest.raises(BadFile, match=r"line 1: .* over the limit .* --member"):
         read(path)
+
+
+@pytest.mark.parametrize("name", ["a.json", "a"])
+def test_a_sequence_with_record_separators_is_read(tmp_path: Path, name: str) -> None:
+    assert read(written(tmp_path, name, "".join(f"\x1e{json.dumps(each)}\n" for each in TWO))) == TWO
+
+
+@pytest.mark.parametrize(
+    ("whole", "is_told"),
+    [
+        ({"n": {"0": 1, "1": 2}, "m": {"0": 3, "1": 4}}, True),
+        ({"columns": ["n"], "index": [0, 1], "data": [[1], [2]]}, True),
+        ({"name": "Ada", "address": {"city": "Bonn"}}, False),
+    ],
+)
+def test_a_table_that_becomes_one_document_is_told(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], whole: object, is_told: bool
+) -> None:
+    assert main(["import", "shop", "orders", str(written(tmp_path, "a.json", json.dumps(whole))), "--dry-run"]) == 0
+    out, err = capfd.readouterr()
+    assert (json.loads(out), "as one document" in err) == (whole, is_told)
