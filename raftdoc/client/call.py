@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from hashlib import blake2b
@@ -18,6 +17,7 @@ from raftdoc.client.generated_ids import uuid7
 from raftdoc.client.options import CallOptions
 from raftdoc.limits import PACKED_AT_ONCE_BYTES_MAX, PACKED_BYTES_MIN
 from raftdoc.wire.codings import CODINGS, pack
+from raftdoc.wire.http_fields import unquoted
 
 JSON: Final = "application/json"
 NDJSON: Final = "application/x-ndjson"
@@ -25,7 +25,6 @@ MERGE_PATCH: Final = "application/merge-patch+json"
 JSON_PATCH: Final = "application/json-patch+json"
 ACCEPT_ENCODING: Final = f"Accept-Encoding: {', '.join(CODINGS)}\r\n"
 SAFE_METHODS: Final = frozenset({"GET", "HEAD"})
-_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 T = TypeVar("T")
 
 
@@ -259,9 +258,7 @@ def outcome_path(key: str, database: str | None) -> str:
     Raises:
         InvalidUse: no header can have this key.
     """
-    key = _field_value(key, "a key").strip()
-    if quoted := _QUOTED.fullmatch(key):
-        key = re.sub(r"\\(.)", r"\1", quoted[1])
+    key = unquoted(_field_value(key, "a key").strip().encode()).decode()
     return path_of("requests", key) if database is None else path_of("dbs", database, "requests", key)
 
 

@@ -14,6 +14,7 @@ Fields: TypeAlias = dict[bytes, bytes]
 FIELDS_MAX: Final = 128
 
 _NAME: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]++")
+_QUOTED: Final = re.compile(rb'"((?:[^"\\]|\\["\\])*)"')
 _TEXT: Final = bytes([0x09, *range(0x20, 0x7F), *range(0x80, 0x100)])
 """The bytes that a value may have."""
 _NONE: Final[frozenset[bytes]] = frozenset()
@@ -82,6 +83,12 @@ def read_header(text: bytes) -> Header:
     codings = _elements(fields.get(b"transfer-encoding"))
     length = _bytes_of(fields.get(b"content-length"), codings)
     return Header(fields, repeated, length, codings, frozenset(_elements(fields.get(b"connection"))), len(text))
+
+
+def unquoted(value: bytes) -> bytes:
+    """Return the text of a value that is one quoted string, and any other value as it is."""
+    quoted = _QUOTED.fullmatch(value)
+    return value if quoted is None else re.sub(rb"\\(.)", rb"\1", quoted[1])
 
 
 def _checked(name: bytes, colon: bytes) -> bytes:

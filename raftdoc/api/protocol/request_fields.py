@@ -23,7 +23,7 @@ from raftdoc.limits import (
     REQUEST_TIMEOUT_MS_MAX,
 )
 from raftdoc.wire.codings import ALIASES, CODINGS
-from raftdoc.wire.http_fields import Fields, Header
+from raftdoc.wire.http_fields import Fields, Header, unquoted
 
 _READ: Final = frozenset(
     {
@@ -68,7 +68,6 @@ _CONTENT_TYPE: Final = re.compile(
     rb'\s*+([\w.+/-]++)\s*+(?:;\s*+charset\s*+=\s*+"?utf-?8"?\s*+)?+;?\s*+', re.IGNORECASE
 )
 """Possessive, so that white space is read only once."""
-_QUOTED: Final = re.compile(rb'"((?:[^"\\]|\\["\\])*)"')
 _VISIBLE: Final = re.compile(rb"[\x20-\x7e]+")
 
 
@@ -170,10 +169,7 @@ def idempotency_key(fields: Fields) -> str | None:
     value = fields.get(b"idempotency-key")
     if value is None:
         return None
-    quoted = _QUOTED.fullmatch(value)
-    if quoted is not None:
-        value = re.sub(rb"\\(.)", rb"\1", quoted[1])
-    return check_idempotency_key(value)
+    return check_idempotency_key(unquoted(value))
 
 
 def is_key_fresh(fields: Fields) -> bool:
