@@ -23,13 +23,13 @@ _CODING_OF_TAG: Final = re.compile(rf'-(?:{"|".join(CODINGS)})"$')
 
 
 def path_segment(text: str) -> str:
-    """Return an id as a segment of a path.
+    """Return an id, or the name of an index, as a segment of a path.
 
     Raises:
         InvalidUse: it cannot be one.
     """
     if text in {"", ".", ".."}:
-        raise InvalidUse(f"{text!r} cannot be the id of a document")
+        raise InvalidUse(f"{text!r} cannot be the id of a document or the name of an index")
     return segment_of(text)
 
 

@@ -276,6 +276,8 @@ class AsyncDownload:
         self, caller: Caller, database: str, options: CallOptions, name: str, start: int, revision: str | None
     ) -> None:
         check_count("start", start)
+        if revision is not None and not revision:
+            raise InvalidUse(f"a revision cannot be {revision!r}: use None for the newest one")
         self._caller = caller
         self._database = database
         self._options = options

@@ -131,3 +131,9 @@ def test_addresses_are_a_list_of_text(urls: Any) -> None:
 def test_options_of_the_wrong_type_are_refused(kind: Any, name: str, value: object) -> None:
     with pytest.raises(errors.InvalidUse, match=name):
         kind(**{name: value})
+
+
+@pytest.mark.parametrize("revision", ["", 0])
+def test_an_empty_revision_does_not_download_whatever_is_there(revision: Any) -> None:
+    with pytest.raises(errors.InvalidUse, match="a revision cannot be"):
+        AsyncClient(["http://127.0.0.1:9"]).database("d").download("a", start=7, revision=revision)
