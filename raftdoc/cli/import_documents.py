@@ -277,6 +277,7 @@ def _read_options(arguments: argparse.Namespace) -> ReadOptions:
         member=arguments.member,
         id=arguments.id,
         table=table,
+        checks_all_first=arguments.drop,
     )
 
 

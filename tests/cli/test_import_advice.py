@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftdoc.cli.import_runs import Run, Runs
+from raftdoc.cli.import_sending import Import
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Collection
 from raftdoc.client.errors import Unavailable
@@ -52,6 +53,19 @@ def test_the_advice_after_an_interruption_doubles_nothing(importer: Importer, op
     again = importer.run(numbered("n"), *([] if f"without {option}" in said else [option]))
     assert len(importer.rows.find().to_list()) == 1100
     assert ("it continues there" in said) == ("created earlier" in again)
+
+
+@pytest.mark.parametrize("again", [["--drop"], []])
+def test_an_import_that_lost_the_cluster_after_its_drop_doubles_nothing(importer: Importer, again: list[str]) -> None:
+    async def lose(*arguments: object) -> None:
+        raise Unavailable("the cluster is gone")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Import, "_send_rest", lose)
+        assert "it drops the collection, and starts again" in importer.run(numbered("n"), "--drop")
+    assert len(importer.rows.find().to_list()) == 1000
+    importer.run(numbered("n"), *again)
+    assert len(importer.rows.find().to_list()) == 1100
 
 
 def test_an_import_that_breaks_off_behind_its_last_document_is_not_to_be_repeated(

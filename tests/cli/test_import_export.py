@@ -190,7 +190,8 @@ def test_what_was_changed_or_deleted_after_an_import_broke_off_is_not_mixed_up(
     imported(raftdoc_cluster, "mixed", lines(path, 3000, bad=2500), "--restart")
     docs.delete_many({})
     assert imported(raftdoc_cluster, "mixed", lines(path, 3000)) == (0, "3000 created")
-    imported(raftdoc_cluster, "mixed", lines(path, 3000, bad=2500), "--drop")
+    client.database(DATABASE).drop_collection("mixed")
+    imported(raftdoc_cluster, "mixed", lines(path, 3000, bad=2500))
     docs.delete_one({"a": "7"})
     done = raftdoc(raftdoc_cluster, "import", DATABASE, "mixed", str(lines(path, 3000)))
     assert (done.returncode, "mixed has 2999 documents, but the import had created 3000" in done.stderr) == (1, True)
@@ -531,3 +532,20 @@ def test_a_filter_with_a_name_twice_is_refused(raftdoc_cluster: LocalCluster) ->
     done = raftdoc(raftdoc_cluster, "export", "d", "c", "-", "--format", "json", "--filter", filter)
     assert done.returncode == 2
     assert 'the name "age" stands twice' in done.stderr
+
+
+def test_a_late_bad_line_drops_nothing(raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
+    old = client.database(DATABASE)["spared"]
+    old.insert_one({"_id": "old"})
+    code, said = imported(raftdoc_cluster, old.name, lines(tmp_path / "a.ndjson", 3000, bad=2500), "--drop")
+    assert (code, "line 2501" in said, "nothing was created" in said) == (2, True, True)
+    assert old.find({}).to_list() == [{"_id": "old"}]
+
+
+def test_a_collection_is_not_dropped_while_it_feeds_the_pipe(raftdoc_cluster: LocalCluster, client: Client) -> None:
+    client.database(DATABASE)["piped"].insert_many([{"_id": n, "text": "x" * 200} for n in range(10_000)])
+    program = [sys.executable, "-m", "raftdoc"]
+    names = ["--url", raftdoc_cluster.urls[0], DATABASE, "piped", "-"]
+    with subprocess.Popen([*program, "export", *names, "--format", "ndjson"], stdout=subprocess.PIPE) as export:
+        subprocess.run([*program, "import", *names, "--drop"], stdin=export.stdout, timeout=READY_TIMEOUT_S, check=True)
+    assert (export.returncode, count(client, "piped")) == (0, 10_000)

@@ -1,6 +1,7 @@
 """Files of documents as people have them, read and written a document at a time.
 
     reading         the door: looks files over, then reads them, one or the files of a folder
+    folders         which files of a folder are read
     sources         a file opened: decompressed by what it holds, decoded, as a stream of UTF-8
     encodings       the encoding of a text that does not tell it
     json_documents  NDJSON, JSON arrays, objects one after the other

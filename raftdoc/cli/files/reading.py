@@ -35,6 +35,7 @@ from raftdoc.cli.files.text_tables import dialect_of, text_rows
 
 Look = Callable[[int, float | None], None]
 """Is called now and then while a table is looked over: with the number of rows so far, and the share of the file."""
+CHECKED_PER_LOOK: Final = 1000
 EMPTY: Final = "empty"
 _OF_TEXT: Final = frozenset({"--type", "--columns", "--header", "--decimal", "--dates", "--delimiter"})
 MEANINGLESS: Final[Mapping[str, frozenset[str]]] = {
@@ -60,6 +61,8 @@ class ReadOptions:
     id: str | None = None
     """The member whose value is the `_id`, too, as text."""
     table: TableOptions = field(default_factory=TableOptions)
+    checks_all_first: bool = False
+    """Read all documents once before the first is returned: the caller deletes what they replace."""
 
 
 class Reading(NamedTuple):
@@ -87,7 +90,7 @@ def open_documents(
     if name == STANDARD or path.is_fifo():
         with open_input(name) as source:
             kind = _kind_of(source.file, name, options)
-            if kind not in TABLES:
+            if kind not in TABLES and not options.checks_all_first:
                 _check_options(kind, options)
                 # Documents may come one by one, for hours.
                 records = _without_look(source.file, kind, options, notes)
@@ -106,6 +109,8 @@ def _opened(
 ) -> Iterator[Reading]:
     files = _Files(paths, options, notes, is_folder=is_folder)
     files.look_over(look)
+    if options.checks_all_first:
+        files.check(look)
     with closing(files.records()) as records:
         # The import itself advises the type text, and other ids of the same table may be numbers.
         is_said = options.id is not None or options.table.types.get("_id", "text") != "text"
@@ -179,6 +184,18 @@ class _Files:
             self._done += 1
         self._done = 0
         self._survey.settle()
+
+    def check(self, look: Look) -> None:
+        """Make every document, and keep none.
+
+        Raises:
+            BadFile: one cannot be made.
+        """
+        with closing(self.records()) as records:
+            for count, _ in enumerate(with_ids_of(records, self._options.id), 1):
+                if count % CHECKED_PER_LOOK == 0:
+                    look(count, self.share())
+        self._done = self._notes.blank_rows = 0
 
     def records(self) -> Generator[Record, None, None]:
         for path, plan in zip(self._paths, self._plans, strict=True):

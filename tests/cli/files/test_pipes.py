@@ -25,6 +25,7 @@ TABLE = b"on;n\n05/03/2024;1,5\n17/03/2024;2\n"
 )
 def test_a_pipe_is_read_like_a_file(name: str, data: bytes, documents: bytes) -> None:
     assert imported(name, data) == documents
+    assert imported(name, data, "--drop") == documents
 
 
 def test_a_dry_run_passes_over_what_the_import_would() -> None:
