@@ -231,6 +231,8 @@ def _decode_error(group: GroupId, code: str, detail: str, outcome: str, hint: st
         return NotLeader(group, NodeId(hint) if hint else None)
     if code == DeadlineExceeded.code:
         return DeadlineExceeded(detail, outcome="unknown" if outcome == "unknown" else "not_applied")
+    if code == OutcomeUnknown.code:
+        return OutcomeUnknown(detail)
     cls = CATALOGUE.get(code)
     if outcome == "not_applied" and cls is not None and issubclass(cls, Unavailable | DiskFull):
         return cls(detail)

@@ -124,6 +124,7 @@ def test_an_error_crosses_the_link_with_its_class_and_its_outcome(error: Raftdoc
     forwarding.answered(answers[0])
     assert type(waiter.answer) is type(error)
     assert (waiter.answer.code, waiter.answer.outcome) == (error.code, error.outcome)
+    assert waiter.answer.detail == error.detail
     if isinstance(error, NotLeader):
         assert waiter.answer.leader == error.leader
 
