@@ -209,6 +209,27 @@ def test_parts_send_little_more_than_a_page_of_large_documents(numbers: Pair, sk
     assert numbers.many.sent_bytes < 50_000
 
 
+def test_a_part_sends_about_its_share_of_a_page_that_ends_by_its_size() -> None:
+    pair = Pair([{"text": "x" * 1000}] * 1600, part_count=4)
+    body = {"limit": 10_000}
+    query = with_page_bytes(parse_find(body).query, 400_000)
+    assert ask(pair.many, "find", body, query).documents == ask(pair.one, "find", body, query).documents
+    assert pair.many.sent_bytes < 600_000
+    assert pair.many.asked_count == 4
+
+
+@pytest.mark.parametrize("skip", [0, 3, 100])
+def test_a_part_that_has_more_than_its_share_of_the_bytes_is_asked_again(skip: int) -> None:
+    pair = Pair([])
+    pair.many.number_of = lambda key: OF_ONE_PART  # type: ignore[method-assign]
+    for database in (pair.one, pair.many):
+        database.insert("c", [{"_id": number, "text": "x" * (number % 50)} for number in range(300)])
+    body = {"skip": skip, "limit": 10_000}
+    query = with_page_bytes(parse_find(body).query, 5000)
+    assert ask(pair.many, "find", body, query).documents == ask(pair.one, "find", body, query).documents
+    assert pair.many.asked_count == 3 + 1
+
+
 @pytest.mark.parametrize("body", [{"limit": 30}, {"limit": 30, "skip": 100}, {"sort": {"a": -1}, "skip": 50}])
 def test_a_part_that_has_more_than_its_share_is_asked_again(body: Body) -> None:
     pair = Pair([])

@@ -21,7 +21,7 @@ from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import FindAnswer, Stats, Steps
 from raftdoc.query.reads.find import FindQuery, may_go_on, ordered_rows, projected, seen, with_origin
 from raftdoc.query.spread.plans import PlansOfParts
-from raftdoc.query.spread.portions import least, most, rows_and_gap
+from raftdoc.query.spread.portions import least, most, most_bytes, rows_and_gap
 from raftdoc.query.spread.rows import Packer, Row, merged
 from raftdoc.query.spread.share import (
     Again,
@@ -42,7 +42,7 @@ def split_find(query: FindQuery, parts: Parts) -> Spread[FindAnswer]:
     targets = parts_for(query.filter, parts)
     passed = least(_skip(query), len(targets))
     limit = most(_skip(query) + query.limit, len(targets)) - passed
-    first = dict.fromkeys(targets, _terms(query, passed, limit, most(_skip(query), len(targets))))
+    first = dict.fromkeys(targets, _terms(query, passed, limit, most(_skip(query), len(targets)), len(targets)))
     told = {"parts_send": "documents", "order": "ids" if query.sort is None else "sort"}
     return Spread(first, partial(_merge, query), told=told)
 
@@ -51,10 +51,11 @@ def _skip(query: FindQuery) -> int:
     return query.skip if query.after is None else 0
 
 
-def _terms(query: FindQuery, passed: int, limit: int, skipped: int) -> Terms:
-    """`skipped`: how many of the part's documents may be skipped. These do not count for the size of a page."""
+def _terms(query: FindQuery, passed: int, limit: int, skipped: int, part_count: int = 1) -> Terms:
+    """`skipped`: how many of the part's documents may be skipped. These do not count for the size of a page.
+    `part_count`: how many parts share the bytes of the page."""
     after = None if query.after is None else query.after.encode()
-    return after, passed, limit, query.bytes_max, skipped - passed
+    return after, passed, limit, query.bytes_max, skipped - passed, part_count
 
 
 class Sent(NamedTuple):
@@ -72,10 +73,10 @@ class Sent(NamedTuple):
 
 
 def find_share(
-    query: FindQuery, after: bytes | None, passed: int, limit: int, bytes_max: int, uncounted: int
+    query: FindQuery, after: bytes | None, passed: int, limit: int, bytes_max: int, uncounted: int, part_count: int
 ) -> ShareWork:
     """Return the work of one part: `limit` rows after a position and `passed` documents, or less if they are more than
-    `bytes_max`. The size of the first `uncounted` ones does not count.
+    its share of `bytes_max`. The size of the first `uncounted` ones does not count.
 
     A row is its place (the sort key and the id key), the length of the sort key, and the document.
     """
@@ -88,7 +89,7 @@ def find_share(
         selected = seen(query, reader)
         run, rows = ordered_rows(plans.choose(selected, reader), selected, reader, context, counters)
         packer = Packer("/skip" if uncounted else "/limit")
-        row_count = byte_count = 0
+        row_count = byte_count = largest = share_bytes = 0
         to_pass, last_passed = passed, None
         is_full = False
         for row in rows:
@@ -103,9 +104,12 @@ def find_share(
             packer.add((sort_key + id_key, len(sort_key), document))
             row_count += 1
             byte_count += len(document) if row_count > uncounted else 0
+            if len(document) > largest:
+                largest = len(document)
+                share_bytes = most_bytes(bytes_max, largest, part_count)
             if query.projection is not None and context.budget.rest():
                 yield None
-            is_full = row_count >= limit or byte_count >= bytes_max
+            is_full = row_count >= limit or byte_count >= share_bytes
             if is_full:
                 break
         passed_to = b"" if last_passed is None else b"".join(_place(last_passed, query))

@@ -29,6 +29,11 @@ def most(count: int, part_count: int) -> int:
     return min(count, math.ceil(share + DEVIATIONS * math.sqrt(share)) + 1)
 
 
+def most_bytes(byte_count: int, largest: int, part_count: int) -> int:
+    """Return how many of the first bytes a part has, or some more, if no document has more than `largest`."""
+    return min(byte_count, largest * most(math.ceil(byte_count / largest), part_count))
+
+
 def rows_and_gap(part: int, answer: ShareAnswer) -> Iterator[Row]:
     """Yield the rows of a part. If it has more of them, a row that ends in its number marks where they are missing."""
     place = b""
