@@ -124,7 +124,8 @@ class GroupCalls:
         if call.act == GroupAct.CHANGE:
             rejection = replica.core.change_membership(MembershipChange(call.voters, call.learners), now_ns)
         elif call.act == GroupAct.TRANSFER:
-            rejection = replica.core.transfer(call.target, now_ns)
+            unfit = [node for node in replica.core.configuration.voters if not self._node.can_lead(node)]
+            rejection = replica.core.transfer(call.target, now_ns, unfit)
         self._node.touch(replica)
         code = rejection.reason.value if isinstance(rejection, Rejection) else OK
         return _describe(replica, call.request_id, code)

@@ -30,7 +30,7 @@ class Verdict(NamedTuple):
     is_stopping: bool = False
     """The node drains: a group that it led would have to change its leader again."""
     unfit: frozenset[NodeId] = frozenset()
-    """If the wall clock is skewed: the peers that would be no better as leaders."""
+    """If the node stops or its wall clock is skewed: the peers that would refuse a group, or hand it back."""
 
     @property
     def concerns_all(self) -> bool:

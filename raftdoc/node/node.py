@@ -664,7 +664,7 @@ class Node:
         assert self._persister is not None
         verdict = self.health.check(now_ns, self._persister.oldest_submitted_ns(), self.wall_skew_ms())
         verdict = verdict._replace(is_stopping=self.is_draining)
-        if verdict.is_wall_clock_skewed:
+        if verdict.is_stopping or verdict.is_wall_clock_skewed:
             voters = {node for replica in self.replicas.values() for node in replica.core.configuration.voters}
             verdict = verdict._replace(unfit=frozenset(node for node in voters if not self.can_lead(node)))
         self._forwarding.sweep(now_ns)

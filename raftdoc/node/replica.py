@@ -211,7 +211,7 @@ class Replica:
         if verdict.full_changed is not None:
             core.on_disk_full(verdict.full_changed, now_ns)
         if verdict.is_stopping:
-            core.transfer(None, now_ns)
+            core.transfer(None, now_ns, verdict.unfit)
             may_campaign = False
         elif verdict.is_wall_clock_skewed:
             core.offer_leadership(verdict.unfit, now_ns)

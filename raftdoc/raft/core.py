@@ -154,15 +154,15 @@ class Raft:
         leader = self._leader
         return leader is not None and leader.lease_valid(now_ns)
 
-    def transfer(self, target: NodeId | None, now_ns: int) -> Rejection | None:
-        """Begin to hand leadership over; None picks a living voter with the best log.
+    def transfer(self, target: NodeId | None, now_ns: int, unfit: Container[NodeId] = ()) -> Rejection | None:
+        """Begin to hand leadership over; None picks a living voter with the best log, if possible no unfit one.
 
         Proposals are refused until it has ended. A transfer that has not succeeded within W ends in a new term of this
         node.
         """
         if self._leader is None:
             return Rejection(RejectReason.NOT_LEADER, self._state.leader)
-        return self._leader.transfer.begin(target, now_ns)
+        return self._leader.transfer.begin(target, now_ns, unfit)
 
     def offer_leadership(self, unfit: Container[NodeId], now_ns: int) -> None:
         """Begin a transfer if a living voter takes entries and is not unfit. Otherwise go on leading."""

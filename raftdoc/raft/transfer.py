@@ -33,11 +33,11 @@ class Transfer:
         self.target: NodeId | None = None
         """Who is to lead; None: no transfer is under way."""
 
-    def begin(self, target: NodeId | None, now_ns: int) -> Rejection | None:
+    def begin(self, target: NodeId | None, now_ns: int, unfit: Container[NodeId] = ()) -> Rejection | None:
         """Take no more proposals, let the target catch up, then order it to campaign. None: the best voter."""
         if self.target is not None:
             return Rejection(RejectReason.TRANSFERRING, self._state.settings.node)
-        target = self._choose(target, now_ns)
+        target = self._choose(target, unfit, now_ns)
         if target is None:
             return Rejection(RejectReason.NO_TARGET, self._state.settings.node)
         # Safety: the lease ends before the order can leave (L1).
@@ -49,17 +49,9 @@ class Transfer:
 
     def offer(self, unfit: Container[NodeId], now_ns: int) -> None:
         """Begin only if a voter could take over at once, because a transfer that fails holds all writes for W."""
-        state = self._state
-        matched = {
-            peer: progress.match_index
-            for peer, progress in self._progress.items()
-            if peer in state.configuration.voters
-            and peer not in unfit
-            and progress.state is ProgressState.REPLICATE
-            and now_ns - progress.heard_ns < state.settings.election_timeout_ns
-        }
-        if matched:
-            self.begin(max(matched, key=lambda peer: (matched[peer], peer)), now_ns)
+        heir = self._heir(unfit, now_ns)
+        if heir is not None:
+            self.begin(heir, now_ns)
 
     def leave(self, now_ns: int) -> None:
         """Hand over to the best voter, and lead no more: the group goes on without this node (dissertation 4.2.2)."""
@@ -85,14 +77,27 @@ class Transfer:
         """Return whether the transfer has failed: the node has to campaign again for a term of its own."""
         return self.target is not None and now_ns >= self.deadline_ns
 
-    def _choose(self, target: NodeId | None, now_ns: int) -> NodeId | None:
-        """Return a voter: the one asked for, or of those heard recently the one that has most of the log."""
+    def _choose(self, target: NodeId | None, unfit: Container[NodeId], now_ns: int) -> NodeId | None:
+        """Return the voter that is asked for, or the best one. An unfit one is best only if no other can take over."""
         state = self._state
         if target is not None:
             return target if target in self._progress and state.configuration.is_voter(target) else None
-        voters = [peer for peer in self._progress if peer in state.configuration.voters]
-        if not voters:
-            return None
-        recent_ns = now_ns - state.settings.election_timeout_ns
-        rank = {peer: (self._progress[peer].heard_ns > recent_ns, self._progress[peer].match_index) for peer in voters}
-        return max(voters, key=lambda peer: (rank[peer], peer))
+        best = next(iter(self._ranked(now_ns)), None)
+        return (self._heir(unfit, now_ns) or best) if best is not None and best in unfit else best
+
+    def _heir(self, unfit: Container[NodeId], now_ns: int) -> NodeId | None:
+        """Return the best voter that lives, takes entries and is not unfit."""
+        for peer in self._ranked(now_ns):
+            takes_entries = self._progress[peer].state is ProgressState.REPLICATE
+            if takes_entries and self._is_heard(peer, now_ns) and peer not in unfit:
+                return peer
+        return None
+
+    def _ranked(self, now_ns: int) -> list[NodeId]:
+        """Return the other voters, the best first: of those heard recently, the one that has most of the log."""
+        voters = [peer for peer in self._progress if peer in self._state.configuration.voters]
+        rank = {peer: (self._is_heard(peer, now_ns), self._progress[peer].match_index) for peer in voters}
+        return sorted(voters, key=lambda peer: (rank[peer], peer), reverse=True)
+
+    def _is_heard(self, peer: NodeId, now_ns: int) -> bool:
+        return now_ns - self._progress[peer].heard_ns < self._state.settings.election_timeout_ns

@@ -1,0 +1,60 @@
+"""A database with a known leader, and nodes whose wall clocks are wrong."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from world import World
+
+from raftdoc.ids import NodeId
+from raftdoc.node.clock import Clock
+from raftdoc.raft import Raft
+from raftdoc.statemachine.outcome import Outcome
+
+DB = "shop"
+HOUR_MS = 3_600_000
+
+
+@dataclass
+class WrongClock:
+    right: Clock
+    skew_ms: int
+
+    def now_ns(self) -> int:
+        return self.right.now_ns()
+
+    def raw_ns(self) -> int:
+        return self.right.raw_ns()
+
+    def wall_ms(self) -> int:
+        return self.right.wall_ms() + self.skew_ms
+
+
+async def create(world: World) -> dict[NodeId, Raft]:
+    """Create a database on three of the nodes. Return its cores in the order of the nodes; the last one leads."""
+    created = (await world.database("n1").create_database(world.request(), DB, {}))[-1]
+    await world.until("it is hosted", lambda: all(created.group in world.node(id).replicas for id in created.replicas))
+    cores = {id: world.node(id).replicas[created.group].core for id in sorted(created.replicas)}
+    last = max(cores)
+
+    def leads() -> bool:
+        for core in cores.values():
+            core.transfer(last, world.node(last).clock.now_ns())
+        return all(core.leader == last for core in cores.values())
+
+    await world.until("the last one leads", leads)
+    await put(world, last)
+    return cores
+
+
+async def set_wrong(world: World, skew_ms: int, *ids: NodeId) -> None:
+    for id in ids:
+        world.node(id).clock = WrongClock(world.node(id).clock, skew_ms)
+    await world.until("all know it", lambda: not any(world.node(on).can_lead(id) for on in world.ids for id in ids))
+
+
+async def put(world: World, on: NodeId) -> Outcome:
+    request = world.request(timeout_ms=10_000, key=str(world.node(on).clock.now_ns()))
+    return await world.database(on).put_document(
+        request, DB, "c", "a", b'{"_id":"a"}', if_match=None, if_none_match=False
+    )

@@ -1,0 +1,41 @@
+"""A leader that may choose its successor passes over a node that would refuse the group, or hand it back."""
+
+from __future__ import annotations
+
+import pytest
+from leader_world import DB, HOUR_MS, create, set_wrong
+from world import World
+
+
+@pytest.mark.parametrize("occasion", ["stop", "transfer"])
+@pytest.mark.parametrize("trouble", ["wrong clock", "full disk"])
+async def test_a_group_goes_to_the_node_that_can_lead(trouble: str, occasion: str) -> None:
+    async with World(3) as world:
+        cores = await create(world)
+        fit, unfit, leader = cores
+        database, core = world.database(leader), cores[leader]
+        await world.until(
+            "all have the log", lambda: {index for _, index in core.match_indexes()} == {core.commit_index}
+        )
+        if trouble == "wrong clock":
+            await set_wrong(world, HOUR_MS, unfit)
+        else:
+            world.members[unfit].files.capacity_bytes = 0
+            await world.until("the leader knows it", lambda: not world.node(leader).can_lead(unfit))
+        assert core.leader == leader
+        term = core.term
+        if occasion == "stop":
+            world.node(leader).is_draining = True
+        else:
+            await database.transfer_leader(database.home_of(DB), None)
+        await world.until("a new term has a leader", lambda: core.term > term and core.leader)
+        assert (core.leader, core.term) == (fit, term + 1)
+
+
+async def test_a_node_that_stops_hands_over_to_a_wrong_clock_if_there_is_no_other() -> None:
+    async with World(5) as world:
+        cores = await create(world)
+        *wrong, leader = cores
+        await set_wrong(world, HOUR_MS, *wrong)
+        world.node(leader).is_draining = True
+        await world.until("it has handed over", lambda: cores[leader].leader in wrong)
