@@ -103,12 +103,14 @@ async def deaf_server() -> AsyncIterator[tuple[str, list[DeafPeer]]]:
         return peers[-1]
 
     server = await asyncio.get_running_loop().create_server(make, "127.0.0.1", 0)
-    yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}", peers
-    server.close()
-    for peer in peers:
-        if peer.transport is not None and not peer.is_lost:
-            peer.transport.abort()
-    await until(lambda: all(peer.is_lost for peer in peers))
+    try:
+        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}", peers
+    finally:
+        server.close()
+        for peer in peers:
+            if peer.transport is not None and not peer.is_lost:
+                peer.transport.abort()
+        await until(lambda: all(peer.is_lost for peer in peers))
 
 
 # Queues -----------------------------------------------------------------------------------------------
