@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 
 import pytest
@@ -172,3 +173,28 @@ async def test_a_pass_names_the_groups_that_it_could_not_move() -> None:
         done = await until_done(world, "rebalance-1", last)
         assert done.detail == f"the replicas of these groups could not be moved yet: {record.group}"
         assert done.done < done.total
+
+
+async def test_a_pass_counts_each_step_of_a_group_that_it_could_not_move() -> None:
+    async with World(5) as world:
+        await world.database("n1").create_database(world.request(), "shop", {})
+        *lost, last = world.processes[NodeId("n1")].directory.catalog.databases["shop"].replicas
+        for id in lost:
+            await world.kill(id)
+        for id in lost:
+            command = commands.set_node_state(id, "draining")
+            await world.router(last).write(CATALOG_GROUP, command, world.request().deadline_ns, has_key=True)
+        await world.database(last).rebalance(world.request(), dry_run=False)
+        done = await until_done(world, "rebalance-1", last)
+        assert (done.done, done.total) == (0, 2)
+
+
+@pytest.mark.parametrize(("total", "counts"), [(5, (2, 5)), (1, (0, 3))])
+async def test_a_pass_that_the_first_release_ended_counts_its_groups(total: int, counts: tuple[int, int]) -> None:
+    note = "these groups did not take the leader that was meant: 1, 2, 13"
+    async with World() as world:
+        router, deadline_ns = world.router("n1"), world.request().deadline_ns
+        both = commands.begin_rebalancing(total), commands.end_rebalancing(1, note=note)
+        await asyncio.gather(*(router.write(CATALOG_GROUP, each, deadline_ns, has_key=True) for each in both))
+        done = await operation(world, "rebalance-1", "n1")
+        assert (done.detail, done.done, done.total) == (note, *counts)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from typing import Final
 
 from raftdoc.cluster.directory import Directory
@@ -19,7 +20,7 @@ from raftdoc.database.router import Router
 from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.limits import NS_PER_S
-from raftdoc.sharding import Relocation, View, leaderships, plan, relocations
+from raftdoc.sharding import Relocation, View, leaderships, relocations
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import GroupRecord, RebalancingRecord
 
@@ -33,6 +34,8 @@ LOOK_INTERVAL_NS: Final = 5 * NS_PER_S
 LOOKS_MIN: Final = 4
 """Leaderships are evened out when they were uneven so many times in a row. So nothing returns to a node that stops."""
 HANDOVERS_PER_LOOK: Final = 2
+STEPS_LEFT: Final = "; steps left: "
+"""Precedes the count at the end of a note. The catalog has no field for the count."""
 
 
 class Rebalancing:
@@ -68,15 +71,7 @@ class Rebalancing:
         if id != f"{KIND}-{record.number}":
             return OperationInfo(id, KIND, "done", "another rebalancing pass has begun since", 0, 0)
         if not record.is_open:
-            return OperationInfo(
-                id,
-                KIND,
-                "done",
-                record.note or "every replica and every leadership is in its place",
-                # The catalog does not keep how many steps failed.
-                record.total - 1 if record.note else record.total,
-                record.total,
-            )
+            return _ended(id, record)
         left = await self._left()
         total = max(record.total, len(left))
         detail = f"{len(left)} steps are left" + (f", the next because {left[0].why}" if left else "")
@@ -85,12 +80,7 @@ class Rebalancing:
     async def _left(self) -> list[Relocation]:
         moving = [record for record in self._directory.catalog.groups.values() if record.wanted]
         settled = dict(await asyncio.gather(*map(self._voters, moving)))
-        left = []
-        for step in relocations(self._views.view(settled=settled)):
-            left.append(step)
-            # With many groups and nodes, all of this may take longer than a request should wait.
-            await asyncio.sleep(0)
-        return left
+        return await _steps_left(self._views.view(settled=settled))
 
     async def _voters(self, record: GroupRecord) -> tuple[GroupId, tuple[NodeId, ...]]:
         try:
@@ -102,6 +92,25 @@ class Rebalancing:
     def _shown(self, step: Relocation) -> RebalancingStep:
         database = self._directory.database_of(step.group)
         return RebalancingStep(step.group, database, step.kind, step.source, step.target, step.why)
+
+
+async def _steps_left(view: View) -> list[Relocation]:
+    left = []
+    for step in relocations(view):
+        left.append(step)
+        # With many groups and nodes, all of this may take longer than a request should wait.
+        await asyncio.sleep(0)
+    return left
+
+
+def _ended(id: str, record: RebalancingRecord) -> OperationInfo:
+    """Return what a pass has achieved. It can leave more steps than it began with."""
+    note, _, count = record.note.partition(STEPS_LEFT)
+    # A note of the first release has no count. It names one group for each step.
+    left_count = int(count) if count else len(re.findall(r"\d+", note))
+    total = max(record.total, left_count)
+    detail = note or "every replica and every leadership is in its place"
+    return OperationInfo(id, KIND, "done", detail, total - left_count, total)
 
 
 class LeadershipPass:
@@ -138,11 +147,13 @@ class LeadershipPass:
             return None
         notes = []
         # The pass does not wait for moves that the conductor has put off again.
-        if groups := ", ".join(str(move.group) for move in plan(view)):
+        unmoved = [step.group for step in await _steps_left(view) if step.kind == "replica"]
+        if groups := ", ".join(map(str, sorted(set(unmoved)))):
             notes.append(f"the replicas of these groups could not be moved yet: {groups}")
         if groups := ", ".join(str(step.group) for step in self._begun):
             notes.append(f"the leadership of these groups could not be moved to the wanted node: {groups}")
-        return commands.end_rebalancing(self._number, note="; ".join(notes))
+        note = f"{'; '.join(notes)}{STEPS_LEFT}{len(unmoved) + len(self._begun)}" if notes else ""
+        return commands.end_rebalancing(self._number, note=note)
 
     async def _has_arrived(self, step: Relocation) -> bool:
         """Return whether the group has the wanted leader, or is gone. The group is asked, because older news may be
