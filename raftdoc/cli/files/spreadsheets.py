@@ -22,11 +22,13 @@ from raftdoc.errors.panics import is_panic
 CODE_PAGE: Final = re.compile(rb"(\x09\x08\x10\x00\x00\x06\x05\x00.{12,200}?\x42\x00\x02\x00)..", re.DOTALL)
 UTF_16: Final = (1200).to_bytes(2, "little")
 ODS_CONTENT: Final = "content.xml"
+# A tag of a drawing or a comment: the slash of an end tag, and the rest of the tag.
+OVERLAY_TAG: Final = re.compile(rb"""<(/?)(?:draw:|office:annotation)((?:[^<>"']+|"[^"<]*"|'[^'<]*')*+)>""")
 # White space around the cells and the paragraphs of an .ods, which is no part of their text.
-INDENT: Final = re.compile(rb">\s+(?=<(?:text:p[\s/>]|office:annotation[\s>]|/?table:))")
-# The start of a cell that has a text or a comment, but no attribute for its type or its value.
+INDENT: Final = re.compile(rb">\s+(?=<(?:text:p[\s/>]|/?table:))")
+# The start of a cell that has a text, but no attribute for its type or its value.
 UNTYPED_CELL: Final = re.compile(
-    rb"""<table:table-cell(?:\s+(?!office:)[\w:-]+=(?:"[^"]*"|'[^']*'))*+(?=\s*><(?:text:p|office:annotation)[\s>])"""
+    rb"""<table:table-cell(?:\s+(?!office:)[\w:-]+=(?:"[^"]*"|'[^']*'))*+(?=\s*>(?:<text:p/>)*<text:p[\s>])"""
 )
 # The stream of an encrypted .xlsx or .xlsb; or the record of a password, at the beginning of an .xls.
 ENCRYPTED: Final = re.compile(
@@ -97,7 +99,8 @@ def _with_typed_cells(data: bytes) -> bytes:
     # An archive with a password raises RuntimeError.
     with suppress(KeyError, RuntimeError, ValueError, *STRICTER), zipfile.ZipFile(io.BytesIO(data)) as archive:
         original = archive.read(ODS_CONTENT)
-        content = UNTYPED_CELL.sub(rb'\g<0> office:value-type="string"', INDENT.sub(b">", original))
+        content = INDENT.sub(b">", _without_overlays(original))
+        content = UNTYPED_CELL.sub(rb'\g<0> office:value-type="string"', content)
         if content != original:
             typed = io.BytesIO()
             with zipfile.ZipFile(typed, "w") as copy:
@@ -105,6 +108,20 @@ def _with_typed_cells(data: bytes) -> bytes:
                     copy.writestr(name, content if name == ODS_CONTENT else archive.read(name))
             return typed.getvalue()
     return data
+
+
+def _without_overlays(content: bytes) -> bytes:
+    """Return the XML of an .ods without drawings and comments. The reader would add a drawing's text to its cell."""
+    kept = []
+    start = depth = 0
+    for tag in OVERLAY_TAG.finditer(content):
+        if depth == 0:
+            kept.append(content[start : tag.start()])
+        if not tag[2].endswith(b"/"):
+            depth += -1 if tag[1] else 1
+        start = tag.end()
+    # Safety: after a tag without a partner, cells would be left out.
+    return content if depth else b"".join([*kept, content[start:]])
 
 
 def _first_time(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes]]) -> str | None:

@@ -296,3 +296,35 @@ def test_a_cell_of_an_ods_without_a_type_is_text(tmp_path: Path, rest: str, valu
     cell = "<table:table-cell><text:p>{}</text:p></table:table-cell>".format
     data = open_document(cell("name") + cell("item"), f"{cell('ada')}<table:table-cell{rest}</table:table-cell>")
     assert read(written(tmp_path, "a.ods", data)) == [{"name": "ada", "item": value}]
+
+
+@pytest.mark.parametrize(
+    "extra",
+    [
+        "<draw:frame><draw:text-box><text:p>box</text:p></draw:text-box></draw:frame>",
+        '<draw:frame draw:name="a/>b"><draw:image><text:p/></draw:image><svg:title>photo</svg:title></draw:frame>',
+        "<draw:g><draw:g><draw:line/></draw:g><svg:desc>arrows</svg:desc></draw:g>",
+        "<draw:control/>",
+        "<office:annotation><text:p>note</text:p></office:annotation>",
+    ],
+)
+@pytest.mark.parametrize("kind", ["", ' office:value-type="string"'])
+def test_drawings_and_comments_are_no_part_of_a_cell_of_an_ods(tmp_path: Path, kind: str, extra: str) -> None:
+    cell = f"<table:table-cell{kind}>{{}}</table:table-cell>".format
+    text = "<text:p>{}</text:p>".format
+    contents = [
+        text("ink") + extra,
+        extra + text("ink"),
+        text(f"<text:span>red</text:span> {extra}ink"),
+        f"<office:annotation>{text('note')}</office:annotation>{extra}",
+    ]
+    data = open_document(cell(text("name")) + cell(text("item")), *(cell(text("ada")) + cell(one) for one in contents))
+    assert read(written(tmp_path, "a.ods", data)) == [
+        {"name": "ada", "item": item} for item in ("ink", "ink", "red ink", None)
+    ]
+
+
+def test_a_cell_of_an_ods_without_a_type_may_begin_with_an_empty_line(tmp_path: Path) -> None:
+    cell = "<table:table-cell>{}<text:p>{}</text:p></table:table-cell>".format
+    data = open_document(cell("", "name") + cell("", "item"), cell("", "ada") + cell("<text:p/>", "ink"))
+    assert read(written(tmp_path, "a.ods", data)) == [{"name": "ada", "item": "\nink"}]
