@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime
 import io
 import re
-import zipfile
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
@@ -13,23 +12,15 @@ from typing import Any, Final
 from raftdoc.cli.commands import counted
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.dialects import Row
-from raftdoc.cli.files.formulas import STRICTER, gaps_in
+from raftdoc.cli.files.formulas import gaps_in
 from raftdoc.cli.files.notes import Notes
-from raftdoc.cli.files.sources import OLD_EXCEL_MAGIC, ZIP_MAGIC
+from raftdoc.cli.files.open_document import with_plain_cells
+from raftdoc.cli.files.sources import OLD_EXCEL_MAGIC
 from raftdoc.errors.panics import is_panic
 
 # The record that begins a book of Excel 97 or later, a few short records, and the record of the code page.
 CODE_PAGE: Final = re.compile(rb"(\x09\x08\x10\x00\x00\x06\x05\x00.{12,200}?\x42\x00\x02\x00)..", re.DOTALL)
 UTF_16: Final = (1200).to_bytes(2, "little")
-ODS_CONTENT: Final = "content.xml"
-# A tag of a drawing or a comment: the slash of an end tag, and the rest of the tag.
-OVERLAY_TAG: Final = re.compile(rb"""<(/?)(?:draw:|office:annotation)((?:[^<>"']+|"[^"<]*"|'[^'<]*')*+)>""")
-# White space around the cells and the paragraphs of an .ods, which is no part of their text.
-INDENT: Final = re.compile(rb">\s+(?=<(?:text:p[\s/>]|/?table:))")
-# The start of a cell that has a text, but no attribute for its type or its value.
-UNTYPED_CELL: Final = re.compile(
-    rb"""<table:table-cell(?:\s+(?!office:)[\w:-]+=(?:"[^"]*"|'[^']*'))*+(?=\s*>(?:<text:p/>)*<text:p[\s>])"""
-)
 # The stream of an encrypted .xlsx or .xlsb; or the record of a password, at the beginning of an .xls.
 ENCRYPTED: Final = re.compile(
     "EncryptedPackage".encode("utf-16-le") + rb"|\x09\x08\x10\x00\x00\x06\x05\x00.{12,16}\x2f\x00", re.DOTALL
@@ -50,7 +41,7 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
         ) from None
     data = _marked_as_unicode(file.read())
     try:
-        data = _with_typed_cells(data)
+        data = with_plain_cells(data)
         book = python_calamine.load_workbook(io.BytesIO(data))
         name, rows = _chosen(book, sheet, notes)
     except (python_calamine.CalamineError, OverflowError) as error:
@@ -86,42 +77,6 @@ def _marked_as_unicode(data: bytes) -> bytes:
     Since Excel 97 all texts are Unicode. JExcelApi names the code page 1252 anyway, and the reader would believe it.
     """
     return CODE_PAGE.sub(lambda found: found[1] + UTF_16, data) if data.startswith(OLD_EXCEL_MAGIC) else data
-
-
-def _with_typed_cells(data: bytes) -> bytes:
-    """Return an .ods in which each cell with a text has a type; other formats stay as they are.
-
-    Spreadsheet programs show a cell without a type as text, but the reader would take it for an empty one.
-    It would also add the indentation of the XML to a text.
-    """
-    if not data.startswith(ZIP_MAGIC):
-        return data
-    # An archive with a password raises RuntimeError.
-    with suppress(KeyError, RuntimeError, ValueError, *STRICTER), zipfile.ZipFile(io.BytesIO(data)) as archive:
-        original = archive.read(ODS_CONTENT)
-        content = INDENT.sub(b">", _without_overlays(original))
-        content = UNTYPED_CELL.sub(rb'\g<0> office:value-type="string"', content)
-        if content != original:
-            typed = io.BytesIO()
-            with zipfile.ZipFile(typed, "w") as copy:
-                for name in archive.namelist():
-                    copy.writestr(name, content if name == ODS_CONTENT else archive.read(name))
-            return typed.getvalue()
-    return data
-
-
-def _without_overlays(content: bytes) -> bytes:
-    """Return the XML of an .ods without drawings and comments. The reader would add a drawing's text to its cell."""
-    kept = []
-    start = depth = 0
-    for tag in OVERLAY_TAG.finditer(content):
-        if depth == 0:
-            kept.append(content[start : tag.start()])
-        if not tag[2].endswith(b"/"):
-            depth += -1 if tag[1] else 1
-        start = tag.end()
-    # Safety: after a tag without a partner, cells would be left out.
-    return content if depth else b"".join([*kept, content[start:]])
 
 
 def _first_time(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes]]) -> str | None:

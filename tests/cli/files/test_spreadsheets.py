@@ -328,3 +328,19 @@ def test_a_cell_of_an_ods_without_a_type_may_begin_with_an_empty_line(tmp_path: 
     cell = "<table:table-cell>{}<text:p>{}</text:p></table:table-cell>".format
     data = open_document(cell("", "name") + cell("", "item"), cell("", "ada") + cell("<text:p/>", "ink"))
     assert read(written(tmp_path, "a.ods", data)) == [{"name": "ada", "item": "\nink"}]
+
+
+@pytest.mark.parametrize("kind", ["", ' office:value-type="string"', " table:style-name = 'a&lt;b'"])
+@pytest.mark.parametrize(
+    "content",
+    [
+        "<text:p><![CDATA[a<&>b]]></text:p>",
+        "<!-- <draw:g> --><text:p>a&lt;&amp;&gt;b</text:p>",
+        "\n <?note?>\n <text:p >a&#60;<![CDATA[&]]>>b</text:p >\n",
+    ],
+)
+def test_the_spelling_of_its_xml_changes_no_cell_of_an_ods(tmp_path: Path, kind: str, content: str) -> None:
+    cell = "<table:table-cell><text:p>{}</text:p></table:table-cell>".format
+    row = f"{cell('ada')}<table:table-cell{kind}>{content}</table:table-cell>"
+    data = open_document(cell("name") + cell("item"), row)
+    assert read(written(tmp_path, "a.ods", data)) == [{"name": "ada", "item": "a<&>b"}]
