@@ -21,6 +21,7 @@ from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.sources import (
     OLD_EXCEL_MAGIC,
     PARQUET_MAGIC,
+    TAR_HEADER,
     ZIP_MAGIC,
     Input,
     encoding_of,
@@ -297,6 +298,8 @@ def _kind_of(file: io.BufferedReader, name: str, options: ReadOptions) -> str:
     """
     kind = options.kind or format_of(name)
     head = file.peek(4)
+    if TAR_HEADER.match(head):
+        raise BadFile(f"{name} is a tar archive: unpack it first")
     if head.startswith((ZIP_MAGIC, OLD_EXCEL_MAGIC)) or (head and kind == "excel"):
         return "excel"
     # A column may have this name. In Parquet, a field of Thrift follows it.

@@ -34,6 +34,7 @@ WORD_BYTES: Final = bytes(range(0x40, 0x100))
 ZIP_MAGIC: Final = b"PK\x03\x04"
 """What .xlsx and .ods begin with."""
 PARQUET_MAGIC: Final = b"PAR1"
+TAR_HEADER: Final = re.compile(rb".{257}ustar *\0", re.DOTALL)
 FENCE: Final = b"```"
 _COMMENTS: Final = re.compile(r"\A(?:\s*(?://|#|```)[^\n]*\n|\s*/\*.*?\*/)*\s*", re.DOTALL)
 OLD_EXCEL_MAGIC: Final = b"\xd0\xcf\x11\xe0"

@@ -15,7 +15,7 @@ from raftdoc.cli.files.dialects import Row
 from raftdoc.cli.files.formulas import gaps_in
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.open_document import with_plain_cells
-from raftdoc.cli.files.sources import OLD_EXCEL_MAGIC
+from raftdoc.cli.files.sources import OLD_EXCEL_MAGIC, ZIP_MAGIC
 from raftdoc.errors.panics import is_panic
 
 # The record that begins a book of Excel 97 or later, a few short records, and the record of the code page.
@@ -33,13 +33,14 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
     Raises:
         BadFile: the extra is not installed, or the file cannot be read.
     """
+    data = _marked_as_unicode(file.read())
+    advice = ". If it is a ZIP archive of other files, unpack it first" if data.startswith(ZIP_MAGIC) else ""
     try:
         import python_calamine
     except ImportError:
         raise BadFile(
-            "this is a spreadsheet: to read it, run pip install 'raftdoc[excel]', or save it as CSV UTF-8"
+            f"this is a spreadsheet: to read it, run pip install 'raftdoc[excel]', or save it as CSV UTF-8{advice}"
         ) from None
-    data = _marked_as_unicode(file.read())
     try:
         data = with_plain_cells(data)
         book = python_calamine.load_workbook(io.BytesIO(data))
@@ -47,7 +48,7 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
     except (python_calamine.CalamineError, OverflowError) as error:
         if ENCRYPTED.search(data):
             raise BadFile("the spreadsheet is encrypted: open it, and save it without a password") from None
-        raise BadFile(f"the spreadsheet cannot be read: {error}") from None
+        raise BadFile(f"the spreadsheet cannot be read: {error}{advice}") from None
     except BaseException as error:
         if not is_panic(error):
             raise

@@ -6,6 +6,7 @@ import bz2
 import codecs
 import gzip
 import lzma
+import shutil
 import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
@@ -191,3 +192,11 @@ def test_a_no_break_space_may_be_all_that_is_not_ascii(tmp_path: Path) -> None:
 def test_a_no_break_space_within_a_word_may_be_a_letter_of_dos(tmp_path: Path) -> None:
     with pytest.raises(Unclear, match="'Málaga' in cp850"):
         read(written(tmp_path, "a.csv", "a,b\nMálaga,1\n".encode("cp850")))
+
+
+@pytest.mark.parametrize("kind", ["zip", "tar", "gztar"])
+def test_an_archive_of_files_is_named_as_the_cause(tmp_path: Path, kind: str) -> None:
+    written(tmp_path, "a.csv", TEXT)
+    archive = shutil.make_archive(str(tmp_path / "a.csv"), kind, tmp_path, "a.csv")
+    with pytest.raises(BadFile, match="unpack it first"):
+        read(Path(archive))
