@@ -7,6 +7,7 @@ indentation of the XML, to the text of a cell.
 from __future__ import annotations
 
 import io
+import re
 import zipfile
 from contextlib import suppress
 from typing import Final
@@ -21,6 +22,7 @@ CELL: Final = "table:table-cell"
 PARAGRAPHS: Final = frozenset({"text:p", "text:h"})
 OVERLAYS: Final = ("draw:", "office:annotation")
 """How the names of drawings and comments begin."""
+STRING_VALUE: Final = re.compile(rb"""office:string-value=(?:"[^"<]*"|'[^'<]*')""")
 
 
 def with_plain_cells(data: bytes) -> bytes:
@@ -39,6 +41,11 @@ def with_plain_cells(data: bytes) -> bytes:
     return data
 
 
+def _with_references(value: re.Match[bytes]) -> bytes:
+    """pandas writes a tab into an attribute as it is. A parser would make a blank of it, and of a line end."""
+    return value[0].replace(b"\t", b"&#9;").replace(b"\n", b"&#10;").replace(b"\r", b"&#13;")
+
+
 class _Content:
     """Copies XML without overlays and indentation, and gives each cell with a text a type."""
 
@@ -55,7 +62,7 @@ class _Content:
         parser.StartElementHandler = self._start
         parser.EndElementHandler = self._end
         parser.CharacterDataHandler = self._text
-        parser.Parse(original, True)
+        parser.Parse(STRING_VALUE.sub(_with_references, original), True)
         return self._copy
 
     def _start(self, name: str, attributes: dict[str, str]) -> None:

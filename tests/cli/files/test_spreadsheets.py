@@ -344,3 +344,10 @@ def test_the_spelling_of_its_xml_changes_no_cell_of_an_ods(tmp_path: Path, kind:
     row = f"{cell('ada')}<table:table-cell{kind}>{content}</table:table-cell>"
     data = open_document(cell("name") + cell("item"), row)
     assert read(written(tmp_path, "a.ods", data)) == [{"name": "ada", "item": "a<&>b"}]
+
+
+@pytest.mark.parametrize("quote", ['"', "'"])
+def test_a_tab_in_the_value_of_a_cell_of_an_ods_stays_a_tab(tmp_path: Path, quote: str) -> None:
+    cell = '<table:table-cell office:value-type="string" office:string-value="{}"/>'.replace('"', quote).format
+    data = open_document(cell("name") + cell("item"), cell("ada") + cell("a\nb\tc"))
+    assert read(written(tmp_path, "a.ods", data)) == [{"name": "ada", "item": "a\nb\tc"}]
