@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from world import World
+from world import DEADLINE_S, World
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.api.server import HttpServer
@@ -16,6 +16,7 @@ from raftdoc.api.settings import HttpSettings
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.errors import InvalidRequest
+from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction import AsyncTransaction
 from raftdoc.telemetry.metrics import Registry
 
@@ -39,7 +40,8 @@ async def shop(request: Any, world: World) -> AsyncIterator[AsyncDatabase]:
     await world.database("n1").create_database(world.request(), "shop", request.param)
     server = HttpServer(world.database("n1"), HttpSettings(), Registry(), world.members["n1"].fatal.append)
     await server.start("127.0.0.1", 0)
-    async with AsyncClient([f"http://127.0.0.1:{server.port}"]) as own:
+    # All runs of a transaction share this time.
+    async with AsyncClient([f"http://127.0.0.1:{server.port}"], call_options=CallOptions(timeout_s=DEADLINE_S)) as own:
         # Without old documents, the first run would be refused in any case.
         await own["shop"].keep_changes(old=True)
         await own["shop"]["stock"].insert_many([{"_id": id, "qty": 5} for id in ("ink", "pen", *OTHERS)])
