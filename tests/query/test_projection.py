@@ -175,3 +175,10 @@ def test_slice_keeps_every_other_field_beside_a_first_match_too() -> None:
     projection = {"parts": {"$elemMatch": {"n": 3}}, "tags": {"$slice": 1}}
     assert project(projection) == DOCUMENT | {"tags": ["a"], "parts": [{"n": 3}]}
     assert project(projection | {"_id": 1}) == {"_id": 1, "tags": ["a"], "parts": [{"n": 3}]}
+
+
+def test_a_matched_element_follows_the_included_fields_as_a_computed_field_does() -> None:
+    tag, part = {"$elemMatch": {"$eq": "b"}}, {"$elemMatch": {"n": 3}}
+    projection = {"parts": part, "title": "$name", "name": tag, "tags": tag, "made": 1}
+    assert list(project(projection)) == ["_id", "made", "parts", "title", "tags"]
+    assert list(project({"tags": tag, "name": 0})) == ["_id", "tags", "size", "parts", "made"]

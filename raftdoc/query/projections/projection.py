@@ -3,8 +3,8 @@
     projection = parse_projection({"name": 1, "tags": {"$slice": 3}}, "/projection")
     projection.apply(document, filter, context)
 
-Included fields are in the order of the document, with `_id` first. Computed ones follow in the order of the projection.
-The document itself never changes, but the result may share its parts.
+Included fields are in the order of the document, with `_id` first. Computed ones and those of `$elemMatch` follow in
+the order of the projection. The document itself never changes, but the result may share its parts.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def parse_projection(
 
 
 class Projection:
-    __slots__ = ("_flat", "_pointer", "_positional", "_root", "mode")
+    __slots__ = ("_flat", "_last", "_pointer", "_positional", "_root", "mode")
 
     def __init__(self, mode: Mode, root: Branch, pointer: str) -> None:
         self.mode: Mode = mode
@@ -69,6 +69,10 @@ class Projection:
         if mode == "include" and "_id" not in root.members:
             root.members = {"_id": Keep(), **root.members}
         self._positional: Path | None = next((path for path, leaf in leaves if isinstance(leaf, Positional)), None)
+        self._last: list[str] = []
+        """The names that move to the end of a result."""
+        if mode == "include" and any(isinstance(leaf, FirstMatch) for _, leaf in leaves):
+            self._last = [name for name, member in root.members.items() if isinstance(member, FirstMatch | Computed)]
         plain = all(isinstance(member, Keep | Drop) for member in root.members.values())
         kept = Keep if mode == "include" else Drop
         self._flat: frozenset[str] | None = (
@@ -121,6 +125,9 @@ class Projection:
         projected = self._object(document, self._root)
         if self._root.computes:
             _compute(projected, self._root, document, context, None)
+        for name in self._last:
+            if name in projected:
+                projected[name] = projected.pop(name)
         if self._positional is not None:
             self._take_position(projected, document, filter, context)
         return projected
