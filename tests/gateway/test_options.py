@@ -156,11 +156,40 @@ async def test_the_index_of_ids_has_no_options(orders: Any, option: dict[str, An
     assert refused.value.code == 67
 
 
-async def test_an_index_with_other_options_is_refused_by_the_number_that_programs_know(orders: Any) -> None:
-    await orders.create_index("n")
-    with pytest.raises(OperationFailure) as refused:
-        await orders.create_index("n", unique=True, name="n_1")
-    assert refused.value.code == 85
+@pytest.mark.parametrize("place", ["later command", "same command", "transaction"])
+@pytest.mark.parametrize(
+    ("other", "code"),
+    [
+        ({"unique": True}, 86),
+        ({"sparse": True}, 86),
+        ({"key": {"n": -1}}, 86),
+        ({"partialFilterExpression": {"a": 1}}, 86),
+        ({"expireAfterSeconds": 600}, 85),
+        ({"name": "other"}, 85),
+        ({"name": "other", "expireAfterSeconds": 600}, 85),
+    ],
+)
+async def test_an_index_with_other_options_is_refused_by_the_number_that_programs_know(
+    client: Any, other: dict[str, Any], code: int, place: str
+) -> None:
+    first = {"key": {"n": 1}, "name": "n_1", "expireAfterSeconds": 5}
+    indexes = [first, first | other]
+    if place != "same command":
+        await client.shop.command("createIndexes", "orders", indexes=[indexes.pop(0)])
+    async with client.start_session() as session:
+        if place == "transaction":
+            await session.start_transaction()
+        with pytest.raises(OperationFailure, match="n_1") as refused:
+            await client.shop.command("createIndexes", "orders", indexes=indexes, session=session)
+    assert refused.value.code == code
+
+
+async def test_indexes_of_one_field_can_expire_different_documents_at_different_times(orders: Any) -> None:
+    for _ in range(2):
+        await orders.create_index("n")
+        await orders.create_index("n", name="all", expireAfterSeconds=600)
+        await orders.create_index("n", name="some", expireAfterSeconds=5, partialFilterExpression={"a": 1})
+    assert set(await orders.index_information()) == {"_id_", "n_1", "all", "some"}
 
 
 @pytest.mark.parametrize(

@@ -515,7 +515,7 @@ async def test_a_transaction_does_not_take_another_or_a_failed_index_for_its_own
         await session.start_transaction()
         with pytest.raises(OperationFailure) as refused:
             await orders.create_index("n", unique=True, session=session)
-    assert refused.value.code == (263 if has_failed else 85)
+    assert refused.value.code == (263 if has_failed else 86)
 
 
 async def test_a_transaction_that_ends_by_its_time_within_the_commit_is_not_told_as_done(

@@ -49,6 +49,7 @@ from raftdoc.query.rules.rules import REFUSE, WARN
 from raftdoc.statemachine.outcome import Outcome
 
 INDEX_OPTIONS_CONFLICT: Final = 85
+INDEX_KEY_SPECS_CONFLICT: Final = 86
 NAMESPACE_EXISTS: Final = 48
 AMBIGUOUS_INDEX_KEY: Final = 181
 BUILD_LOOK_S: Final = 0.01
@@ -311,12 +312,15 @@ class Catalog:
             with _one_of_several(has_changed=False):
                 await self._make(command, collection, {})
         created = 0
+        known = [status.info.definition for status in found if status.info.definition.state != "failed"]
         for specification in specifications:
             if specification is None:
                 continue
+            _check_conflicts(parse_index_definition(specification), known)
             with _one_of_several(has_changed=is_new or created > 0):
                 outcome, status = await self._create_index(command, collection, specification)
             created += outcome.created
+            known.append(status.info.definition)
             with _one_of_several(has_changed=True):
                 await self._built(command, collection, status.info.definition.name)
         answer = {"numIndexesBefore": before, "numIndexesAfter": before + created}
@@ -433,18 +437,37 @@ def _missing(specifications: Iterable[dict[str, Any] | None], found: Iterable[In
     """Return how many of the indexes are not there yet. One that is not ready counts too: it refuses no duplicate.
 
     Raises:
-        CommandRefused: another index has the name of one.
+        CommandRefused: one of them conflicts with an index that is ready.
     """
     ready = {each.name: each for each in [status.info.definition for status in found] if each.state == "ready"}
     wanted = [parse_index_definition(each) for each in specifications if each is not None]
     for each in wanted:
-        if not each.is_same_index(ready.get(each.name, each)):
-            raise _other_options(each.name)
+        _check_conflicts(each, [*ready.values()])
     return sum([each.name not in ready for each in wanted])
 
 
-def _other_options(name: object) -> CommandRefused:
-    return CommandRefused(f"Index already exists with other options: {name}", INDEX_OPTIONS_CONFLICT)
+def _check_conflicts(wanted: IndexDefinition, known: Sequence[IndexDefinition]) -> None:
+    """Check that an index is one of the known ones, or can exist beside them.
+
+    Raises:
+        CommandRefused: it conflicts with one. The error names that index, and has MongoDB's number for the case.
+    """
+    for other in [each for each in known if each.name == wanted.name] or known:
+        is_same = other.is_same_index(wanted)
+        has_same_entries = other.is_same_index(wanted._replace(expire_after_s=other.expire_after_s))
+        if other.name == wanted.name:
+            if not is_same:
+                code = INDEX_OPTIONS_CONFLICT if has_same_entries else INDEX_KEY_SPECS_CONFLICT
+                raise _other_options(other.name, code)
+        elif is_same:
+            raise CommandRefused(f"Index already exists with another name: {other.name}", INDEX_OPTIONS_CONFLICT)
+        elif has_same_entries and None not in (other.expire_after_s, wanted.expire_after_s):
+            # Safety: the shorter time would delete the documents that the longer one is meant to keep.
+            raise _other_options(other.name)
+
+
+def _other_options(name: object, code: int = INDEX_OPTIONS_CONFLICT) -> CommandRefused:
+    return CommandRefused(f"Index already exists with other options: {name}", code)
 
 
 def _names(wanted: object, found: Sequence[IndexDefinition]) -> list[str]:
