@@ -274,3 +274,14 @@ async def test_a_partial_filter_that_a_restore_could_not_send_is_refused(orders:
     await orders.create_index("x", partialFilterExpression=_nested(99))
     with pytest.raises(OperationFailure, match="at most 99 levels"):
         await orders.create_index("y", partialFilterExpression=_nested(100))
+
+
+@pytest.mark.parametrize("level", ["off", "moderate"])
+async def test_only_a_command_that_removes_the_validator_can_have_a_weaker_level(client: Any, level: str) -> None:
+    validator = {"$jsonSchema": {"required": ["n"]}}
+    orders = await client.shop.create_collection("orders", validator=validator)
+    command = {"collMod": "orders", "validationLevel": level}
+    assert await refusal(client.shop, command) == 72
+    assert await refusal(client.shop, {**command, "validator": validator}) == 72
+    await client.shop.command({**command, "validator": {}})
+    await orders.insert_one({})

@@ -414,7 +414,9 @@ def _rules(command: Command) -> dict[str, object]:
         CommandRefused: there are no such rules.
     """
     level, action = command.body.get("validationLevel", "strict"), command.body.get("validationAction")
-    if level != "strict":
+    # Migrations remove a validator in this way. Without one, all levels mean the same.
+    is_removal = command.body.get("validator") == {} and level in ("off", "moderate")
+    if level != "strict" and not is_removal:
         raise CommandRefused(f"validationLevel can only be strict, not {shown_bson(level)}", INVALID_OPTIONS)
     if action is not None and action not in [*ACTIONS]:
         raise CommandRefused(f"validationAction must be error or warn, not {shown_bson(action)}", BAD_VALUE)
