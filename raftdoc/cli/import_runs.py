@@ -200,6 +200,11 @@ class Runs:
                 "DELETE", path, CallOptions(), is_write=True, database=self._database.name, key=run.key("end")
             )
 
+    async def target_created_ms(self) -> int | None:
+        """Return when the target was created; None: it does not exist."""
+        infos = await self._database.collections()
+        return next((info.created_ms for info in infos if info.name == self._target), None)
+
     async def document_count(self) -> int:
         """Return how many documents the target has."""
         infos = await self._database.collections()

@@ -177,6 +177,7 @@ class Import:
             known_by = source_of(self._collection, place or new_key(), [record.text for record in first])
             run = await self._runs.begin(known_by, self._policy)
             self._tally.has_begun = True
+            created_ms = await self._runs.target_created_ms()
             if first[0].id is None and (name := _name_of_ids(first)):
                 hint = Hint("each document got a new _id", ("--id", name), "takes its values instead", is_better=False)
                 self._tally.notes.hints.append(hint)
@@ -191,7 +192,7 @@ class Import:
             await self._send_rest(
                 run, batches, skip + len(first), lambda: progress.show(self._tally.done, source.share())
             )
-            await self._finish(run)
+            await self._finish(run, created_ms)
             if self._tally.notes.hints:
                 self._tally.is_alone = await self._runs.document_count() <= self._tally.written
                 self._tally.has_rules = await self._has_rules()
@@ -232,10 +233,23 @@ class Import:
             self._tally.is_other = True
             self._tally.faults.append(f"{self._collection} was not dropped, because there is nothing in its place")
 
-    async def _finish(self, run: Run) -> None:
+    async def _finish(self, run: Run, created_ms: int | None) -> None:
+        """End the run, and tell if the collection differs from the file. `created_ms`: of the one it began with."""
         self._tally.is_complete = True
         await self._runs.end(run)
-        if self._tally.earlier and not self._is_upsert:
+        if await self._runs.target_created_ms() != created_ms:
+            self._tally.is_other = True
+            self._tally.faults.append(
+                f"{self._collection} was dropped or renamed during the import, perhaps by another import with --drop: "
+                "documents may be missing, or there twice. When no other import runs, use --drop to delete the "
+                "collection and start again"
+            )
+        elif self._is_drop and (there := await self._runs.document_count()) > self._tally.written:
+            self._tally.faults.append(
+                f"{self._collection} has {there} documents, but this import wrote {self._tally.written}: another "
+                "import or program has written to it meanwhile"
+            )
+        elif self._tally.earlier and not self._is_upsert:
             there, wanted = await self._runs.document_count(), self._tally.written
             if there < wanted:
                 self._tally.is_other = True

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -96,3 +97,31 @@ def test_keep_tells_of_lines_whose_id_another_document_has(importer: Importer) -
     assert importer.rows.get("old") == {"_id": "old", "n": 1}
     assert "100 created, 1000 were created earlier by the same import, 2 left out" in said
     assert "line 1101" in said
+
+
+def import_beside(importer: Importer, other: Callable[[], object], *options: str) -> tuple[int, str]:
+    """Import a file, and call `other` after its first batch. Return the exit code and the complaints."""
+    send_rest = Import._send_rest
+
+    async def send(*arguments: Any) -> None:
+        await asyncio.to_thread(other)
+        await send_rest(*arguments)
+
+    path = importer.folder / "a.ndjson"
+    path.write_text(numbered("n"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Import, "_send_rest", send)
+        code = main(["import", "--url", importer.url, DATABASE, importer.rows.name, str(path), *options])
+    return code, importer.capsys.readouterr().err
+
+
+@pytest.mark.parametrize("options", [[], ["--drop"]])
+def test_an_import_fails_if_its_collection_is_dropped_meanwhile(importer: Importer, options: list[str]) -> None:
+    with Client([importer.url]) as client:
+        code, said = import_beside(importer, lambda: client[DATABASE].drop_collection("rows"), *options)
+    assert (code, "dropped or renamed during the import" in said) == (1, True)
+
+
+def test_an_import_that_drops_tells_of_the_documents_of_other_writers(importer: Importer) -> None:
+    code, said = import_beside(importer, lambda: importer.rows.insert_one({}), "--drop")
+    assert (code, "has 1101 documents, but this import wrote 1100" in said) == (0, True)

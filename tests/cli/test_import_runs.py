@@ -160,6 +160,9 @@ class _Emptied:
     async def end(self, _: Run) -> None:
         pass
 
+    async def target_created_ms(self) -> int:
+        return 0
+
     async def document_count(self) -> int:
         return 0
 
