@@ -31,6 +31,9 @@ Each connection sends one request at a time. The requests write or read document
 random ids, in the database --database, which is created if it does not exist. The report names the file system of the
 nodes' data, because the figures depend on it: on tmpfs, for example, an fsync costs nothing.
 
+Use a database without other data. The requests overwrite the documents k1, k2, ... of the collection c, and some
+workloads write to more collections. All that they write stays.
+
   put          PUT of one document, created or replaced
   get          linearizable GET of one document
   mixed        half put, half get

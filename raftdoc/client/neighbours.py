@@ -173,6 +173,7 @@ def run_neighbours(
     control = Control(urls, options)
     chosen = choose(only)
     needed = {heavy.collection for heavy in chosen}
+    _check_unused(control, database, fills(key_count))
     for name in (database, *_others(database)):
         _create(control, name)
     url, other = _find_leader(control, database)
@@ -259,6 +260,21 @@ def _send(control: Control, url: str, database: str, heavy: Heavy, body: bytes) 
 def _leaders(control: Control, url: str) -> dict[int, tuple[str | None, int]]:
     groups = control.call("GET", f"{url}/v1/cluster", timeout_s=REQUEST_TIMEOUT_S).json()["groups"]
     return {group["id"]: (group["leader"], group["term"]) for group in groups}
+
+
+def _check_unused(control: Control, database: str, wanted: Sequence[Fill]) -> None:
+    """Raise NeighboursFailed if one of the collections exists before the first run, which leaves other databases."""
+    if control.ask("GET", f"/v1/dbs/{_others(database)[0]}").status == http.HTTPStatus.OK:
+        return
+    answer = control.ask("GET", f"/v1/dbs/{database}/collections")
+    if answer.status == http.HTTPStatus.NOT_FOUND:
+        return
+    _expect(answer)
+    if taken := {info["name"] for info in answer.json()["collections"]} & {fill.collection for fill in wanted}:
+        raise NeighboursFailed(
+            f"{database} already has the collection {min(taken)}, and this workload may change or delete its "
+            "documents: choose another --database"
+        )
 
 
 def _create(control: Control, database: str) -> None:

@@ -7,7 +7,8 @@ import json
 import pytest
 
 from raftdoc.client import control, exposition
-from raftdoc.client.neighbours import QUIET, run_neighbours
+from raftdoc.client.blocking import Client
+from raftdoc.client.neighbours import QUIET, NeighboursFailed, run_neighbours
 from raftdoc.testing import LocalCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -40,3 +41,21 @@ def test_heavy_requests_run_beside_the_loop_and_cost_no_leader_its_office() -> N
         slices = [exposition.total(metrics, "raftdoc_query_slices_beside_total") or 0 for metrics in counted]
         assert sum(slices) > 0
         assert all(exposition.total(metrics, "raftdoc_entries_beside_total") for metrics in counted)
+
+
+def test_heavy_requests_change_no_collection_of_an_application() -> None:
+    with LocalCluster(1) as cluster, Client(cluster.urls) as client:
+
+        def run() -> None:
+            run_neighbours(cluster.urls, "shop", key_count=1, only=["deletion by range"], on_row=lambda _: None)
+
+        shop = client.create_database("shop")
+        shop["rows"].insert_one({"n": 1})
+        for _ in range(2):
+            with pytest.raises(NeighboursFailed, match="collection rows"):
+                run()
+        assert shop["rows"].count_documents({}) == 1
+        shop["rows"].rename("orders")
+        run()
+        # This run finds the collection of the first one.
+        run()
