@@ -16,6 +16,7 @@ from raftdoc.simulation.levels import LEVELS, SOMETIMES_SEEDS_MIN, never_seen
 from raftdoc.simulation.seed_result import SeedResult
 from raftdoc.simulation.worker import decode_result, encode_result
 
+RESULT_START: Final = b'{"seed":'
 BATCH_SEEDS: Final = 50
 """The number of seeds for one process. This limits its memory, and the part of a sweep that can be lost."""
 
@@ -77,6 +78,9 @@ def _resume(found: Sweep, path: Path | None, seeds: range) -> set[int]:
     if path is None or not path.exists():
         return done
     lines = path.read_bytes().split(b"\n")
+    # Safety: another file without a line end would be deleted as a torn result.
+    if len(lines) == 1 and not RESULT_START.startswith(lines[0][: len(RESULT_START)]):
+        raise ValueError(f"{path} does not hold results of seeds: choose another name")
     for line in lines[:-1]:  # this line was being written when the sweep was interrupted
         result = decode_result(line)
         if result.level != found.level:

@@ -72,3 +72,19 @@ def test_shrinking_does_not_wander_to_another_rule() -> None:
 def test_rule_of_a_verdict_is_its_kind_and_number() -> None:
     assert rule_of("InvariantBroken: I13: witness: illegal key k5") == "InvariantBroken: I13"
     assert rule_of("KeyError: 3") == "KeyError: 3"
+
+
+def test_another_file_without_a_line_end_is_not_taken_for_a_torn_result(tmp_path: Path) -> None:
+    path = tmp_path / "orders.json"
+    path.write_bytes(b'{"item":"ink"}')
+    with pytest.raises(ValueError, match="does not hold results"):
+        sweep("cores", range(1), jobs=1, resume=path, on_result=lambda _: None)
+    assert path.read_bytes() == b'{"item":"ink"}'
+
+
+@pytest.mark.parametrize("length", [0, 3, 20])
+def test_a_torn_first_result_is_replaced(tmp_path: Path, length: int) -> None:
+    path = tmp_path / "sweep.jsonl"
+    path.write_bytes(encode_result(result(0))[:length])
+    sweep("cores", range(1), jobs=1, resume=path, on_result=lambda _: None)
+    assert decode_result(path.read_bytes()).seed == 0
