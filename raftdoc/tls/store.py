@@ -125,8 +125,10 @@ class Store:
         return faults
 
     def _authority(self, name: str, now_s: float, *, replaces: bool) -> Authority:
-        if name == CA:
-            raise Refused(f"{CA!r} is the name of the CA itself")
+        key, ca_key = self.key(name), self.key(CA)
+        # Safety: most file systems of macOS take CA.key for ca.key.
+        if name == CA or (key.exists() and ca_key.exists() and key.samefile(ca_key)):
+            raise Refused(f"{name!r} is the name of the CA itself")
         if not replaces:
             self._check_free(name, ": --replace does that")
         try:

@@ -173,3 +173,11 @@ def test_a_damaged_ca_is_shown(cert: Cert, issued: Path) -> None:
     (issued / "ca.crt").write_text("")
     code, output, error = cert("show")
     assert (code, "this is no certificate" in output + error) == (1, True)
+
+
+def test_the_ca_is_not_replaced_under_another_spelling(issued: Path, cert: Cert) -> None:
+    # Most file systems of macOS show one file under both names.
+    if not (issued / "CA.key").exists():
+        (issued / "CA.key").hardlink_to(issued / "ca.key")
+    code, _, told = cert("issue", "--node", "CA", "--replace")
+    assert (code, "the name of the CA itself" in told) == (1, True)
