@@ -19,6 +19,8 @@ from raftdoc.cli.commands import (
     add_command,
     complain,
     counted,
+    named_path,
+    not_empty,
     period_ms,
     table,
     whole_number,
@@ -66,14 +68,14 @@ def add_parser(commands: Subparsers) -> None:
         add_connection(action)
     for action in (create, restore, prune):
         action.add_argument("database")
-        action.add_argument("place", help="a folder, or s3://BUCKET/PREFIX")
+        action.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
     restore.add_argument(
         "--only", metavar="COLLECTION/ID", action="append", help="put single documents back into the living database"
     )
     keep = actions.add_parser("keep", help="back a database up until Ctrl-C", allow_abbrev=False)
     add_connection(keep)
     keep.add_argument("database")
-    keep.add_argument("place", help="a folder, or s3://BUCKET/PREFIX")
+    keep.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
     keep.add_argument("--every", metavar="1m", type=period_ms, default="1m", help="how much one may lose (default: 1m)")
     keep.add_argument("--full", metavar="7d", type=period_ms, default="7d", help="all documents so often (default: 7d)")
     keep.add_argument("--verify", metavar="1d", type=period_ms, default="1d", help="read it all so often (default: 1d)")
@@ -84,7 +86,9 @@ def add_parser(commands: Subparsers) -> None:
         help="how far back one wants to go (default: 30d, and backups from before this command stay)",
     )
     keep.add_argument("--drill", metavar="30d", type=period_ms, help="try to restore so often (default: never)")
-    keep.add_argument("--metrics", metavar="FILE", type=Path, help="write metrics for Prometheus' node exporter there")
+    keep.add_argument(
+        "--metrics", metavar="FILE", type=named_path, help="write metrics for Prometheus' node exporter there"
+    )
     key = actions.add_parser("key", help="make a key to encrypt backups with", allow_abbrev=False)
     key.add_argument("file", type=Path)
     create.add_argument("--full", action="store_true", help="all documents, not only what has changed")
@@ -98,14 +102,14 @@ def add_parser(commands: Subparsers) -> None:
     prune.add_argument("--keep", metavar="30d", type=period_ms, required=True, help="how far back one wants to go")
     for name, text in (("list", "show what can be restored"), ("verify", "read all backups, and compare")):
         action = actions.add_parser(name, help=text, allow_abbrev=False)
-        action.add_argument("place", help="a folder, or s3://BUCKET/PREFIX")
+        action.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
         action.add_argument("database", nargs="?", help="default: all")
     show = actions.add_parser("show", help="show the backups of a database, and what they have", allow_abbrev=False)
-    show.add_argument("place", help="a folder, or s3://BUCKET/PREFIX")
+    show.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
     show.add_argument("database")
     users = actions.add_parser("restore-users", help="restore users, roles, tokens and schedules", allow_abbrev=False)
     add_connection(users)
-    users.add_argument("place", help="where scheduled backups are: a folder, or s3://BUCKET/PREFIX")
+    users.add_argument("place", type=not_empty, help="where scheduled backups are: a folder, or s3://BUCKET/PREFIX")
     users.add_argument("--at", metavar="TIME", type=_moment, help="as they were then (default: the last ones)")
     scheduling = actions.add_parser("schedule", help="have the cluster do it all by itself", allow_abbrev=False)
     add_connection(scheduling)

@@ -7,7 +7,16 @@ import time
 from pathlib import Path
 from typing import Final
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_command, add_group, complain, table, whole_number
+from raftdoc.cli.commands import (
+    EXIT_BAD_NEWS,
+    Subparsers,
+    add_command,
+    add_group,
+    complain,
+    named_path,
+    table,
+    whole_number,
+)
 from raftdoc.limits import CERTIFICATE_WARNING_DAYS
 
 DESCRIPTION = """\
@@ -69,7 +78,7 @@ def add_parser(commands: Subparsers) -> None:
     for action in (init, issue, show):
         action.add_argument(
             "--dir",
-            type=Path,
+            type=named_path,
             default=DEFAULT_DIRECTORY,
             metavar="DIR",
             help=f"directory of the certificates (./{DEFAULT_DIRECTORY})",

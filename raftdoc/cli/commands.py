@@ -156,6 +156,11 @@ def not_empty(text: str) -> str:
     return text
 
 
+def named_path(text: str) -> Path:
+    """Return a path whose name is not empty, for argparse."""
+    return Path(not_empty(text))
+
+
 def whole_number(least: int, most: int) -> Callable[[str], int]:
     """Return a parser of numbers in a range, for argparse."""
 

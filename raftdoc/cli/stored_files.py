@@ -59,7 +59,8 @@ DESCRIPTION = """\
   raftdoc files rm shop pictures/ink.png
 """
 PUT = """\
-Stores a file under NAME, or under its own name. SOURCE - is the standard input.
+Stores a file under NAME, or under its own name. SOURCE - is the standard input: what arrives there replaces the stored
+file, also if the program before the pipe has failed.
 
 With --recursive, SOURCE is a folder, and NAME stands for it in the names of its files. Files that are stored already,
 and are the same, are not sent again: so the same command goes on after an interruption. Links to folders are not
@@ -74,7 +75,7 @@ with / is a folder, and is created if it is missing. The file is there when it i
 after an interruption.
 
 With --recursive, NAME is a folder, and TARGET is the folder for its files. Files that are there already, and are the
-same, are not fetched again.
+same, are not fetched again. NAME / stands for all files of the database.
 
 Exit code 1: there is no such file, a folder has its name, or the cluster refused or was lost. 2: TARGET cannot be
 written. 77: it needs a login.
@@ -85,12 +86,20 @@ def add_parser(commands: Subparsers) -> None:
     group = add_group(commands, "files", summary="store, fetch, list and delete files", description=DESCRIPTION)
     put = _add(group, "put", run_put, "store a file, or a folder", PUT)
     put.add_argument("source", type=not_empty, metavar="SOURCE", help="a file, a folder with --recursive, or -")
-    put.add_argument("name", metavar="NAME", nargs="?", help="in the database (default: the name of SOURCE)")
+    put.add_argument(
+        "name", type=not_empty, metavar="NAME", nargs="?", help="in the database (default: the name of SOURCE)"
+    )
     put.add_argument("--content-type", metavar="TYPE", help="default: what the ending of the name says")
     put.add_argument("-r", "--recursive", action="store_true", help="all files of a folder")
     get = _add(group, "get", run_get, "fetch a file, or a folder", GET)
-    get.add_argument("name", metavar="NAME")
-    get.add_argument("target", metavar="TARGET", nargs="?", type=output_name, help="default: the last part of NAME")
+    get.add_argument("name", type=not_empty, metavar="NAME")
+    get.add_argument(
+        "target",
+        metavar="TARGET",
+        nargs="?",
+        type=lambda name: output_name(not_empty(name)),
+        help="default: the last part of NAME",
+    )
     get.add_argument("-r", "--recursive", action="store_true", help="all files whose names begin with NAME/")
     ls = _add(group, "ls", run_ls, "list files by name", "Prints the length, the time and the name of each file.")
     ls.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="how the names begin")

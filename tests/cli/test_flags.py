@@ -77,6 +77,16 @@ def test_a_second_flag_replaces_the_first_as_in_the_first_release_but_warns(
         "export shop orders ''",
         "files put shop '' --recursive",
         "copy shop ''",
+        "files put shop a.png ''",
+        "files get shop a.png ''",
+        "files get shop '' --recursive",
+        "backup prune shop '' --keep 1d",
+        "backup restore shop '' --only orders/1",
+        "backup restore-users ''",
+        "backup keep shop backups --metrics ''",
+        "cert issue --node n1 --replace --dir ''",
+        "cluster recover '' --write-report n1.report",
+        "dev --data ''",
     ],
 )
 def test_an_unset_variable_names_no_folder_and_no_database(command: str, capsys: pytest.CaptureFixture[str]) -> None:
