@@ -442,3 +442,14 @@ async def test_the_audit_says_where_a_pipeline_and_a_rename_write(world: World, 
         ("aggregate", "shop", "orders", "shop.copy"),
         ("renameCollection", "shop", "copy", "shop.orders"),
     ]
+
+
+@pytest.mark.parametrize("value", ["staging", "", 0, None])
+async def test_drop_database_takes_no_name(world: World, connect: Connect, value: object) -> None:
+    await add_user(world, "ada", "root")
+    shop = (await connect("ada")).shop
+    await shop.orders.insert_one({"_id": 1})
+    with pytest.raises(OperationFailure, match="must be 1"):
+        await shop.command({"dropDatabase": value})
+    assert await shop.orders.find_one({}) == {"_id": 1}
+    assert (await shop.command({"dropDatabase": 1.0}))["dropped"] == "shop"

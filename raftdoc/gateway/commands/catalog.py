@@ -151,6 +151,10 @@ class Catalog:
 
     async def drop_database(self, command: Command) -> Body:
         checked_namespace(command.database)
+        # Safety: `drop` takes a name here, so the caller may mean another database.
+        if (value := command.body[command.name]) != 1:
+            detail = f"dropDatabase must be 1, not {shown_bson(value)}: it drops the database that it is sent to"
+            raise CommandRefused(detail, BAD_VALUE)
         try:
             await self._database.drop_database(command.request, command.database)
         except NotFound:
