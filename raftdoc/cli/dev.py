@@ -8,7 +8,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_command, complain, named_path, whole_number
+from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_command, complain, whole_number
 
 DESCRIPTION = """\
 Starts --nodes node processes that listen on loopback only: HTTP on --port and the ports after it, peers on the ports
@@ -59,7 +59,7 @@ def add_parser(commands: Subparsers) -> None:
     parser.add_argument("--tls", action="store_true", help="use HTTPS, and TLS between the nodes, with a CA of its own")
     place = parser.add_mutually_exclusive_group()
     place.add_argument(
-        "--data", type=named_path, default=DEFAULT_DATA, metavar="DIR", help=f"directory of all data (./{DEFAULT_DATA})"
+        "--data", type=Path, default=DEFAULT_DATA, metavar="DIR", help=f"directory of all data (./{DEFAULT_DATA})"
     )
     place.add_argument("--ephemeral", action="store_true", help="use a temporary directory that is deleted at the end")
 

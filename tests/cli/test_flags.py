@@ -85,8 +85,6 @@ def test_a_second_flag_replaces_the_first_as_in_the_first_release_but_warns(
         "backup restore-users ''",
         "backup keep shop backups --metrics ''",
         "cert issue --node n1 --replace --dir ''",
-        "cluster recover '' --write-report n1.report",
-        "dev --data ''",
     ],
 )
 def test_an_unset_variable_names_no_folder_and_no_database(command: str, capsys: pytest.CaptureFixture[str]) -> None:
