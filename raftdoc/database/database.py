@@ -35,6 +35,7 @@ from raftdoc.database.members.status import Status
 from raftdoc.database.members.upgrade import Upgrade
 from raftdoc.database.operations import DatabaseOperations, Operations
 from raftdoc.database.outcomes import applied
+from raftdoc.database.output_lease import OutputLease
 from raftdoc.database.outputs.outputs import Outputs
 from raftdoc.database.parts.bulks import PartBulks
 from raftdoc.database.parts.feeds import PartFeeds
@@ -147,6 +148,7 @@ class Database:
         self.get_document = self._reads.get
         self.put_document = self._writes.put
         self.files = Files(self, random)
+        self.output_lease = partial(OutputLease, router, places, node.clock.now_ns, random)
         self.outputs = Outputs(self)
         self._open_road()
         self.cuts = Cuts(node, router, places, road, keeper.begin)

@@ -12,6 +12,7 @@ import orjson
 
 from raftdoc.access.caller import Caller
 from raftdoc.database.indexes.indexes import IndexStatus
+from raftdoc.database.output_lease import OutputLease
 from raftdoc.database.request_fates import Fate
 from raftdoc.database.requests import DatabaseInfo, Request
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
@@ -179,6 +180,9 @@ class Store(DocumentStore, QueryStore, CatalogStore, IndexStore, Protocol):
 
     @property
     def access(self) -> Access: ...
+
+    def output_lease(self, request: Request, database: str, collection: str, /) -> OutputLease:
+        """Return the lease of one attempt at `$out`, which is not taken yet."""
 
     def wall_ms(self) -> int:
         """Return the time of day."""

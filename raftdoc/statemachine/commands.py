@@ -45,6 +45,8 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
     50  BEGIN_LIFE          2    how many entries may have been lost
     51  SET_FENCE           2    attempt, log time in ms and position of its note in the catalog
     52  FENCED              2    attempt, an encoded command of 1-63: see `fences`
+    53  TAKE_LEASE          2    collection, owner, attempt, time in ms, stale version or nil: see `output_leases`
+    54  RENEW_LEASE         2    collection, owner, attempt, time in ms, epoch
     64  INITIALISE          1    cluster id, cursor key
     65  REGISTER_NODE       1    id, store id, http, peer, host
     66  CREATE_DATABASE     1    name, options (JSON, sorted names), replicas, preferred leader, replica count. From
@@ -163,6 +165,8 @@ class Op(IntEnum):
     BEGIN_LIFE = 50
     SET_FENCE = 51
     FENCED = 52
+    TAKE_LEASE = 53
+    RENEW_LEASE = 54
     INITIALISE = 64
     REGISTER_NODE = 65
     CREATE_DATABASE = 66
@@ -535,6 +539,21 @@ def unfenced(command: bytes) -> bytes:
 def set_fence(attempt: str, time_ms: int, position: int) -> bytes:
     """Tell a group which attempt at a restore has its database since a command of the catalog. Outcome: ok."""
     return _encode(Op.SET_FENCE, None, attempt, time_ms, position, needs=2)
+
+
+def take_lease(collection: str, owner: str, attempt: int, lease_ms: int, stale_version: int | None = None) -> bytes:
+    """Take the lease on a collection if it is free, has this owner, or still has the stale version.
+
+    Outcome: ok with `epoch` and `version`. The epoch is nil if another owner keeps the lease.
+    """
+    return _encode(Op.TAKE_LEASE, None, collection, owner, attempt, lease_ms, stale_version, needs=2)
+
+
+def renew_lease(
+    collection: str, owner: str, attempt: int, lease_ms: int, epoch: int, idempotency: Idempotency | None = None
+) -> bytes:
+    """Keep a lease for this time from now on; 0 ends it. Outcome: as of `take_lease`."""
+    return _encode(Op.RENEW_LEASE, idempotency, collection, owner, attempt, lease_ms, epoch, needs=2)
 
 
 def op_of(command: bytes) -> int:

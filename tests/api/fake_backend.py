@@ -108,6 +108,14 @@ class OpenDoor:
     roles = tokens = users
 
 
+class FreeLease:
+    """No other request wants the collection."""
+
+    async def take(self) -> None: ...
+
+    keep = release = give_up = take
+
+
 class FakeBackend:
     def __init__(self) -> None:
         self.node = NODE
@@ -436,6 +444,9 @@ class FakeBackend:
         self, request: Request, database: str, note: dict[str, object], above: Index | None = None
     ) -> None:
         self.unfinished[database] = note, above
+
+    def output_lease(self, request: Request, database: str, collection: str) -> Any:
+        return FreeLease()
 
     def home_of(self, database: str) -> GroupId | None:
         found = self.written.get(database)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from functools import partial
 from itertools import count
@@ -13,11 +13,12 @@ import orjson
 import pytest
 import pytest_asyncio
 from world import LateClock, World
+from writing_outputs import Shaky, Stalled, write
 
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.outputs.asked import split_output
 from raftdoc.database.outputs.outputs import Outputs
-from raftdoc.database.outputs.progress import Written, unfinished_fate
+from raftdoc.database.outputs.progress import unfinished_fate
 from raftdoc.database.requests import Request
 from raftdoc.database.store import find, get
 from raftdoc.database.updates.plan import Wanted
@@ -43,27 +44,6 @@ MADE = [{"_id": "a", "n": 1}, {"_id": "b", "n": 5}, {"_id": "a", "n": 10}, {"_id
 """As one step changes a document at most once, these need three."""
 
 
-class Shaky:
-    """A database in front of which something happens at one commit."""
-
-    def __init__(self, database: Any, at: int, before: Callable[[], Awaitable[Any]], *, is_done: bool = False) -> None:
-        self._database = database
-        self._left = at
-        self._before = before
-        self._is_done = is_done
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._database, name)
-
-    async def commit_transaction(self, *arguments: Any, **options: Any) -> Any:
-        self._left -= 1
-        if self._left == -1:
-            if self._is_done:
-                await self._database.commit_transaction(*arguments, **options)
-            await self._before()
-        return await self._database.commit_transaction(*arguments, **options)
-
-
 async def lose() -> None:
     raise DeadlineExceeded("the answer was lost", outcome="unknown")
 
@@ -86,27 +66,6 @@ async def put(world: World, document: dict[str, Any]) -> None:
     request = world.request()
     await world.database("n1").put_document(
         request, "shop", "report", document["_id"], text, if_match=None, if_none_match=False
-    )
-
-
-async def write(
-    world: World,
-    stage: dict[str, Any],
-    documents: list[dict[str, Any]],
-    *,
-    key: str | None = None,
-    store: Any = None,
-    request: Request | None = None,
-    numbers: Iterator[int] | None = None,
-) -> Written:
-    outputs = Outputs(store or world.database("n1"))
-    _, output = split_output([stage], "shop")
-    assert output is not None
-    request, numbers = request or world.request(key=key), numbers or count()
-    earlier = await outputs.earlier(request, output, bytes_max=MIB)
-    texts = [orjson.dumps(document) for document in documents]
-    return earlier or await outputs.write(
-        request, output, texts, new_id=lambda _: f"new-{next(numbers)}", bytes_max=MIB
     )
 
 
@@ -446,16 +405,6 @@ async def test_a_key_that_expires_while_it_is_looked_up_is_not_answered_as_a_new
         request, store = world.request(key="k", print_of=print_of), Shaky(world.database("n1"), 0, expire)
         with pytest.raises(KeyReused) if print_of else nullcontext():
             assert (await write(world, stage, [{"_id": "b"}], request=request, store=store)).replayed
-
-
-class Stalled(Shaky):
-    """The same at one write of any kind."""
-
-    async def write_bulk(self, *arguments: Any, **options: Any) -> Any:
-        self._left -= 1
-        if self._left == -1:
-            await self._before()
-        return await self._database.write_bulk(*arguments, **options)
 
 
 @pytest.mark.parametrize("at", range(3))

@@ -90,10 +90,11 @@ class Outputs:
         try:
             made = await _made(output, documents, new_id, bytes_max)
             await progress.find()
-            if output.name == "$out":
-                await self._replace_all(progress, output, made, bytes_max)
-            else:
+            if output.name == "$merge":
                 await self._merge(progress, made, Merging(self._store, request, output, bytes_max))
+            elif progress.place != ALL:
+                async with progress.alone():
+                    await self._replace_all(progress, output, made, bytes_max)
             return await progress.finish()
         except RaftdocError as error:
             if error.pointer is None or not error.pointer.startswith(output.pointer):
@@ -255,6 +256,7 @@ class Outputs:
         left = []
         for start in range(0, len(items), BULK_COUNT):
             some = items[start : start + BULK_COUNT]
+            await progress.keep_lease()
             with progress.writing() as asked:
                 bulk = await self._store.write_bulk(
                     asked, output.database, output.collection, some, mode=Mode.UNORDERED, bytes_max=bytes_max
@@ -274,6 +276,7 @@ class Outputs:
         writable = filter_of(progress.step(), Verb.WRITE, output.database, output.collection)
         read = requests.parse_find({"filter": writable, "projection": {"_id": 1}, "limit": LIST_LIMIT_MAX})
         while True:
+            await progress.keep_lease()
             # Those that the caller may write, though he may not read them: as in a merge, he is shown nothing.
             request = progress.step()
             request.caller = self._store.own_request(request.deadline_ns).caller

@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 import orjson
 
 from raftdoc.database.outcomes import applied, error_of
+from raftdoc.database.output_lease import LeaseLost, OutputLease
 from raftdoc.database.outputs.asked import Output
 from raftdoc.database.request_fates import UNFINISHED, Fate
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, fate_of
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.document import encode_json
-from raftdoc.errors import KeyReused, NotFound, OutcomeUnknown, RaftdocError
+from raftdoc.errors import Conflict, KeyReused, NotFound, OutcomeUnknown, RaftdocError
 from raftdoc.limits import NS_PER_S
 from raftdoc.pauses import doubled
 from raftdoc.statemachine.outcome import Idempotency, Outcome
@@ -56,8 +57,10 @@ class Progress:
         """How many writes are done."""
         self._is_overtaken = False
         """Another attempt has done a step since `begin`."""
+        self._is_done_by_other = False
         self._has_begun = False
         self._wait_count = 0
+        self._lease: OutputLease | None = None
 
     @property
     def has_key(self) -> bool:
@@ -68,6 +71,41 @@ class Progress:
     def may_go_on(self) -> bool:
         """Whether there is more to do, and all steps since `begin` were those of this attempt."""
         return self.place != ALL and not self._is_overtaken
+
+    @asynccontextmanager
+    async def alone(self) -> AsyncIterator[None]:
+        """Have the lease on the collection, so that no other request replaces its documents meanwhile.
+
+        Raises:
+            Conflict: one has done that all the same, because this attempt stalled.
+        """
+        collection = self._output.collection
+        lease = self._store.output_lease(self._request, self._output.database, collection)
+        await lease.take()
+        self._lease = lease
+        try:
+            yield
+            with applied():
+                await lease.release()
+        except RaftdocError:
+            await lease.give_up()
+            raise
+        except LeaseLost:
+            await self.find()
+            # If another attempt has done the last step, that one has ended the lease.
+            if not self._is_done_by_other:
+                raise Conflict(
+                    f"this request stalled, and another $out went ahead: {collection} may have documents of both, or "
+                    "lack some. Run the pipeline again, as a new request",
+                    outcome="unknown",
+                ) from None
+        finally:
+            self._lease = None
+
+    async def keep_lease(self) -> None:
+        """Call this before each step."""
+        if self._lease is not None:
+            await self._lease.keep()
 
     async def begin(self) -> bool:
         """Begin with the first document, perhaps again. Return False if all is done.
@@ -134,6 +172,7 @@ class Progress:
             answer = orjson.loads(fate.outcome.data["answer"])
             self.place, self.written, attempt = bytes.fromhex(answer["place"]), answer["written"], answer["attempt"]
             self._is_overtaken |= attempt != self._attempt
+            self._is_done_by_other = self.place == ALL and attempt != self._attempt
         if self._output.is_fed_back and attempt != self._attempt and self.place != ALL:
             # The client sends it again. If the other attempt still goes on, it gets the answer of that in the end.
             raise OutcomeUnknown(
@@ -165,6 +204,7 @@ class Progress:
             RaftdocError: what refused a write; nothing was done.
         """
         self._request.check_wanted()
+        await self.keep_lease()
         key = self._key(self._number + 1)
         self._number += 1
         written = self.written + len(writes)

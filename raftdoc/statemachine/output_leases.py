@@ -1,0 +1,65 @@
+"""The leases that let only one request at a time replace the documents of a collection (`$out`).
+
+The home group keeps them, so they outlast its leader. Apply refuses no write because of a lease: the requests ask.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import msgpack
+from xxhash import xxh3_64_intdigest
+
+from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.dispatch import Command
+from raftdoc.statemachine.outcome import OK, Outcome
+
+SLOTS: Final = 1024
+"""The name of a collection chooses one of so many META records. So none has to be removed."""
+
+
+class _Lease(NamedTuple):
+    owner: str = ""
+    """All attempts of one request have the same."""
+    attempt: int = 0
+    """The one that has asked last."""
+    epoch: int = 0
+    """Grows with each new owner."""
+    version: int = 0
+    """Grows with each change."""
+    until_ms: int = 0
+
+
+def take_lease(target: DatabaseSlice, command: Command) -> Outcome:
+    _, _, _, collection, owner, attempt, lease_ms, stale_version = command
+    key, old = _stored(target, collection)
+    now_ms = target.staged.time_ms
+    if owner != old.owner and now_ms < old.until_ms and old.version != stale_version:
+        return _outcome(target, old, is_granted=False)
+    new = _Lease(owner, attempt, old.epoch + (owner != old.owner), old.version + 1, now_ms + lease_ms)
+    target.staged.put_meta(key, msgpack.packb(new))
+    return _outcome(target, new, is_granted=True)
+
+
+def renew_lease(target: DatabaseSlice, command: Command) -> Outcome:
+    """A lease whose time is over can still be renewed, if nobody else has had it since."""
+    _, _, _, collection, owner, attempt, lease_ms, epoch = command
+    key, lease = _stored(target, collection)
+    if (owner, epoch) != (lease.owner, lease.epoch):
+        return _outcome(target, lease, is_granted=False)
+    # An attempt that gives up must leave the lease to its retry.
+    if lease_ms or attempt == lease.attempt:
+        lease = _Lease(owner, attempt, epoch, lease.version + 1, target.staged.time_ms + lease_ms)
+        target.staged.put_meta(key, msgpack.packb(lease))
+    return _outcome(target, lease, is_granted=True)
+
+
+def _stored(target: DatabaseSlice, collection: str) -> tuple[bytes, _Lease]:
+    key = target.staged.keys.meta(f"lease-{xxh3_64_intdigest(collection.encode()) % SLOTS}")
+    stored = target.staged.get(key)
+    return key, _Lease() if stored is None else _Lease(*msgpack.unpackb(stored))
+
+
+def _outcome(target: DatabaseSlice, lease: _Lease, *, is_granted: bool) -> Outcome:
+    data = {"epoch": lease.epoch if is_granted else None, "version": lease.version}
+    return Outcome(OK, data=data, time_ms=target.staged.time_ms)

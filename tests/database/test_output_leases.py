@@ -1,0 +1,137 @@
+"""Requests with $out into one collection follow each other. One that stalls loses its place, and says so."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from world import LateClock, World
+from writing_outputs import Stalled, write
+
+from raftdoc.database.store import find
+from raftdoc.errors import Cancelled, Conflict, DeadlineExceeded, SchemaViolation
+
+OUT = {"$out": "report"}
+LONG_MS = 60_000
+
+
+@pytest_asyncio.fixture(params=[{}, {"parts": 2}], ids=["whole", "parts"])
+async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
+    async with World(3) as world:
+        await world.database("n1").create_database(world.request(), "shop", request.param)
+        await write(world, OUT, result("abcdef"))
+        yield world
+
+
+@pytest.fixture(params=[100, 1], ids=["at once", "in steps"])
+def steps(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "MERGED_AT_ONCE"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", request.param)
+
+
+def result(ids: str) -> list[dict[str, Any]]:
+    return [{"_id": id, "of": ids} for id in ids]
+
+
+async def report(world: World, node: str = "n1") -> list[dict[str, Any]]:
+    return (await find(world.database(node), world.request(), "shop", "report", {}))[0]
+
+
+def set_lease(monkeypatch: pytest.MonkeyPatch, lease_ms: int) -> None:
+    monkeypatch.setattr("raftdoc.database.output_lease.LEASE_MS", lease_ms)
+
+
+@pytest.mark.usefixtures("steps")
+@pytest.mark.parametrize("has_keys", [False, True])
+@pytest.mark.parametrize("results", [("abc", "def", "cdx"), ("abcdefx", "abcdefy", "abcdefz")])
+async def test_outs_at_the_same_time_leave_one_result(world: World, results: tuple[str, ...], has_keys: bool) -> None:
+    async with asyncio.TaskGroup() as group:
+        for node, ids in zip(world.ids, results, strict=True):
+            request = world.request(key=ids if has_keys else None, timeout_ms=LONG_MS)
+            group.create_task(write(world, OUT, result(ids), store=world.database(node), request=request))
+    assert await report(world) in map(result, results)
+
+
+async def test_an_out_keeps_its_place_when_the_leader_dies(monkeypatch: pytest.MonkeyPatch) -> None:
+    set_lease(monkeypatch, LONG_MS)
+    async with World(3) as world:
+        await world.create("shop")
+        leader = await world.leader()
+        first, second = (node for node in world.ids if node != leader)
+
+        async def meanwhile() -> None:
+            await world.kill(leader)
+            await write(world, {"$out": "other"}, result("x"), store=world.database(second), key="other")
+            with pytest.raises(DeadlineExceeded) as late:
+                await write(
+                    world, OUT, result("x"), store=world.database(second), request=world.request(timeout_ms=500)
+                )
+            assert late.value.outcome == "not_applied"
+
+        store = Stalled(world.database(first), 0, meanwhile)
+        await write(world, OUT, result("a"), store=store, request=world.request(key="k", timeout_ms=LONG_MS))
+        assert await report(world, second) == result("a")
+
+
+@pytest.mark.usefixtures("steps")
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_an_out_that_was_passed_while_it_stalled_reports_no_success(
+    world: World, monkeypatch: pytest.MonkeyPatch, key: str | None
+) -> None:
+    set_lease(monkeypatch, 20)
+    store = Stalled(world.database("n1"), 0, lambda: write(world, OUT, result("abcdefx")))
+    with pytest.raises(Conflict, match="documents of both") as lost:
+        await write(world, OUT, result("abcdefy"), store=store, key=key)
+    assert lost.value.outcome == "unknown"
+
+
+async def test_the_lease_of_a_dead_request_ends_although_the_time_of_the_log_stands_still(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    set_lease(monkeypatch, 100)
+    clock = LateClock()
+    async with World(1, clock=clock) as world:
+        await world.create("shop")
+        clock.days = 2
+        await world.database("n1").output_lease(world.request(), "shop", "report").take()
+        clock.days = 0
+        await write(world, OUT, result("a"))
+        assert await report(world) == result("a")
+
+
+async def test_a_retry_does_not_wait_for_its_dead_attempt(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_lease(monkeypatch, LONG_MS)
+    await world.database("n2").output_lease(world.request(key="k"), "shop", "report").take()
+    await write(world, OUT, result("a"), key="k")
+    await write(world, OUT, result("b"))
+    assert await report(world) == result("b")
+
+
+async def test_an_attempt_whose_retry_is_done_has_no_conflict_with_the_next_out(world: World) -> None:
+    async def meanwhile() -> None:
+        await write(world, OUT, result("a"), key="k")
+        await write(world, OUT, result("b"))
+
+    assert (await write(world, OUT, result("a"), key="k", store=Stalled(world.database("n1"), 0, meanwhile))).replayed
+    assert await report(world) == result("b")
+
+
+async def test_a_refused_out_lets_the_next_one_in(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_lease(monkeypatch, LONG_MS)
+    await world.database("n1").set_collection(world.request(), "shop", "report", {"schema": {"required": ["of"]}})
+    with pytest.raises(SchemaViolation):
+        await write(world, OUT, [{}])
+    await write(world, OUT, result("a"))
+    assert await report(world) == result("a")
+
+
+async def test_an_out_that_waits_can_be_cancelled(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_lease(monkeypatch, LONG_MS)
+    await world.database("n2").output_lease(world.request(), "shop", "report").take()
+    request = world.request()
+    request.cancel()
+    with pytest.raises(Cancelled):
+        await write(world, OUT, result("a"), request=request)

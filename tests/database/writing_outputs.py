@@ -1,0 +1,68 @@
+"""Writes what a pipeline has returned, to a database that can fail or stall on the way."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from itertools import count
+from typing import Any
+
+import orjson
+from world import World
+
+from raftdoc.database.outputs.asked import split_output
+from raftdoc.database.outputs.outputs import Outputs
+from raftdoc.database.outputs.progress import Written
+from raftdoc.database.requests import Request
+from raftdoc.limits import MIB
+
+
+class Shaky:
+    """A database in front of which something happens at one commit."""
+
+    def __init__(self, database: Any, at: int, before: Callable[[], Awaitable[Any]], *, is_done: bool = False) -> None:
+        self._database = database
+        self._left = at
+        self._before = before
+        self._is_done = is_done
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._database, name)
+
+    async def commit_transaction(self, *arguments: Any, **options: Any) -> Any:
+        self._left -= 1
+        if self._left == -1:
+            if self._is_done:
+                await self._database.commit_transaction(*arguments, **options)
+            await self._before()
+        return await self._database.commit_transaction(*arguments, **options)
+
+
+class Stalled(Shaky):
+    """The same at one write of any kind."""
+
+    async def write_bulk(self, *arguments: Any, **options: Any) -> Any:
+        self._left -= 1
+        if self._left == -1:
+            await self._before()
+        return await self._database.write_bulk(*arguments, **options)
+
+
+async def write(
+    world: World,
+    stage: dict[str, Any],
+    documents: list[dict[str, Any]],
+    *,
+    key: str | None = None,
+    store: Any = None,
+    request: Request | None = None,
+    numbers: Iterator[int] | None = None,
+) -> Written:
+    outputs = Outputs(store or world.database("n1"))
+    _, output = split_output([stage], "shop")
+    assert output is not None
+    request, numbers = request or world.request(key=key), numbers or count()
+    earlier = await outputs.earlier(request, output, bytes_max=MIB)
+    texts = [orjson.dumps(document) for document in documents]
+    return earlier or await outputs.write(
+        request, output, texts, new_id=lambda _: f"new-{next(numbers)}", bytes_max=MIB
+    )
