@@ -193,12 +193,12 @@ class AsyncClient(NamesElsewhere):
         """
         periods = {"every": every, "base": base, "keep": keep, "verify": verify, "drill": drill}
         settings = {"to": to, **{name: period for name, period in periods.items() if period is not None}}
-        return (await self._change("PUT", path_of("dbs", database, "backup"), settings)).object()
+        return (await self._change_once("PUT", path_of("dbs", database, "backup"), settings)).object()
 
     async def end_backup(self, database: str) -> bool:
         """End the backups of a database; return False if there were none. Their files stay."""
         with missing_is_answer("backup_not_found"):
-            await self._change("DELETE", path_of("dbs", database, "backup"))
+            await self._change_once("DELETE", path_of("dbs", database, "backup"))
             return True
         return False
 
@@ -225,7 +225,7 @@ class AsyncClient(NamesElsewhere):
 
     async def drain(self, node: str, *, undo: bool = False) -> dict[str, Any]:
         """Begin to move the replicas of a node elsewhere; with `undo`, it may have replicas again."""
-        return (await self._change("POST", "/v1/cluster/drain", {"node": node, "undo": undo})).object()
+        return (await self._change_once("POST", "/v1/cluster/drain", {"node": node, "undo": undo})).object()
 
     async def rebalance(self, *, dry_run: bool = False) -> dict[str, Any]:
         """Begin to put replicas and leaderships where they belong; with `dry_run`, only return the steps.
@@ -276,7 +276,7 @@ class AsyncClient(NamesElsewhere):
             Conflict: nobody could administrate the cluster afterwards.
         """
         settings = user_settings(password, roles, grants)
-        return access_change(await self._change_access("PUT", path_of("users", name), settings))
+        return access_change(await self._change_once("PUT", path_of("users", name), settings))
 
     async def change_user(
         self, name: str, *, password: str | None = None, roles: Names | None = None, grants: Grants | None = None
@@ -287,7 +287,7 @@ class AsyncClient(NamesElsewhere):
             Conflict: nobody could administrate the cluster afterwards.
         """
         settings = user_settings(password, roles, grants)
-        return access_change(await self._change_access("PATCH", path_of("users", name), settings))
+        return access_change(await self._change_once("PATCH", path_of("users", name), settings))
 
     async def drop_user(self, name: str) -> AccessChange | None:
         """Delete a user with his tokens; return None if he did not exist.
@@ -296,7 +296,7 @@ class AsyncClient(NamesElsewhere):
             Conflict: he is the last one who may administrate the cluster.
         """
         with missing_is_answer("user_not_found"):
-            return access_change(await self._change_access("DELETE", path_of("users", name)))
+            return access_change(await self._change_once("DELETE", path_of("users", name)))
         return None
 
     async def roles(self) -> list[dict[str, Any]]:
@@ -308,7 +308,7 @@ class AsyncClient(NamesElsewhere):
 
     async def create_role(self, name: str, grants: Grants) -> AccessChange:
         """Create a role, or give an existing one these grants instead."""
-        return access_change(await self._change_access("PUT", path_of("roles", name), role_settings(grants)))
+        return access_change(await self._change_once("PUT", path_of("roles", name), role_settings(grants)))
 
     async def drop_role(self, name: str) -> AccessChange | None:
         """Delete a role; return None if it did not exist.
@@ -317,7 +317,7 @@ class AsyncClient(NamesElsewhere):
             Conflict: a user or a token has it.
         """
         with missing_is_answer("role_not_found"):
-            return access_change(await self._change_access("DELETE", path_of("roles", name)))
+            return access_change(await self._change_once("DELETE", path_of("roles", name)))
         return None
 
     async def tokens(self) -> list[dict[str, Any]]:
@@ -335,12 +335,12 @@ class AsyncClient(NamesElsewhere):
             Conflict: there is a token with this name.
         """
         settings = token_settings(user, roles, ttl_s)
-        return new_token(await self._change_access("PUT", path_of("tokens", name), settings))
+        return new_token(await self._change_once("PUT", path_of("tokens", name), settings))
 
     async def drop_token(self, name: str) -> AccessChange | None:
         """Delete a token, so that nobody gets in with it any more; return None if it did not exist."""
         with missing_is_answer("token_not_found"):
-            return access_change(await self._change_access("DELETE", path_of("tokens", name)))
+            return access_change(await self._change_once("DELETE", path_of("tokens", name)))
         return None
 
     # Calls ----------------------------------------------------------------------------------------
@@ -397,8 +397,8 @@ class AsyncClient(NamesElsewhere):
         details: dict[str, Any] = {"body": body, "key": None, "is_repeatable": is_repeatable}
         return await self.call(method, path, self._options, is_write=True, **details)
 
-    async def _change_access(self, method: str, path: str, settings: Mapping[str, Any] | None = None) -> Answer:
-        """Change a user, a role or a token. If the answer is lost, the request is not sent again.
+    async def _change_once(self, method: str, path: str, settings: Mapping[str, Any] | None = None) -> Answer:
+        """Make a change that the caller can reverse. If the answer is lost, the request is not sent again.
 
         Safety: the first copy may come after the second has succeeded, and undo what the caller has changed since.
         """

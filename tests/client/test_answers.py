@@ -97,6 +97,22 @@ async def test_a_change_of_access_is_not_sent_again_when_its_answer_is_lost() ->
             assert len(server.received) == count
 
 
+async def test_a_schedule_or_a_drain_is_not_sent_again_when_its_answer_is_lost() -> None:
+    """A late copy could shorten `keep`, end a new schedule, or drain a node again, after all calls had succeeded."""
+    server = ScriptedServer(saying(b"", then_close=True))
+    async with running(server) as urls, AsyncClient(urls, call_options=BRIEF) as client:
+        changes = [
+            partial(client.schedule_backup, "shop", "/backups", keep="1d"),
+            partial(client.end_backup, "shop"),
+            partial(client.drain, "n2"),
+            partial(client.drain, "n2", undo=True),
+        ]
+        for count, change in enumerate(changes, start=1):
+            with pytest.raises(errors.OutcomeUnknown):
+                await change()
+            assert len(server.received) == count
+
+
 async def test_a_lost_answer_is_asked_for_again_under_the_same_key() -> None:
     server = ScriptedServer(echo)
 
