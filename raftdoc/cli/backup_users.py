@@ -14,7 +14,7 @@ from raftdoc.cli.commands import complain
 from raftdoc.cli.connection import options_of, urls_of
 from raftdoc.client.call import path_of
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import Conflict, InvalidRequest, NotFound, Refused
+from raftdoc.client.errors import Conflict, InvalidRequest, NotFound, RaftdocError, Refused
 from raftdoc.client.options import CallOptions
 from raftdoc.client.values import encode
 
@@ -36,10 +36,18 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
         me = (await client.whoami())["user"]
         if me is None:
             raise ArchiveFault("create an administrator first, with `raftdoc user add NAME --role root`, and log in")
-        roles = [role for role in state["roles"] if await _put(client, "role", role, refusals)]
-        users = [user for user in state["users"] if user["name"] != me and await _put(client, "user", user, refusals)]
-        tokens = [token for token in state["tokens"] if await _has_token(client, token, refusals)]
-        schedules = [each for each in state["schedules"] if await _has_schedule(client, each, later, moment, refusals)]
+        try:
+            roles = [role for role in state["roles"] if await _put(client, "role", role, refusals)]
+            users = [
+                user for user in state["users"] if user["name"] != me and await _put(client, "user", user, refusals)
+            ]
+            tokens = [token for token in state["tokens"] if await _has_token(client, token, refusals)]
+            schedules = [
+                each for each in state["schedules"] if await _has_schedule(client, each, later, moment, refusals)
+            ]
+        except RaftdocError:
+            _tell_of_rest(moment)
+            raise
         without = {user["name"] for user in users if "keys" not in user}
         if without:
             # A user who was there already keeps his password.
@@ -52,9 +60,13 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
     if without:
         complain(f"{len(without)} users have no password, because these backups are not encrypted: set new ones")
     if refusals:
-        # The schedules run again, so the newest copy will soon be one without what was refused.
-        complain(f"not all was restored: to try again, use --at {moment}")
+        _tell_of_rest(moment)
         raise refusals[0]
+
+
+def _tell_of_rest(moment: str) -> None:
+    """Name the copy. Schedules may run again, so the newest one will soon lack what was not restored."""
+    complain(f"not all was restored: to try again, use --at {moment}")
 
 
 async def _has_token(client: AsyncClient, token: dict[str, Any], refusals: list[Refused]) -> bool:
@@ -112,15 +124,15 @@ def _keep_ms(backup: dict[str, Any]) -> int:
 
 
 async def _put(client: AsyncClient, kind: str, record: dict[str, Any], refusals: list[Refused]) -> bool:
-    """Set a role, a user or a token, and return whether the cluster took it. To do it twice changes nothing.
+    """Set a role, a user or a token, and return whether the cluster took it.
 
     A refusal is told and added to `refusals`: one record must not keep all later ones from coming back.
     """
     record = dict(record)
     name = record.pop("name")
-    terms: dict[str, Any] = {"is_write": True, "key": None, "is_repeatable": True}
     try:
-        await client.call("PUT", path_of(f"{kind}s", name), CallOptions(), body=encode(record), **terms)
+        # Safety: it is not repeatable. A late copy would bring back a right that was taken since.
+        await client.call("PUT", path_of(f"{kind}s", name), CallOptions(), body=encode(record), is_write=True, key=None)
     except (Conflict, InvalidRequest, NotFound) as error:
         if kind == "token" and error.code == "conflict":
             complain(f"there is another token {name}: it stays")

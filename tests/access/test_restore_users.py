@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -16,8 +17,9 @@ from raftdoc.backup.target import Folder
 from raftdoc.cli.backup_users import restore_users
 from raftdoc.cli.connection import add_connection
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import Refused, error_of_problem
+from raftdoc.client.errors import OutcomeUnknown, Refused, error_of_problem
 from raftdoc.limits import OPTIONS_BYTES_MAX
+from tests.client.scripted import Received, ScriptedServer, answer, running
 
 from .conftest import PASSWORD, Ask
 
@@ -90,6 +92,29 @@ async def test_a_schedule_that_is_not_restored_is_named_with_the_copy_that_has_i
     assert out.startswith("0 roles, 0 users, 0 tokens, 1 schedules")
     assert "the schedule of far is not restored: no\n" in err
     assert "no database missing: restore it, then run this again with --at 1970-01-01T00:00:00.005Z" in err
+
+
+async def test_a_lost_answer_ends_the_command_which_names_the_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """After a success of a second request, the first could still come, and bring back a user who was deleted since."""
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        if request.path == "/v1/me":
+            writer.write(answer(200, b'{"user":"ada"}'))
+        else:
+            writer.close()
+
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    store_access(Folder(tmp_path), {"roles": [], "users": [{"name": "bob"}], "tokens": [], "schedules": []}, 5)
+    parser, server = argparse.ArgumentParser(), ScriptedServer(act)
+    add_connection(parser)
+    parser.set_defaults(at=None)
+    async with running(server) as urls:
+        with pytest.raises(OutcomeUnknown):
+            await restore_users(parser.parse_args(["--url", urls[0]]), Folder(tmp_path))
+    assert [request.path for request in server.received] == ["/v1/me", "/v1/users/bob"]
+    assert "to try again, use --at 1970-01-01T00:00:00.005Z" in capsys.readouterr().err
 
 
 async def test_a_keep_that_nobody_has_named_for_the_place_is_not_named_by_a_restore(
