@@ -213,8 +213,9 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "id": COUNT | {"description": "Never used again in this database."},
             "digest": {
                 "type": ["string", "null"],
-                "description": "Over all documents: replicas with the same state have the same. Null: the user may not "
-                "read the whole collection.",
+                "description": "Over all documents and their revisions: replicas with the same state have the same. "
+                "A restored or copied collection has another one: compare the checksums of the databases instead. "
+                "Null: the user may not read the whole collection.",
             },
         }
     ),
