@@ -55,6 +55,9 @@ DRAIN_DESCRIPTION = """\
 The node stays in the cluster and still answers requests, with the data of the other nodes. In a cluster of three
 nodes, the databases of a drained node have only two replicas until the drain is undone. If only a node that is down
 or joining could take a replica, the drain waits for it, and names it.
+
+If a node of --url hangs, the command asks the next one. The first may still do the request when it runs again, and so
+reverse a later drain or --undo: check `raftdoc cluster status` then.
 """
 REBALANCING = """\
 Nodes get equally many replicas, equally much data and equally much work without this command, a little at a time. The
