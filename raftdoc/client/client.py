@@ -225,7 +225,7 @@ class AsyncClient(NamesElsewhere):
 
     async def drain(self, node: str, *, undo: bool = False) -> dict[str, Any]:
         """Begin to move the replicas of a node elsewhere; with `undo`, it may have replicas again."""
-        return (await self._change_once("POST", "/v1/cluster/drain", {"node": node, "undo": undo})).object()
+        return (await self._change("POST", "/v1/cluster/drain", {"node": node, "undo": undo})).object()
 
     async def rebalance(self, *, dry_run: bool = False) -> dict[str, Any]:
         """Begin to put replicas and leaderships where they belong; with `dry_run`, only return the steps.
@@ -398,7 +398,7 @@ class AsyncClient(NamesElsewhere):
         return await self.call(method, path, self._options, is_write=True, **details)
 
     async def _change_once(self, method: str, path: str, settings: Mapping[str, Any] | None = None) -> Answer:
-        """Make a change that the caller can reverse. If the answer is lost, the request is not sent again.
+        """Change access or a schedule of backups. If the answer is lost, the request is not sent again.
 
         Safety: the first copy may come after the second has succeeded, and undo what the caller has changed since.
         """

@@ -97,15 +97,13 @@ async def test_a_change_of_access_is_not_sent_again_when_its_answer_is_lost() ->
             assert len(server.received) == count
 
 
-async def test_a_schedule_or_a_drain_is_not_sent_again_when_its_answer_is_lost() -> None:
-    """A late copy could shorten `keep`, end a new schedule, or drain a node again, after all calls had succeeded."""
+async def test_a_schedule_is_not_sent_again_when_its_answer_is_lost() -> None:
+    """A late copy could shorten `keep` or end a new schedule, after all calls had succeeded."""
     server = ScriptedServer(saying(b"", then_close=True))
     async with running(server) as urls, AsyncClient(urls, call_options=BRIEF) as client:
         changes = [
             partial(client.schedule_backup, "shop", "/backups", keep="1d"),
             partial(client.end_backup, "shop"),
-            partial(client.drain, "n2"),
-            partial(client.drain, "n2", undo=True),
         ]
         for count, change in enumerate(changes, start=1):
             with pytest.raises(errors.OutcomeUnknown):
