@@ -136,3 +136,11 @@ async def test_the_lookup_tells_a_merge_that_stopped_halfway_as_unfinished(sales
     assert answer.status == 200
     told = answer.json()
     assert (told["key"], told["outcome"], told["state"], told["answer"]) == ("k", "unknown", "unfinished", None)
+
+
+@pytest.mark.parametrize("stage", ["$out", "$merge"])
+async def test_a_pipeline_that_writes_refuses_a_condition(sales: Api, stage: str) -> None:
+    await sales("PUT", f"{REPORT}/docs/a", {"qty": 1})
+    answer = await run(sales, *TOTALS, {stage: "report"}, If_None_Match="*")
+    assert await report(sales) == [{"_id": "a", "qty": 1}]
+    assert (answer.status, answer.code) == (400, "unknown_option")

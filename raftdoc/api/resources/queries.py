@@ -30,7 +30,7 @@ from raftdoc.database.access.permits import reads_all
 from raftdoc.database.cancellation import Cancellation, told_if_cancelled
 from raftdoc.database.outputs.asked import Output, split_output
 from raftdoc.document import DocumentId, encode_json
-from raftdoc.errors import AccessDenied, Fatal, InvalidRequest, RaftdocError
+from raftdoc.errors import AccessDenied, Fatal, InvalidRequest, RaftdocError, UnknownOption
 from raftdoc.limits import BODY_DEPTH_MAX, NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads import answers, requests
@@ -120,6 +120,9 @@ class Queries:
         """Write what a pipeline returns to a collection."""
         if request.pending is not None:
             raise InvalidRequest(f"{output.name} cannot be used with pending", pointer="/pending")
+        # Safety: every read may have this header, but the caller of a write means to keep what exists.
+        if b"if-none-match" in call.fields:
+            raise UnknownOption(f"the header If-None-Match cannot be used with {output.name}")
         # From here on it is a write: diagnostics and the audit have it as one.
         call.route = replace(call.route, is_write=True, is_change=True, needs=READ_WRITE)
         call.to = f"{output.database}.{output.collection}"
