@@ -72,7 +72,7 @@ async def test_a_document_without_id_gets_one_and_a_retry_the_same(stock: Api) -
     [
         ({}, "invalid_request", None),
         ({"writes": []}, "invalid_request", None),
-        ({"writes": {}}, "invalid_request", None),
+        ({"writes": {}}, "invalid_request", "/writes"),
         ({"writes": [TAKE], "check": []}, "unknown_option", "/check"),
         ({"writes": {"a": 1}}, "invalid_request", "/writes"),
         ({"writes": [TAKE, 1]}, "invalid_request", "/writes/1"),
@@ -172,3 +172,9 @@ async def test_what_apply_can_judge_of_the_filter_of_a_read_is_checked(
     assert (await commit(stock, {"collection": "stock", "filter": filter, "since": "1:5"})).status == 200
     ((_, _, (_, judged, _)),) = asked
     assert orjson.loads(judged) == {"$and": [{"_id": "ink"}]}
+
+
+@pytest.mark.parametrize("checks", [False, 0, "", {}])
+async def test_checks_of_a_wrong_type_are_not_taken_for_no_checks(stock: Api, checks: object) -> None:
+    answer = await stock("POST", TXN, {"checks": checks, "writes": [TAKE]})
+    assert (answer.status, await quantity(stock)) == (400, 5)

@@ -93,7 +93,9 @@ def _answer(value: Any) -> bytes | None:
 
 
 def _list(members: Members, name: str) -> list[Any]:
-    value = members.optional(name) or []
+    value = members.optional(name)
+    if value is None:
+        return []
     if not isinstance(value, list):
         raise InvalidRequest(f"{name} must be an array, not {shown(value)}", pointer=f"/{name}")
     return value
