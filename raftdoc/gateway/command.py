@@ -145,6 +145,10 @@ class Command:
         body = self.body
         if not body.keys() <= known:
             self._check_others(known)
+        # Safety: the command would be done at once, while its caller counts on an abort.
+        if (body.get("autocommit") is not None or body.get("startTransaction")) and not self.is_in_transaction:
+            detail = f"autocommit must be false in a transaction, not {shown_bson(body.get('autocommit'))}"
+            raise CommandRefused(detail, INVALID_OPTIONS)
         if "readConcern" in body:
             check_read_concern(body)
         if "writeConcern" in body:

@@ -160,6 +160,7 @@ def _place(info: Any) -> tuple[str, str]:
     name = info.get("ns") if isinstance(info, dict) else None
     if not isinstance(name, str):
         raise CommandRefused("nsInfo must have objects with an ns", TYPE_MISMATCH)
+    check_members("bulkWrite.nsInfo", info, known=("ns",), needed=())
     return parse_namespace(name)
 
 

@@ -435,7 +435,10 @@ def _rules(command: Command) -> dict[str, object]:
     if validator:
         if validator.keys() != {"$jsonSchema"}:
             raise CommandRefused("a validator can only have a $jsonSchema", INVALID_OPTIONS)
-        options["schema"] = validator["$jsonSchema"]
+        # HTTP can set the schema `true`, so a dump can have it.
+        if not isinstance(schema := validator["$jsonSchema"], dict) and schema is not True:
+            raise CommandRefused(f"$jsonSchema must be an object, not {shown_bson(schema)}", TYPE_MISMATCH)
+        options["schema"] = schema
     return options
 
 
@@ -527,7 +530,7 @@ def _specification(given: Any) -> dict[str, Any] | None:
         return None
     specification["fields"] = fields
     if "partial" in specification:
-        specification["partial"] = _with_small_longs(specification["partial"])
+        specification["partial"] = _partial_filter(specification["partial"])
         # A restore or a copy sends the definition as a body of HTTP.
         if is_too_deep(specification, encode_json(specification)):
             detail = f"a partial filter can have at most {DOCUMENT_DEPTH_MAX - 1} levels of objects and arrays"
@@ -538,6 +541,17 @@ def _specification(given: Any) -> dict[str, Any] | None:
     if isinstance(specification.get("expire_after_s"), float):
         specification["expire_after_s"] = int(specification["expire_after_s"])
     return specification
+
+
+def _partial_filter(given: Any) -> Any:
+    """Return the filter of a partial index.
+
+    Raises:
+        CommandRefused: it is null. With an expiry time, an index without its filter would delete other documents too.
+    """
+    if given is None:
+        raise CommandRefused("partialFilterExpression must be an object, not null", TYPE_MISMATCH)
+    return _with_small_longs(given)
 
 
 def _with_small_longs(part: Any) -> Any:
