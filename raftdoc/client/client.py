@@ -52,6 +52,9 @@ class AsyncClient(NamesElsewhere):
     A process that is forked may use it too, from an event loop of its own.
     """
 
+    _topology: Topology | None = None
+    """It stands here because `__del__` also runs if Python has refused the arguments of `__init__`."""
+
     def __init__(
         self,
         urls: Sequence[str],
@@ -74,7 +77,6 @@ class AsyncClient(NamesElsewhere):
         Raises:
             InvalidUse: there is no address, or one is not valid; or the credentials are not valid.
         """
-        self._topology: Topology | None = None
         self._is_closed = False
         self._nodes = parse_nodes(urls)
         self._client_options = options or ClientOptions()
@@ -112,7 +114,7 @@ class AsyncClient(NamesElsewhere):
             await self._topology.close()
 
     def __del__(self) -> None:
-        if not self._is_closed and self._topology is not None and self._process == os.getpid():
+        if self._topology is not None and not self._is_closed and self._process == os.getpid():
             message = f"{self!r} was never closed: use `async with`, or `await client.aclose()`"
             warnings.warn(message, ResourceWarning, stacklevel=2, source=self)
 

@@ -64,6 +64,12 @@ def test_another_event_loop_is_a_clear_error() -> None:
     client._is_closed = True  # its loop is gone: there is nothing left to close
 
 
+@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
+def test_an_unknown_argument_raises_only_one_error() -> None:
+    with pytest.raises(TypeError, match="timeout_s"):
+        AsyncClient([], timeout_s=1)  # type: ignore[call-arg]
+
+
 async def test_a_client_that_is_forgotten_warns() -> None:
     server = ScriptedServer(echo)
     async with running(server) as urls:
