@@ -165,11 +165,20 @@ DECOMPRESSORS: Final[dict[bytes, Callable[[io.BufferedReader], IO[bytes]]]] = {
 @contextmanager
 def kept(file: io.BufferedReader) -> Iterator[str]:
     """Keep what comes from a pipe, compressed, as long as it is needed; yield the name of the file, which can be opened
-    more than once."""
+    more than once.
+
+    Raises:
+        BadFile: the temporary folder does not take it.
+    """
     with tempfile.NamedTemporaryFile(prefix="raftdoc-import-", suffix=".zst") as store:
-        with zstandard.ZstdCompressor().stream_writer(store, closefd=False) as writer:
-            shutil.copyfileobj(file, writer, CHUNK_BYTES)
-        store.flush()
+        path = Path(store.name)
+        try:
+            # Not through `store`: its close would repeat a write that has failed, and hide this error.
+            with path.open("wb") as raw, zstandard.ZstdCompressor().stream_writer(raw, closefd=False) as writer:
+                shutil.copyfileobj(file, writer, CHUNK_BYTES)
+        except OSError as error:
+            advice = "make room there, or set TMPDIR to another folder"
+            raise BadFile(f"the input cannot be kept in {path.parent} ({error.strerror}): {advice}") from error
         yield store.name
 
 

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -40,6 +41,18 @@ def test_a_full_disk_behind_the_output_is_told_in_a_line() -> None:
     with Path("/dev/full").open("wb") as full:
         done = subprocess.run(line, input=b"{}", stdout=full, stderr=subprocess.PIPE, env=env, check=False)
     assert (done.returncode, done.stderr) == (74, b"raftdoc: the output cannot be written: No space left on device\n")
+
+
+@pytest.mark.parametrize("size", [2000, 400_000])
+def test_a_full_temporary_folder_is_named(tmp_path: Path, size: int) -> None:
+    limited = ["sh", "-c", 'ulimit -f 1 && exec "$@"', "sh", sys.executable, "-B", "-m", "raftdoc"]
+    line = [*limited, "import", "shop", "orders", "-", "--drop", "--dry-run"]
+    data = f'{{"a":"{Random(1).randbytes(size).hex()}"}}'
+    env = {**os.environ, "TMPDIR": str(tmp_path)}
+    done = subprocess.run(line, input=data, capture_output=True, text=True, env=env, check=False)
+    assert (done.returncode, done.stdout, [*tmp_path.iterdir()]) == (2, "", [])
+    assert f"cannot be kept in {tmp_path}" in done.stderr
+    assert "TMPDIR" in done.stderr
 
 
 def test_a_spreadsheet_may_come_from_a_pipe() -> None:
