@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raftdoc.storage.folder_lock import alone_in
 from raftdoc.tls.authority import Authority, Pair, make_authority
 from raftdoc.tls.certificates import Certificate, is_issued_by, read_certificates
 from raftdoc.tls.contexts import UnusableFile, server_context
@@ -55,13 +56,14 @@ class Store:
             Refused: there is one. It is never replaced: everything that it has issued would be worthless.
             OSError: the directory cannot be written to.
         """
-        self._check_free(CA)
         try:
             pair = make_authority(name, now_s=now_s, days=days)
         except ValueError as error:
             raise Refused(str(error)) from None
         self._directory.mkdir(parents=True, exist_ok=True)
-        self._write(CA, pair)
+        with alone_in(self._directory):
+            self._check_free(CA)
+            self._write(CA, pair)
 
     def issue_for_node(
         self, node: str, hosts: tuple[str, ...], *, now_s: float, days: int, replaces: bool = False
@@ -71,24 +73,26 @@ class Store:
         Raises:
             Refused: see `make_ca`; or there is no CA to issue it, or it has expired; or a host is not valid.
         """
-        authority = self._authority(node, now_s, replaces=replaces)
-        if replaces and not hosts and self.certificate(node).exists():
+        with alone_in(self._directory):
+            authority = self._authority(node, now_s, replaces=replaces)
+            if replaces and not hosts and self.certificate(node).exists():
+                try:
+                    hosts = read_certificates(self.certificate(node).read_bytes())[0].hosts
+                except ValueError:
+                    raise Refused(f"{self.certificate(node)} is damaged: name its hosts with --host") from None
             try:
-                hosts = read_certificates(self.certificate(node).read_bytes())[0].hosts
-            except ValueError:
-                raise Refused(f"{self.certificate(node)} is damaged: name its hosts with --host") from None
-        try:
-            return self._write(node, authority.issue_for_node(node, (*hosts, *LOOPBACK), now_s=now_s, days=days))
-        except ValueError as error:
-            raise Refused(str(error)) from None
+                return self._write(node, authority.issue_for_node(node, (*hosts, *LOOPBACK), now_s=now_s, days=days))
+            except ValueError as error:
+                raise Refused(str(error)) from None
 
     def issue_for_client(self, name: str, *, now_s: float, days: int, replaces: bool = False) -> Certificate:
         """Write the certificate and the key of a user; raises as `issue_for_node`."""
-        authority = self._authority(name, now_s, replaces=replaces)
-        try:
-            return self._write(name, authority.issue_for_client(name, now_s=now_s, days=days))
-        except ValueError as error:
-            raise Refused(str(error)) from None
+        with alone_in(self._directory):
+            authority = self._authority(name, now_s, replaces=replaces)
+            try:
+                return self._write(name, authority.issue_for_client(name, now_s=now_s, days=days))
+            except ValueError as error:
+                raise Refused(str(error)) from None
 
     def show(self, *, now_s: float, warn_days: int) -> list[Shown]:
         """Return all certificates of the directory, the CA first."""

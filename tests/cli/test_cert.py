@@ -8,11 +8,12 @@ import struct
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from raftdoc.cli.main import main
+from raftdoc.cli.main import build_parser, main
 from raftdoc.limits import S_PER_DAY
 from raftdoc.tls.certificates import read_certificates
 from raftdoc.tls.store import Store
@@ -181,3 +182,19 @@ def test_the_ca_is_not_replaced_under_another_spelling(issued: Path, cert: Cert)
         (issued / "CA.key").hardlink_to(issued / "ca.key")
     code, _, told = cert("issue", "--node", "CA", "--replace")
     assert (code, "the name of the CA itself" in told) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("command", "success_count"),
+    [("init", 1), ("issue --node n1", 1), ("issue --client ada", 1), ("issue --node n1 --replace", 8)],
+)
+def test_commands_at_the_same_time_follow_each_other(
+    cert: Cert, tmp_path: Path, command: str, success_count: int
+) -> None:
+    if command != "init":
+        cert("init")
+    arguments = build_parser(["cert"]).parse_args(["cert", *command.split(), "--dir", str(tmp_path / "certs")])
+    with ThreadPoolExecutor(8) as pool:
+        assert list(pool.map(arguments.run, [arguments] * 8)).count(0) == success_count
+    code, _, errors = cert("show")
+    assert (code, errors.count("is not overwritten")) == (0, 8 - success_count)
