@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from raftdoc.cli.access.choice import logins_file
-from raftdoc.cli.access.logins import Login, read_logins, write_logins
+from raftdoc.cli.access.logins import Login, read_logins, replace_login
 from raftdoc.cli.access.passwords import ask, read_line
 from raftdoc.cli.commands import CannotRun, Subparsers, add_command, complain
 from raftdoc.cli.connection import add_tls, add_url, tls_options_of, urls_of
@@ -48,12 +48,13 @@ def run(arguments: argparse.Namespace) -> int:
     file = logins_file()
     if file is None:
         raise CannotRun(f"there is no home directory to store a login in: set XDG_CONFIG_HOME, or {TOKEN_VARIABLE}")
-    others = [login for login in read_logins(file) if not login.reaches(urls_of(arguments))]
+    # A file that cannot be used is refused before the user types a password.
+    read_logins(file)
     name = arguments.name or _ask_name()
     password = read_line() if arguments.password_stdin else ask(f"Password of {name}", "use --password-stdin")
     login, end_ms = asyncio.run(_log_in(urls_of(arguments), tls_options_of(arguments), name, password))
     try:
-        write_logins(file, [login, *others])
+        replace_login(file, urls_of(arguments), login)
     except OSError as error:
         raise CannotRun(f"the login cannot be stored: {error}") from None
     print(f"logged in as {name} until {time.strftime('%Y-%m-%d %H:%M', time.localtime(end_ms / 1000))}")

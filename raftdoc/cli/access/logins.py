@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from raftdoc.cli.commands import CannotRun
+from raftdoc.storage.folder_lock import alone_in
 
 NAME: Final = "credentials"
 OF_OTHERS: Final = 0o077
@@ -61,6 +62,18 @@ def _login(file: Path, url: str, members: Any) -> Login:
             if isinstance(user, str) and isinstance(nodes, list):
                 return Login(url.rstrip("/"), token, user, tuple(str(node).rstrip("/") for node in nodes))
     raise CannotRun(f'{file}: ["{url}"] must have a token, and may have a user and nodes; `raftdoc login` writes it')
+
+
+def replace_login(file: Path, urls: Collection[str], login: Login | None) -> None:
+    """Replace the logins for these addresses; None deletes them. What other commands have stored meanwhile stays.
+
+    Raises:
+        CannotRun, OSError: the file cannot be read, or not written.
+    """
+    file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with alone_in(file.parent):
+        others = [each for each in read_logins(file) if not each.reaches(urls)]
+        write_logins(file, others if login is None else [login, *others])
 
 
 def write_logins(file: Path, logins: Iterable[Login]) -> None:

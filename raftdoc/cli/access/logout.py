@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from raftdoc.cli.access.choice import logins_file
-from raftdoc.cli.access.logins import read_logins, write_logins
+from raftdoc.cli.access.logins import read_logins, replace_login
 from raftdoc.cli.commands import CannotRun, Subparsers, add_command
 from raftdoc.cli.connection import add_url, urls_of
 
@@ -27,11 +27,9 @@ def add_parser(commands: Subparsers) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     urls, file = urls_of(arguments), logins_file()
-    logins = read_logins(file) if file else []
-    kept = [login for login in logins if not login.reaches(urls)]
-    if file and len(kept) < len(logins):
+    if file and any(login.reaches(urls) for login in read_logins(file)):
         try:
-            write_logins(file, kept)
+            replace_login(file, urls, None)
         except OSError as error:
             raise CannotRun(f"the login cannot be deleted: {error}") from None
         print(f"logged out of {urls[0]}")

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import Barrier
 
 import pytest
 
 from raftdoc.cli.access.login import _nodes_of
 from raftdoc.cli.access.logins import Login, read_logins, write_logins
 from raftdoc.cli.commands import CannotRun
+from raftdoc.cli.main import build_parser
 from raftdoc.client import control
 
 SHOP = Login("http://127.0.0.1:8101", "rds_x", "ada", ("http://127.0.0.1:8102",))
@@ -58,3 +61,23 @@ def test_a_login_to_another_machine_is_not_for_the_ports_of_this_one(
     local, far = ["http://127.0.0.1:8101", "http://0.0.0.0:8102"], ["http://db3:8101"]
     cluster = {"members": [{"http": each} for each in local + far]}
     assert _nodes_of(cluster, (url,)) == (local + far if is_kept else far)
+
+
+def test_logins_and_a_logout_at_the_same_time_all_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    both_have_begun = Barrier(2)
+
+    async def log_in(urls: tuple[str, ...], *_: object) -> tuple[Login, int]:
+        both_have_begun.wait(60)
+        return Login(urls[0], "rds_z"), 0
+
+    file = tmp_path / "raftdoc" / "credentials"
+    write_logins(file, [SHOP, BANK])
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setattr("raftdoc.cli.access.login._log_in", log_in)
+    monkeypatch.setattr("raftdoc.cli.access.login.ask", lambda *_: "password")
+    urls = ["https://a:8101", "https://b:8101"]
+    commands = [["logout", "--url", SHOP.url], *(["login", "ada", "--url", url] for url in urls)]
+    parsed = [build_parser(command[:1]).parse_args(command) for command in commands]
+    with ThreadPoolExecutor(3) as pool:
+        assert list(pool.map(lambda arguments: arguments.run(arguments), parsed)) == [0, 0, 0]
+    assert {login.url for login in read_logins(file)} == {BANK.url, *urls}
