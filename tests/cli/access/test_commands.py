@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from raftdoc.cli.main import main
 from raftdoc.testing import LocalCluster
 from tests.cli.access.terminal import Terminal
 
@@ -108,6 +109,20 @@ def test_a_token_is_the_only_output_and_ends_when_it_is_dropped(ada: Terminal) -
     assert ada.run("token", "drop", "ci").code == 0
     assert ada.run("token", "drop", "ci").code == 1
     assert ada.run("status", token=token).code == NEEDS_LOGIN
+
+
+def test_a_user_that_is_added_while_the_password_is_typed_stays(
+    ada: Terminal, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def type_slowly(*_: object) -> str:
+        assert ada.run("user", "add", "eve", "--role", "read@first", "--no-password").code == 0
+        return PASSWORD
+
+    monkeypatch.setattr("raftdoc.cli.access.user.new_password", type_slowly)
+    monkeypatch.setenv("RAFTDOC_TOKEN", ada.run("token", "create", "second").output.strip())
+    assert main(["user", "add", "eve", "--role", "read@second", "--url", ada.url]) == 1
+    assert "there is a user eve" in capsys.readouterr().err
+    assert "read@first" in ada.run("user", "show", "eve").output
 
 
 def test_a_watch_ends_with_its_token_and_says_how_to_go_on(ada: Terminal) -> None:
