@@ -167,8 +167,6 @@ class CatalogBackend(CatalogStore, Protocol):
 
     def collections(self, request: Request, database: str, /) -> Awaitable[list[CollectionInfo]]: ...
 
-    def collection_info(self, request: Request, database: str, name: str, /) -> Awaitable[CollectionInfo]: ...
-
 
 class IndexBackend(IndexStore, Protocol):
     """Indexes of a collection."""

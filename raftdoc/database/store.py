@@ -140,6 +140,8 @@ class CatalogStore(Protocol):
         self, request: Request, database: str, name: str, options: dict[str, object], /
     ) -> Awaitable[tuple[Outcome, CollectionInfo]]: ...
 
+    def collection_info(self, request: Request, database: str, name: str, /) -> Awaitable[CollectionInfo]: ...
+
     def request_outcome(self, request: Request, database: str | None, key: str, /) -> Awaitable[Fate]:
         """Return the outcome that is stored under an idempotency key of a database, or of the catalog if it is None.
 

@@ -24,6 +24,7 @@ from raftdoc.database.store import find, get
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.errors import (
     Cancelled,
+    Conflict,
     DeadlineExceeded,
     DuplicateKey,
     InvalidQuery,
@@ -630,3 +631,22 @@ async def test_a_merge_is_unfinished_from_its_first_step_that_was_not_refused(wo
     fate = await unfinished_fate(look_up, "k")
     assert fate is not None
     assert not fate.is_finished
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize("at", [1, 2])
+async def test_an_out_in_steps_tells_that_its_collection_was_dropped(
+    world: World, monkeypatch: pytest.MonkeyPatch, key: str | None, is_new: bool, at: int
+) -> None:
+    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "MERGED_AT_ONCE"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 1)
+    database, out, made = world.database("n1"), {"$out": "report"}, [{"_id": id} for id in "abc"]
+    if not is_new:
+        await write(world, out, made)
+    store = Stalled(database, at, partial(database.drop_collection, world.request(), "shop", "report"))
+    with pytest.raises(Conflict, match="report was dropped or renamed") as refused:
+        await write(world, out, made, key=key, store=store)
+    assert refused.value.outcome == "unknown"
+    await write(world, out, made, key=key)
+    assert (await find(database, world.request(), "shop", "report", {}))[0] == made

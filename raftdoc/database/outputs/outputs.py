@@ -25,7 +25,7 @@ from raftdoc.database.store import Store
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
-from raftdoc.errors import DuplicateKey, InvalidRequest, NotFound, PreconditionFailed, RaftdocError, TooLarge
+from raftdoc.errors import Conflict, DuplicateKey, InvalidRequest, NotFound, PreconditionFailed, RaftdocError, TooLarge
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, KIB, LIST_LIMIT_MAX, MIB
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
@@ -201,6 +201,7 @@ class Outputs:
 
         Raises:
             NotFound: the database was deleted on the way, with what was written until then.
+            Conflict: the collection was dropped or renamed on the way.
         """
         home = self._store.home_of(output.database)
 
@@ -208,7 +209,12 @@ class Outputs:
             if self._store.home_of(output.database) != home:
                 raise NotFound("database", output.database)
 
-        taken = await self._steps(progress, output, put, DuplicateKey.code, bytes_max)
+        taken, collection_id = list[BulkItem](), await self._collection_id(progress, output)
+        if collection_id is None:
+            # The first document creates the collection.
+            taken = await self._steps(progress, output, put[:1], DuplicateKey.code, bytes_max)
+            put, collection_id = put[1:], await self._collection_id(progress, output)
+        taken += await self._steps(progress, output, put, DuplicateKey.code, bytes_max)
         check_database()
         await self._steps(progress, output, gone, MISSING, bytes_max)
         # An old document had the same value under a unique index.
@@ -221,7 +227,23 @@ class Outputs:
             await self._steps(progress, output, taken, "", bytes_max)
             steps = []
         check_database()
+        if progress.may_go_on and await self._collection_id(progress, output) != collection_id:
+            raise Conflict(
+                f"{output.collection} was dropped or renamed while $out wrote to it, and may have only a part of the "
+                "result. Run the pipeline again",
+                outcome="unknown",
+            )
         await progress.end([TransactionWrite(output.collection, item) for item in steps])
+
+    async def _collection_id(self, progress: Progress, output: Output) -> int | None:
+        """Return the id of the collection that has the name now; None: there is no such collection."""
+        request = self._store.own_request(progress.step().deadline_ns)
+        try:
+            return (await self._store.collection_info(request, output.database, output.collection)).id
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            return None
 
     async def _steps(
         self, progress: Progress, output: Output, items: list[BulkItem], passed: str, bytes_max: int
