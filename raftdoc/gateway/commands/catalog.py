@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, Final
 
 from bson.int64 import Int64
@@ -200,22 +199,34 @@ class Catalog:
         collection = command.collection()
         options = _rules(command)
         found = next((info for info in await self._collections(command) if info.name == collection), None)
+        if found is None:
+            if (transaction := self._transactions.around(command)) is not None:
+                transaction.make_later(self.create, command)
+                return {"ok": 1.0}
+            if await self._make(command, collection, options):
+                return {"ok": 1.0}
         wanted = _shown_options({"on_violation": REFUSE, **options})
         # Not as Python compares them: a schema for 1 is not that for true.
-        if found is not None and encode_json(_shown_options(found.options)) == encode_json(wanted):
-            return {"ok": 1.0}
-        if found is None and (transaction := self._transactions.around(command)) is not None:
-            transaction.make_later(self.create, command)
-            return {"ok": 1.0}
-        if found is not None or not await self._make(command, collection, options):
+        if found is None or encode_json(_shown_options(found.options)) != encode_json(wanted):
             raise CommandRefused(f"Collection {command.namespace(collection)} already exists.", NAMESPACE_EXISTS)
         return {"ok": 1.0}
 
     async def _make(self, command: Command, collection: str, options: dict[str, object]) -> bool:
-        """Create a collection, with its database if there is none; return whether there was none before."""
-        create = partial(self._database.create_collection, command.step(), command.database, collection, options)
-        outcome, _ = await in_database(self._database, command, create)
-        return outcome.created
+        """Create a collection, with its database if there is none.
+
+        Return False if another client has created it meanwhile, with other options.
+        """
+
+        async def create() -> bool:
+            try:
+                await self._database.create_collection(command.step(), command.database, collection, options)
+            except Conflict as error:
+                if error.code != Conflict.code:
+                    raise
+                return False
+            return True
+
+        return await in_database(self._database, command, create)
 
     async def modify(self, command: Command) -> Body:
         """Change the rules of a collection: with an empty validator it has none any more."""
@@ -395,8 +406,13 @@ class Catalog:
         wanted = command.body.get("index")
         names = [each.name for each in found] if wanted == "*" else _names(wanted, found)
         for position, name in enumerate(names):
-            with _one_of_several(has_changed=position > 0):
-                await self._database.drop_index(command.step(), command.database, collection, name)
+            try:
+                with _one_of_several(has_changed=position > 0):
+                    await self._database.drop_index(command.step(), command.database, collection, name)
+            except NotFound as error:
+                # Another client may drop an index meanwhile.
+                if wanted != "*" or error.what != "index":
+                    raise
         return {"nIndexesWas": len(listed(statuses)) + 1, "ok": 1.0}
 
 

@@ -1,0 +1,59 @@
+"""Copies of an application that start together get the answers that they would get one after the other."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+from pymongo.errors import OperationFailure
+from world import World
+
+CREATE = {"create": "orders"}
+WITH_RULES = {**CREATE, "validator": {"$jsonSchema": {"required": ["qty"]}}}
+Overtake = Callable[[str, dict[str, Any]], None]
+
+
+@pytest.fixture
+def overtake(world: World, client: Any, monkeypatch: pytest.MonkeyPatch) -> Overtake:
+    """Return a function that has a command run just before the next call of a method of the database."""
+
+    def arrange(name: str, command: dict[str, Any]) -> None:
+        method: Callable[..., Awaitable[object]] = getattr(world.database("n1"), name)
+        left = [command]
+
+        async def late(*arguments: object) -> object:
+            if left:
+                await client.shop.command(left.pop())
+            return await method(*arguments)
+
+        monkeypatch.setattr(world.database("n1"), name, late)
+
+    return arrange
+
+
+@pytest.mark.parametrize("command", [CREATE, WITH_RULES])
+async def test_both_create_the_same_collection(client: Any, overtake: Overtake, command: dict[str, Any]) -> None:
+    overtake("create_collection", command)
+    assert (await client.shop.command(command))["ok"]
+
+
+async def test_a_collection_with_other_options_is_told_by_its_code(client: Any, overtake: Overtake) -> None:
+    overtake("create_collection", CREATE)
+    with pytest.raises(OperationFailure) as refused:
+        await client.shop.command(WITH_RULES)
+    assert refused.value.code == 48
+
+
+async def test_an_index_is_created_while_its_collection_is(orders: Any, overtake: Overtake) -> None:
+    overtake("create_collection", WITH_RULES)
+    await orders.create_index("qty", unique=True)
+    assert "qty_1" in await orders.index_information()
+
+
+async def test_all_indexes_are_dropped_though_one_goes_meanwhile(orders: Any, overtake: Overtake) -> None:
+    for field in "ab":
+        await orders.create_index(field)
+    overtake("drop_index", {"dropIndexes": "orders", "index": "a_1"})
+    await orders.drop_indexes()
+    assert [*await orders.index_information()] == ["_id_"]
