@@ -111,9 +111,13 @@ class OpenDoor:
 class FreeLease:
     """No other request wants the collection."""
 
+    epoch = 1
+
     async def take(self) -> None: ...
 
-    keep = release = give_up = take
+    async def release(self, epoch: int) -> None: ...
+
+    keep = give_up = take
 
 
 class FakeBackend:

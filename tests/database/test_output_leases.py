@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
 from world import LateClock, World
-from writing_outputs import Stalled, write
+from writing_outputs import Shaky, Stalled, write
 
+from raftdoc.database.output_lease import OutputLease
 from raftdoc.database.store import find
 from raftdoc.errors import Cancelled, Conflict, DeadlineExceeded, SchemaViolation
 
@@ -86,6 +88,46 @@ async def test_an_out_that_was_passed_while_it_stalled_reports_no_success(
     with pytest.raises(Conflict, match="documents of both") as lost:
         await write(world, OUT, result("abcdefy"), store=store, key=key)
     assert lost.value.outcome == "unknown"
+
+
+async def die() -> None:
+    raise asyncio.CancelledError
+
+
+@pytest.mark.parametrize("dies", [False, True], ids=["its answer is lost", "it dies after its last step"])
+async def test_the_retry_of_an_out_that_was_passed_reports_no_success(
+    world: World, monkeypatch: pytest.MonkeyPatch, dies: bool
+) -> None:
+    set_lease(monkeypatch, 20)
+    database = Shaky(world.database("n1"), 0, die, is_done=True) if dies else world.database("n1")
+    store = Stalled(database, 0, lambda: write(world, OUT, result("abcdefx")))
+    with pytest.raises(asyncio.CancelledError if dies else Conflict):
+        await write(world, OUT, result("abcdefy"), store=store, request=world.request(key="k", timeout_ms=LONG_MS))
+    with pytest.raises(Conflict, match="documents of both"):
+        await write(world, OUT, result("abcdefy"), key="k")
+
+
+async def test_the_retry_of_an_out_that_has_ended_its_lease_has_no_conflict(world: World) -> None:
+    with pytest.raises(asyncio.CancelledError):
+        await write(world, OUT, result("a"), key="k", store=Shaky(world.database("n1"), 1, die))
+    await write(world, OUT, result("b"))
+    await write(world, OUT, result("a"), key="k")
+    assert await report(world) == result("b")
+
+
+async def test_an_out_that_cannot_ask_whether_it_was_passed_has_an_unknown_outcome(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_lease(monkeypatch, 0)
+
+    async def meanwhile() -> None:
+        await write(world, OUT, result("abcdefx"))
+        monkeypatch.setattr(OutputLease, "_send", AsyncMock(side_effect=DeadlineExceeded("no leader")))
+
+    store = Stalled(world.database("n1"), 0, meanwhile)
+    with pytest.raises(DeadlineExceeded) as late:
+        await write(world, OUT, result("abcdefy"), store=store, request=world.request(timeout_ms=LONG_MS))
+    assert late.value.outcome == "unknown"
 
 
 async def test_the_lease_of_a_dead_request_ends_although_the_time_of_the_log_stands_still(

@@ -57,7 +57,8 @@ class Progress:
         """How many writes are done."""
         self._is_overtaken = False
         """Another attempt has done a step since `begin`."""
-        self._is_done_by_other = False
+        self._open_epoch: int | None = None
+        """Of the lease of the last step: from when `find` meets that step, until the release."""
         self._has_begun = False
         self._wait_count = 0
         self._lease: OutputLease | None = None
@@ -77,30 +78,42 @@ class Progress:
         """Have the lease on the collection, so that no other request replaces its documents meanwhile.
 
         Raises:
-            Conflict: one has done that all the same, because this attempt stalled.
+            Conflict: one has done that all the same, because this attempt or an earlier one stalled.
         """
-        collection = self._output.collection
-        lease = self._store.output_lease(self._request, self._output.database, collection)
+        lease = self._new_lease()
         await lease.take()
         self._lease = lease
         try:
             yield
-            with applied():
-                await lease.release()
         except RaftdocError:
             await lease.give_up()
             raise
         except LeaseLost:
+            # Another attempt may have done the last step in time.
             await self.find()
-            # If another attempt has done the last step, that one has ended the lease.
-            if not self._is_done_by_other:
-                raise Conflict(
-                    f"this request stalled, and another $out went ahead: {collection} may have documents of both, or "
-                    "lack some. Run the pipeline again, as a new request",
-                    outcome="unknown",
-                ) from None
+            if self.place != ALL:
+                raise self._passed() from None
         finally:
             self._lease = None
+        await self._release(lease)
+
+    def _new_lease(self) -> OutputLease:
+        return self._store.output_lease(self._request, self._output.database, self._output.collection)
+
+    async def _release(self, lease: OutputLease) -> None:
+        """End the lease of the last step. Raises as `alone` does."""
+        epoch, self._open_epoch = self._open_epoch or lease.epoch, None
+        try:
+            await lease.release(epoch)
+        except LeaseLost:
+            raise self._passed() from None
+
+    def _passed(self) -> Conflict:
+        return Conflict(
+            f"this request stalled, and another $out went ahead: {self._output.collection} may have documents of both, "
+            "or lack some. Run the pipeline again, as a new request",
+            outcome="unknown",
+        )
 
     async def keep_lease(self) -> None:
         """Call this before each step."""
@@ -172,7 +185,7 @@ class Progress:
             answer = orjson.loads(fate.outcome.data["answer"])
             self.place, self.written, attempt = bytes.fromhex(answer["place"]), answer["written"], answer["attempt"]
             self._is_overtaken |= attempt != self._attempt
-            self._is_done_by_other = self.place == ALL and attempt != self._attempt
+            self._open_epoch = answer.get("epoch") if self.place == ALL else None
         if self._output.is_fed_back and attempt != self._attempt and self.place != ALL:
             # The client sends it again. If the other attempt still goes on, it gets the answer of that in the end.
             raise OutcomeUnknown(
@@ -210,7 +223,8 @@ class Progress:
         written = self.written + len(writes)
         # Even if the client has made the key for this one request: another attempt may write in other parts.
         asked = replace(self.step(), idempotency=key)
-        answer = encode_json({"place": place.hex(), "written": written, "attempt": self._attempt})
+        held = {} if self._lease is None else {"epoch": self._lease.epoch}
+        answer = encode_json({"place": place.hex(), "written": written, "attempt": self._attempt, **held})
         try:
             done = await self._store.commit_transaction(
                 asked, self._output.database, [], writes, bytes_max=self._bytes_max, answer=answer if key else None
@@ -238,6 +252,9 @@ class Progress:
         key = self._request.idempotency
         if key is None:
             return Written()
+        if self._open_epoch is not None:
+            # Safety: an earlier attempt has done all steps, but another request may have passed it.
+            await self._release(self._new_lease())
         # Safety: this takes the key of the next step, which another attempt may have on its way.
         await self.note(ALL)
         with applied():
