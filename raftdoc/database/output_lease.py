@@ -51,6 +51,7 @@ class OutputLease:
         self._router = router
         self._places = places
         self._now_ns = now_ns
+        self._random = random
         self._request = request
         self._database = database
         attempt = random.getrandbits(63)
@@ -132,7 +133,8 @@ class OutputLease:
                 return
             if version != seen:
                 seen, seen_ns = version, self._now_ns()
-            wait_s = doubled(WAIT_S_MIN, wait_count, bound=WAIT_S_MAX)
+            # If all that wait asked at the same moment, only one would get in after each pause.
+            wait_s = doubled(WAIT_S_MIN, wait_count, bound=WAIT_S_MAX) * self._random.uniform(0.5, 1)
             if self._now_ns() + wait_s * NS_PER_S >= deadline_ns:
                 raise DeadlineExceeded("the deadline came while this request waited for another $out")
             await asyncio.sleep(wait_s)

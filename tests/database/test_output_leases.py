@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from random import Random
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
+from loop_clock import LoopClock
+from test_build_pace import VirtualWorld
 from world import LateClock, World
 from writing_outputs import Shaky, Stalled, write
 
 from raftdoc.database.output_lease import OutputLease
 from raftdoc.database.store import find
 from raftdoc.errors import Cancelled, Conflict, DeadlineExceeded, SchemaViolation
+from raftdoc.simulation.nodes.event_loop import VirtualLoop
 
 OUT = {"$out": "report"}
 LONG_MS = 60_000
@@ -55,6 +59,17 @@ async def test_outs_at_the_same_time_leave_one_result(world: World, results: tup
             request = world.request(key=ids if has_keys else None, timeout_ms=LONG_MS)
             group.create_task(write(world, OUT, result(ids), store=world.database(node), request=request))
     assert await report(world) in map(result, results)
+
+
+def test_many_outs_that_come_at_once_all_get_their_turn() -> None:
+    async def run() -> None:
+        async with VirtualWorld(1, clock=LoopClock()) as world:
+            await world.create("shop")
+            stores = [Stalled(world.database("n1"), 0, lambda: asyncio.sleep(0.02)) for _ in range(40)]
+            await asyncio.gather(*[write(world, OUT, result("a"), store=store) for store in stores])
+
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
+        runner.run(run())
 
 
 async def test_an_out_keeps_its_place_when_the_leader_dies(monkeypatch: pytest.MonkeyPatch) -> None:
