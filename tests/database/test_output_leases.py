@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from random import Random
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
@@ -15,7 +14,6 @@ from test_build_pace import VirtualWorld
 from world import LateClock, World
 from writing_outputs import Shaky, Stalled, write
 
-from raftdoc.database.output_lease import OutputLease
 from raftdoc.database.store import find
 from raftdoc.errors import Cancelled, Conflict, DeadlineExceeded, SchemaViolation
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
@@ -134,14 +132,22 @@ async def test_an_out_that_cannot_ask_whether_it_was_passed_has_an_unknown_outco
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_lease(monkeypatch, 0)
+    request = world.request(key="k", timeout_ms=LONG_MS)
 
     async def meanwhile() -> None:
         await write(world, OUT, result("abcdefx"))
-        monkeypatch.setattr(OutputLease, "_send", AsyncMock(side_effect=DeadlineExceeded("no leader")))
+        # The step that is under way keeps its own deadline.
+        request.deadline_ns = 0
 
-    store = Stalled(world.database("n1"), 0, meanwhile)
+    class Lonely(Stalled):
+        async def commit_transaction(self, *arguments: Any, **options: Any) -> Any:
+            done = await super().commit_transaction(*arguments, **options)
+            for node in ("n2", "n3"):
+                await world.kill(node)
+            return done
+
     with pytest.raises(DeadlineExceeded) as late:
-        await write(world, OUT, result("abcdefy"), store=store, request=world.request(timeout_ms=LONG_MS))
+        await write(world, OUT, result("abcdefy"), store=Lonely(world.database("n1"), 0, meanwhile), request=request)
     assert late.value.outcome == "unknown"
 
 
