@@ -14,8 +14,10 @@ from test_build_pace import VirtualWorld
 from world import LateClock, World
 from writing_outputs import Shaky, Stalled, write
 
+from raftdoc.database.outputs.progress import Written
 from raftdoc.database.store import find
 from raftdoc.errors import Cancelled, Conflict, DeadlineExceeded, SchemaViolation
+from raftdoc.limits import NS_PER_MS
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
 
 OUT = {"$out": "report"}
@@ -63,8 +65,14 @@ def test_many_outs_that_come_at_once_all_get_their_turn() -> None:
     async def run() -> None:
         async with VirtualWorld(1, clock=LoopClock()) as world:
             await world.create("shop")
-            stores = [Stalled(world.database("n1"), 0, lambda: asyncio.sleep(0.02)) for _ in range(40)]
-            await asyncio.gather(*[write(world, OUT, result("a"), store=store) for store in stores])
+            database = world.database("n1")
+
+            async def be_slow() -> None:
+                end_ns = database.now_ns() + 20 * NS_PER_MS
+                await world.until("the step has taken its virtual time", lambda: database.now_ns() >= end_ns)
+
+            outs = [write(world, OUT, result("a"), store=Stalled(database, 0, be_slow)) for _ in range(40)]
+            assert await asyncio.gather(*outs, return_exceptions=True) == [Written()] * 40
 
     with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
         runner.run(run())
