@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import zstandard
 
-from raftdoc.backup.chains import Chain, Moment, join, moment_in, newest, rivals
+from raftdoc.backup.chains import Chain, Moment, join, moment_among, moment_in, newest, rivals
 from raftdoc.backup.manifest import (
     MANIFEST,
     ArchiveFault,
@@ -222,7 +222,7 @@ class Archive:
         if covering:
             # The time of a base is only as exact as the clock of its writer. Changes have their own.
             exact = [chain for chain in covering if time_ms - chain.from_ms >= SECOND_MS]
-            return moment_in(newest(exact or covering), time_ms)
+            return moment_among(chains, newest(exact or covering), time_ms)
         moments = [moment for chain in chains for moment in (chain.from_ms, chain.until_ms)]
         near = min(moments, key=lambda moment: abs(moment - time_ms))
         if listing.unread:

@@ -211,6 +211,18 @@ def moment_in(chain: Chain, time_ms: int | None) -> Moment:
     return Moment(chain, cut.time_ms, cut.positions)
 
 
+def moment_among(chains: Sequence[Chain], covering: Chain, time_ms: int) -> Moment:
+    """Return the moment of a chain at a time that it covers, or a nearer one that another chain of its history has.
+
+    With parts, each writer has only the moments at which its own backups ended.
+    """
+    if not covering.end.cuts:
+        return moment_in(covering, time_ms)
+    begun = [chain for chain in chains if chain.end.history == covering.end.history and chain.from_ms <= time_ms]
+    moments = [moment_in(chain, time_ms) for chain in (covering, *begun)]
+    return max(moments, key=lambda moment: sum(moment.positions.values()))
+
+
 def newest(chains: Sequence[Chain]) -> Chain:
     """Return the chain that has come furthest in the last history; of equal ones the one that ends or begins last."""
     history = _latest([chain.end for chain in chains]).history

@@ -22,6 +22,7 @@ class SpreadArchive(Archive):
 
     home: int | None = None
     """Where home stands, if nothing is written there."""
+    origin = ""
 
     def add(self, second: int, base: Manifest | None = None, after: int | None = None) -> Manifest:
         """`after`: the second of the backup that it follows, if that is not the one before."""
@@ -35,6 +36,7 @@ class SpreadArchive(Archive):
         time_ms = second * SECOND_MS + 500
         return writer.finish(
             cluster="x",
+            origin=self.origin,
             release="1",
             after=self.home or after,
             from_ms=time_ms if base is None else time_ms - SECOND_MS,
@@ -117,3 +119,13 @@ def test_a_restore_goes_on_with_all_that_was_written_also_if_nothing_was_at_home
     chain = archive.chain_to(base.name, later[1].positions)
     assert chain is not None
     assert chain.backups == (base, *later[:2])
+
+
+def test_the_moment_of_a_base_counts_though_an_earlier_chain_goes_on_past_it(tmp_path: Path) -> None:
+    archive = SpreadArchive(Folder(tmp_path), "shop")
+    archive.origin = "1:1"
+    archive.add(9, archive.add(1), after=1)
+    archive.add(5)
+    archive.origin = "2:2"
+    archive.add(7)
+    assert [archive.at(time_ms)[0] for time_ms in (5499, 5500, 9499, 9500)] == [1500, 5500, 5500, 9500]
