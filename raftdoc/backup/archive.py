@@ -177,6 +177,22 @@ class Archive:
             return False
         return True
 
+    def continued(self, chain: Chain) -> Chain:
+        """Return a chain with the whole backups that other writers have added to its end.
+
+        Raises:
+            OSError: the place cannot be listed.
+        """
+        folder = f"{self.database}/"
+        files, last = self.target.files(folder), f"{folder}{chain.end.name}/{MANIFEST}"
+        later = [name for name in files if name > last and _is_manifest(name.removeprefix(folder))]
+        for backup in map(self._manifest, later):
+            if isinstance(backup, Manifest) and self._missing(backup, files) is None:
+                follows = (backup.base, backup.start) == (chain.end.base_name, chain.end.positions)
+                if follows and backup.until_ms > chain.until_ms:
+                    chain = Chain((*chain.backups, backup))
+        return chain
+
     def _missing(self, backup: Manifest, files: dict[str, int]) -> StoredFile | None:
         """Return a file of a backup that is not there whole, by a list of files."""
         return next((file for file in backup.files if files.get(self._path(backup, file)) != file.byte_count), None)

@@ -32,6 +32,8 @@ PROOF: Final = "verification"
 TRIAL: Final = "restore drill"
 LOOK_S: Final = 1.0
 RETRY_MS: Final = 10 * 60 * 1000
+OFTEN_MS: Final = 60 * 1000
+"""A schedule that writes at least so often has too many files to list them before each backup."""
 DRILL: Final = ".drill"
 NOTHING_YET: Final = Status()
 
@@ -119,6 +121,9 @@ class Keeping:
                 # The last writer may have had a folder of its own. Without a chain there is nothing to verify yet.
                 if chain and verified and f"{self._archive.database}/{verified}/{MANIFEST}" not in listing.files:
                     self._note(verified_until_ms=None, verified_ms=None, verified_name=None)
+            elif self._schedule.every_ms > OFTEN_MS:
+                # Safety: the next backup would take the place of one by hand, without its moment and its indexes.
+                chain = await asyncio.to_thread(self._archive.continued, chain)
             self._chain = await self._go_on(chain)
         except RaftdocError as error:
             if error.code not in NEW_BASE:

@@ -249,3 +249,20 @@ async def test_only_a_keep_that_was_named_deletes_backups_from_before_the_schedu
         archive.add(0, until)
     await Keeping(cast(AsyncClient, None), archive, Schedule(spares_earlier=spares_earlier), since_ms=10)._verify()
     assert [chain.until_ms for chain in archive.listing().chains] == left
+
+
+async def test_a_slow_schedule_goes_on_behind_backups_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    base = archive.add(0, 1)
+    keeping = _keeping_at_rest(archive, monkeypatch)
+    keeping._schedule, keeping._chain = Schedule(every_ms=3_600_000), Chain((base,))
+    by_hand = [archive.add(1, 2, base=base, options={"whole": True}), archive.add(2, 3, base=base)]
+    # These three must not be followed: of another base, from an earlier position, and without its file.
+    archive.add(3, 4, base=archive.add(0, 3))
+    archive.add(2, 4, base=base, begun_ms=REST)
+    broken = archive.add(3, 4, base=base)
+    archive.target.delete(f"shop/{broken.name}/{broken.files[0].name}")
+    await keeping._write()
+    assert keeping._chain.backups[:-1] == (base, *by_hand)
+    assert archive.moment_at(2).covered_by == by_hand[0]
+    assert archive.restored(REST) == list(range(1, REST + 1))
