@@ -7,6 +7,7 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -358,11 +359,20 @@ def _verify(arguments: argparse.Namespace) -> int:
                 continue
             except ArchiveFault as error:
                 # The others may be what is left.
-                faults.append(f"{error}: the backups {moments} bring nothing back as it was")
+                faults.append(f"{error}: the backups {moments} {_verdict_on(archive, chain)}")
                 continue
             print(f"{archive.database}: {counted(len(chain.backups), 'backup')} verified, {moments}", flush=True)
     complain(*faults)
     return EXIT_BAD_NEWS if faults else 0
+
+
+def _verdict_on(archive: Archive, chain: Chain) -> str:
+    """Return what it means that a chain has failed its verification."""
+    with suppress(OSError):
+        if not archive.has(chain):
+            # A share that went away looks the same, so this is no success.
+            return "disappeared while they were read: if a prune or a schedule has deleted them, verify again"
+    return "bring nothing back as it was"
 
 
 def _prune(arguments: argparse.Namespace) -> int:
