@@ -226,6 +226,8 @@ class Catalog:
                 "(raftdoc status): try again later, or choose another name"
             )
             outcome = outcome._replace(data={"detail": detail})
+        elif outcome.code == Conflict.code and to is not None:
+            outcome = outcome._replace(data={"detail": f"there is already a database {to}: choose another name"})
         return result_of(outcome, {"database": name})
 
 

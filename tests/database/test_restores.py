@@ -152,7 +152,7 @@ async def test_a_renamed_database_has_its_documents_everywhere() -> None:
         await world.create("other")
         database = world.database("n1")
         await database.create_document(world.request(), "new", "c", "1", b'{"_id":"1"}')
-        with pytest.raises(Conflict):
+        with pytest.raises(Conflict, match="there is already a database other"):
             await database.rename_database(world.request(), "new", "other")
         await database.rename_database(world.request(), "new", "shop")
         for node in ("n1", "n2", "n3"):
