@@ -6,7 +6,6 @@ import argparse
 import json
 import os
 import shlex
-import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
@@ -129,15 +128,13 @@ def _with_all_fields(file: IO[bytes], documents: Iterable[dict[str, Any]], separ
     """Write a table with a column for each field of any document: they are known when all documents were read.
 
     Raises:
-        BadFile: the documents have too many fields.
+        BadFile: the documents have too many fields, or the temporary folder is full.
     """
-    from raftdoc.cli.files.columnar import store, stored_documents
+    from raftdoc.cli.files.columnar import stored_documents, temporarily_stored
     from raftdoc.cli.files.table_output import columns_of, write_table
 
-    with tempfile.TemporaryFile() as stored:
-        _, kind = store(documents, stored)
+    with temporarily_stored(documents) as (stored, _, kind):
         columns = columns_of(kind)
-        stored.seek(0)
         count = write_table(file, stored_documents(stored), columns, separator, plain=plain)
     complain(f"the columns are all fields of the documents{fields_advice(columns)}")
     return count

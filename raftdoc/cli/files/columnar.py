@@ -7,11 +7,12 @@ types they have; `write_stored` makes the columns.
 from __future__ import annotations
 
 import datetime
+import errno
 import io
 import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import chain
 from typing import IO, TYPE_CHECKING, Any, Final
 
@@ -42,6 +43,7 @@ BYTES_OF_GROUP: Final = 64 * 1024 * 1024
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 NOT_A_TIME: Final = -(2**63)
 """NaT of pandas, in a column that cannot have nulls."""
+NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 NOT_INSTALLED: Final = "Parquet needs an extra: pip install 'raftdoc[parquet]'"
 
 
@@ -61,14 +63,33 @@ def write_parquet(file: IO[bytes], documents: Iterable[dict[str, Any]]) -> int:
     """Write documents; return how many.
 
     Raises:
-        BadFile: the extra is not installed, or the documents have too many fields.
+        BadFile: the extra is not installed, the documents have too many fields, or the temporary folder is full.
     """
     check_installed()
-    with tempfile.TemporaryFile() as stored:
-        count, kind = store(documents, stored)
-        stored.seek(0)
+    with temporarily_stored(documents) as (stored, count, kind):
         write_stored(stored, kind, file)
     return count
+
+
+@contextmanager
+def temporarily_stored(documents: Iterable[dict[str, Any]]) -> Iterator[tuple[IO[bytes], int, Kind]]:
+    """Keep documents in a temporary file; yield it for reading, with their number and their type.
+
+    Raises:
+        BadFile: the temporary folder has no room for them.
+    """
+    with tempfile.TemporaryFile() as stored:
+        try:
+            # Not through `stored`: its close would repeat a write that has failed, and hide this error.
+            with open(stored.fileno(), "wb", closefd=False) as file:
+                count, kind = store(documents, file)
+        except OSError as error:
+            if error.errno not in NO_ROOM:
+                raise
+            reason = f"the documents cannot be kept in {tempfile.gettempdir()} ({error.strerror})"
+            raise BadFile(f"{reason}: make room there, or set TMPDIR to another folder") from error
+        stored.seek(0)
+        yield stored, count, kind
 
 
 def store(documents: Iterable[dict[str, Any]], file: IO[bytes]) -> tuple[int, Kind]:

@@ -71,3 +71,14 @@ def test_a_command_that_is_shown_wants_the_pipe_again() -> None:
 def imported(name: str, data: bytes, *options: str) -> bytes:
     line = [sys.executable, "-m", "raftdoc", "import", "shop", "orders", name, "--infer", "--dry-run", *options]
     return subprocess.run(line, input=data, capture_output=True, check=True).stdout
+
+
+@pytest.mark.parametrize("size", [2000, 400_000])
+def test_an_export_names_a_full_temporary_folder(tmp_path: Path, size: int) -> None:
+    program = (
+        "import random; from raftdoc.cli.files.columnar import temporarily_stored\n"
+        f"with temporarily_stored([dict(a=random.Random(1).randbytes({size}).hex())]): pass"
+    )
+    line = ["sh", "-c", 'ulimit -f 1 && exec "$@"', "sh", sys.executable, "-B", "-c", program]
+    done = subprocess.run(line, capture_output=True, text=True, env=os.environ | {"TMPDIR": str(tmp_path)}, check=False)
+    assert f"BadFile: the documents cannot be kept in {tmp_path}" in done.stderr.splitlines()[-1]
