@@ -8,8 +8,9 @@ from typing import TypeVar
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.outcomes import not_applied
-from raftdoc.errors import NotFound
+from raftdoc.errors import Conflict, NotFound
 from raftdoc.gateway.command import Command
+from raftdoc.gateway.failures import DATABASE_DROP_PENDING, CommandRefused
 
 T = TypeVar("T")
 
@@ -19,6 +20,7 @@ async def in_database(database: Database, command: Command, write: Callable[[], 
 
     Raises:
         AccessDenied: the caller may not make one.
+        CommandRefused: the database is being dropped.
     """
     try:
         return await write()
@@ -28,6 +30,21 @@ async def in_database(database: Database, command: Command, write: Callable[[], 
     caller = command.request.caller
     if caller is not None:
         caller.rights.require(Verb.SCHEMA, name or command.database)
-    with not_applied():
-        await database.create_database(command.step(), name or command.database, {})
+    try:
+        with not_applied():
+            await database.create_database(command.step(), name or command.database, {})
+    except Conflict as conflict:
+        if conflict.code != Conflict.code:
+            raise
+        return await _after_conflict(conflict, write)
     return await write()
+
+
+async def _after_conflict(conflict: Conflict, write: Callable[[], Awaitable[T]]) -> T:
+    """Do a write if another client has created its database with parts. Otherwise the database is being dropped."""
+    try:
+        return await write()
+    except NotFound as error:
+        if error.what != "database" or error.outcome != "not_applied":
+            raise
+        raise CommandRefused(conflict.detail, DATABASE_DROP_PENDING) from error

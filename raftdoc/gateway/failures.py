@@ -64,6 +64,7 @@ UNKNOWN_FIELD: Final = 40415
 WRITE_CONFLICT: Final = 112
 UNSATISFIABLE: Final = 100
 QUERY_PLAN_KILLED: Final = 175
+DATABASE_DROP_PENDING: Final = 215
 NO_SUCH_TRANSACTION: Final = 251
 TRANSACTION_COMMITTED: Final = 256
 NOT_IN_TRANSACTIONS: Final = 263
@@ -110,6 +111,7 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
         146: "ExceededMemoryLimit",
         171: "CannotIndexParallelArrays",
         175: "QueryPlanKilled",
+        215: "DatabaseDropPending",
         251: "NoSuchTransaction",
         256: "TransactionCommitted",
         260: "InvalidResumeToken",

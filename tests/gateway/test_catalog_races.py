@@ -57,3 +57,38 @@ async def test_all_indexes_are_dropped_though_one_goes_meanwhile(orders: Any, ov
     overtake("drop_index", {"dropIndexes": "orders", "index": "a_1"})
     await orders.drop_indexes()
     assert [*await orders.index_information()] == ["_id_"]
+
+
+async def test_an_empty_out_takes_a_collection_that_is_created_meanwhile(client: Any, overtake: Overtake) -> None:
+    await client.shop.create_collection("empty")
+    overtake("create_collection", WITH_RULES)
+    await client.shop.empty.aggregate([{"$out": "orders"}])
+    assert "validator" in await client.shop.orders.options()
+
+
+async def test_a_write_takes_a_database_that_is_created_with_parts_meanwhile(
+    world: World, client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create: Callable[..., Awaitable[object]] = world.database("n1").create_database
+
+    async def late(*arguments: object) -> object:
+        await create(world.request(), "new", {"parts": 2})
+        return await create(*arguments)
+
+    monkeypatch.setattr(world.database("n1"), "create_database", late)
+    await client.new.orders.insert_one({})
+    assert await client.new.orders.count_documents({}) == 1
+
+
+async def test_a_write_is_told_that_its_database_is_being_dropped(
+    client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def unfinished(*_: object) -> None:
+        pass
+
+    await orders.insert_one({})
+    monkeypatch.setattr("raftdoc.database.catalog.Catalog.finish_drop", unfinished)
+    await client.drop_database("shop")
+    with pytest.raises(OperationFailure, match="still being deleted") as refused:
+        await orders.insert_one({})
+    assert refused.value.code == 215

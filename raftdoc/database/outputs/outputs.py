@@ -161,10 +161,8 @@ class Outputs:
                 key = id_key(id)
                 (again if key in kept else gone).append(BulkItem(id, update_steps.delete(key), None, 0))
             if not put and not gone:
-                if old is None:
-                    with progress.writing() as asked:
-                        await self._store.create_collection(asked, output.database, output.collection, {})
-                await progress.end()
+                if old is not None or await self._create(progress, output):
+                    await progress.end()
                 continue
             steps = [*gone, *(again if clears else ()), *put]
             if len(steps) > ATOMIC_STEPS_MAX or is_too_large:
@@ -186,6 +184,17 @@ class Outputs:
                     raise
                 # A unique value may go from one document to another, and both are there before and after.
                 clears = True
+
+    async def _create(self, progress: Progress, output: Output) -> bool:
+        """Create the collection. Return False if another client has created it meanwhile, with other options."""
+        try:
+            with progress.writing() as asked:
+                await self._store.create_collection(asked, output.database, output.collection, {})
+        except Conflict as error:
+            if error.code != Conflict.code:
+                raise
+            return False
+        return True
 
     async def _replace_slowly(
         self,
