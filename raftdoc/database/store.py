@@ -20,7 +20,7 @@ from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId
-from raftdoc.errors import NotFound, RaftdocError
+from raftdoc.errors import Conflict, NotFound, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.query.reads.answers import Work, find_work
 from raftdoc.query.reads.asked import Asked
@@ -225,6 +225,19 @@ async def find(
             raise
         return [], False
     return [orjson.loads(document) for document in page.documents], page.after is not None
+
+
+async def ensure_collection(
+    store: CatalogStore, request: Request, database: str, name: str, options: dict[str, object]
+) -> bool:
+    """Create a collection unless it exists. Return False if it exists with other options."""
+    try:
+        await store.create_collection(request, database, name, options)
+    except Conflict as error:
+        if error.code != Conflict.code:
+            raise
+        return False
+    return True
 
 
 async def fate_of(store: Store, request: Request, database: str, key: str) -> Fate | None:

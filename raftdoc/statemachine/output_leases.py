@@ -15,7 +15,7 @@ from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.outcome import OK, Outcome
 
 SLOTS: Final = 1024
-"""The name of a collection chooses one of so many META records. So none has to be removed."""
+"""The number of META records for leases. Collections share them by a hash of their names, so they need no cleanup."""
 
 
 class _Lease(NamedTuple):

@@ -21,7 +21,7 @@ from raftdoc.database.outputs.asked import Output
 from raftdoc.database.outputs.merging import Made, Merging, key_of, verbs_of
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress, Written
 from raftdoc.database.requests import Request
-from raftdoc.database.store import Store
+from raftdoc.database.store import Store, ensure_collection
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
@@ -187,14 +187,8 @@ class Outputs:
 
     async def _create(self, progress: Progress, output: Output) -> bool:
         """Create the collection. Return False if another client has created it meanwhile, with other options."""
-        try:
-            with progress.writing() as asked:
-                await self._store.create_collection(asked, output.database, output.collection, {})
-        except Conflict as error:
-            if error.code != Conflict.code:
-                raise
-            return False
-        return True
+        with progress.writing() as asked:
+            return await ensure_collection(self._store, asked, output.database, output.collection, {})
 
     async def _replace_slowly(
         self,

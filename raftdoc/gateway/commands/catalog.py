@@ -13,6 +13,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.indexes.indexes import HIDDEN_FAILURE, IndexStatus
 from raftdoc.database.requests import Consistency
+from raftdoc.database.store import ensure_collection
 from raftdoc.database.together import together
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.strict_json import is_too_deep
@@ -212,21 +213,15 @@ class Catalog:
         return {"ok": 1.0}
 
     async def _make(self, command: Command, collection: str, options: dict[str, object]) -> bool:
-        """Create a collection, with its database if there is none.
+        """Create a collection. If its database does not exist, create that first.
 
         Return False if another client has created it meanwhile, with other options.
         """
-
-        async def create() -> bool:
-            try:
-                await self._database.create_collection(command.step(), command.database, collection, options)
-            except Conflict as error:
-                if error.code != Conflict.code:
-                    raise
-                return False
-            return True
-
-        return await in_database(self._database, command, create)
+        return await in_database(
+            self._database,
+            command,
+            lambda: ensure_collection(self._database, command.step(), command.database, collection, options),
+        )
 
     async def modify(self, command: Command) -> Body:
         """Change the rules of a collection: with an empty validator it has none any more."""
