@@ -14,8 +14,20 @@ from typing import Final, NamedTuple
 
 import zstandard
 
-from raftdoc.backup.chains import Chain, Moment, join, moment_among, moment_in, newest, rivals
+from raftdoc.backup.chains import (
+    Chain,
+    Moment,
+    chain_to,
+    join,
+    manual_moment,
+    moment_among,
+    moment_in,
+    moment_of,
+    newest,
+    rivals,
+)
 from raftdoc.backup.manifest import (
+    HOME,
     MANIFEST,
     ArchiveFault,
     Damaged,
@@ -31,8 +43,10 @@ from raftdoc.backup.manifest import (
 from raftdoc.backup.records import Record, parse_record
 from raftdoc.backup.schedule import SECOND_MS
 from raftdoc.backup.target import Target
-from raftdoc.backup.writer import FILE_BYTES_MAX
+from raftdoc.backup.writer import FILE_BYTES_MAX, moment_name
 
+NEAR_MS: Final = 3600 * SECOND_MS
+"""A backup has its name by the clock of its writer, which may be ahead."""
 READERS: Final = 16
 AHEAD_FILES_MAX: Final = 8
 AHEAD_BYTES_MAX: Final = 1 << 20
@@ -63,6 +77,19 @@ class Listing(NamedTuple):
     def unread(self) -> set[str]:
         """The names of those whose manifest could not be read: they may be whole."""
         return self.unusable.keys() - {backup.name for backup in self.loose} - set(self.broken)
+
+    def ends_in(self, chain: Chain) -> list[Manifest]:
+        """Return the backups of a chain and the manual ones that it passes by, in the order in which they ended."""
+        base = chain.end.base_name
+        manual = [each for each in self.backups if each.is_manual and each.base == base]
+        found = {each.name: each for each in (*chain.backups, *manual) if each.name not in self.unusable}
+        return sorted(found.values(), key=lambda each: (each.progress, each.until_ms))
+
+    def lost_near(self, moment: Moment, time_ms: int) -> str | None:
+        """Return why a backup cannot be used, if it may be nearer to a time than the moment that was found."""
+        first, last = moment.chain.backups[0].name, moment_name(time_ms + NEAR_MS)
+        reasons = (reason for name, reason in reversed(self.unusable.items()) if first < name < last)
+        return next(reasons, None) if moment.end_of is None else None
 
     def lost_behind(self, chain: Chain) -> str | None:
         """Return why a later backup than those of a chain brings nothing back; None: no later one is unusable."""
@@ -143,11 +170,6 @@ class Archive:
         faults = [*dict.fromkeys(unusable.values()), *[f"{self.database}: {fault}" for fault in rivals(chains)]]
         locked = next((str(found) for found in read if isinstance(found, Locked)), None)
         return Listing(chains, faults, backups, loose, broken, unusable, files, locked)
-
-    def chains(self) -> tuple[list[Chain], list[str]]:
-        """Return what can be restored, the oldest first, and what cannot, with the reason."""
-        found = self.listing()
-        return found.chains, found.faults
 
     def to_go_on(self) -> tuple[Chain | None, Listing]:
         """Return the chain that the next backup belongs to, if there is one, and all that is there.
@@ -235,10 +257,11 @@ class Archive:
             moment = shown_time(last.until_ms)
             raise ArchiveFault(f"{lost}. It may have later changes than all others: without them, use --at {moment}")
         covering = [chain for chain in chains if chain.from_ms <= time_ms <= chain.until_ms]
-        if covering:
-            # The time of a base is only as exact as the clock of its writer. Changes have their own.
-            exact = [chain for chain in covering if time_ms - chain.from_ms >= SECOND_MS]
-            return moment_among(chains, newest(exact or covering), time_ms)
+        # The time of a base is only as exact as the clock of its writer. Changes have their own.
+        exact = [chain for chain in covering if time_ms - chain.from_ms >= SECOND_MS]
+        nearest = moment_among(chains, newest(exact or covering), time_ms) if covering else None
+        if found := manual_moment(listing.backups, time_ms, nearest) or nearest:
+            return found
         moments = [moment for chain in chains for moment in (chain.from_ms, chain.until_ms)]
         near = min(moments, key=lambda moment: abs(moment - time_ms))
         if listing.unread:
@@ -253,17 +276,14 @@ class Archive:
             f"no backup of {self.database} has the moment {shown_time(time_ms)}; the nearest is {shown_time(near)}{end}"
         )
 
-    def chain_to(self, base: str, positions: dict[str, int]) -> Chain | None:
-        """Return what leads from a backup of all documents to a position in each part; None: nothing does now."""
-
-        def is_needed(backup: Manifest) -> bool:
-            return backup.base is None or any(backup.start[part] < position for part, position in positions.items())
-
-        for chain in self.chains()[0]:
-            last = chain.backups[-1].positions
-            if chain.backups[0].name == base and all(last[part] >= position for part, position in positions.items()):
-                return Chain(tuple(filter(is_needed, chain.backups)))
-        return None
+    def moment_again(self, base: str, positions: dict[str, int], time_ms: int, at_ms: int | None) -> Moment | None:
+        """Return a moment that `moment_at(at_ms)` had found, in the backups that are there now; None: they lack it."""
+        backups = self.listing().backups
+        for each in reversed(backups):
+            if (each.base_name, each.positions, each.until_ms) == (base, positions, time_ms):
+                return moment_of(backups, each)
+        chain = chain_to(backups, base, positions)
+        return None if chain is None else Moment(chain, time_ms, positions, None if HOME in positions else at_ms)
 
     def collections_at(self, moment: Moment) -> tuple[StoredCollection, ...]:
         """Return the collections of a moment, with the names that they had.

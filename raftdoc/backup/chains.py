@@ -3,6 +3,10 @@
 Each begins at a position of the database's history and ends at another. So it does not matter who wrote it: when the
 node that writes backups changes, two may write at once for a moment, and both are right. Where several lead from one
 position to another, the way with the fewest files is taken.
+
+So the chain of a schedule passes a manual backup by. That one then serves as a restore point: the chain has the
+records, and the manifest of the manual backup tells up to which positions they count, and which options and indexes
+there were. It needs none of the short backups that once led to it.
 """
 
 from __future__ import annotations
@@ -85,6 +89,18 @@ def _order(backup: Manifest) -> tuple[bool, int, int, int]:
 
 
 def join(backups: Iterable[Manifest]) -> tuple[list[Chain], list[Manifest]]:
+    """Return a chain for each base, the oldest first, and the backups that bring nothing back."""
+    chains, unreached = _follow(backups)
+    return chains, [backup for backup in unreached if not _is_restore_point(backup, chains)]
+
+
+def _is_restore_point(backup: Manifest, chains: Iterable[Chain]) -> bool:
+    """Return whether it is a manual backup, and the chain of its base has all of its records."""
+    ends = (chain.end for chain in chains if chain.end.base_name == backup.base)
+    return backup.is_manual and any(end.reaches(backup.positions) for end in ends)
+
+
+def _follow(backups: Iterable[Manifest]) -> tuple[list[Chain], list[Manifest]]:
     """Return a chain for each base, the oldest first, and the backups that nothing leads to."""
     ways: dict[tuple[str, _Positions], _Way] = {}
     """By base and positions."""
@@ -106,22 +122,41 @@ def join(backups: Iterable[Manifest]) -> tuple[list[Chain], list[Manifest]]:
     return sorted((way.chain() for way in ends.values()), key=lambda chain: chain.from_ms), loose
 
 
-def dispensable(
-    backups: Iterable[Manifest], chains: Iterable[Chain], is_old: Callable[[Manifest], bool]
-) -> list[Manifest]:
-    """Return the old backups that can be deleted, so that something still leads to each of the others.
+def chain_to(backups: Iterable[Manifest], base: str, positions: Mapping[str, int]) -> Chain | None:
+    """Return what leads from a backup of all documents to a position in each part; None: nothing does."""
 
-    The last one comes first: this holds also if only the first ones of them are deleted.
+    def is_needed(backup: Manifest) -> bool:
+        return backup.base is None or any(backup.start[part] < position for part, position in positions.items())
+
+    of_base = [backup for backup in backups if backup.base_name == base]
+    within = (each for each in of_base if all(each.positions[part] <= positions[part] for part in positions))
+    # Of two backups that were written at once, each may be further in another part. The chain ends with only one.
+    for candidates in (of_base, within):
+        for chain in _follow(candidates)[0]:
+            if chain.end.reaches(positions):
+                return Chain(tuple(filter(is_needed, chain.backups)))
+    return None
+
+
+def dispensable(backups: Sequence[Manifest], is_old: Callable[[Manifest], bool]) -> list[Manifest]:
+    """Return the old backups that can be deleted, so that each of the others can still be used.
+
+    Each comes before all that it needs: this holds also if only the first ones of them are deleted.
     """
+    chains, unreached = _follow(backups)
     reached = {(backup.base_name, _positions(backup.positions)) for chain in chains for backup in chain.backups}
     needed: set[tuple[str, _Positions]] = set()
     found = []
     for backup in sorted(backups, key=_order, reverse=True):
-        if is_old(backup) and (backup.base_name, _positions(backup.positions)) not in needed:
+        is_followed = (backup.base_name, _positions(backup.positions)) in needed
+        start = backup.base_name, _positions(backup.start)
+        if is_old(backup) and not is_followed:
             found.append(backup)
-        elif (start := (backup.base_name, _positions(backup.start))) not in reached:
+        elif start not in reached and (is_followed or not _is_restore_point(backup, chains)):
             needed.add(start)
-    return found
+    # Nothing leads to these restore points, so they need a backup that ends later than they do.
+    first = {backup.name for backup in unreached if _is_restore_point(backup, chains)}
+    return sorted(found, key=lambda backup: backup.name not in first)
 
 
 def rivals(chains: Sequence[Chain]) -> list[str]:
@@ -155,6 +190,8 @@ class Moment(NamedTuple):
     """The last one that counts, by part."""
     until_ms: int | None = None
     """Without parts: what is later does not count either."""
+    end_of: Manifest | None = None
+    """A backup that ended exactly here. It need not be one of the chain."""
 
     def has(self, record: Record, backup: Manifest) -> bool:
         """Return whether a record of a backup counts."""
@@ -169,6 +206,8 @@ class Moment(NamedTuple):
     @property
     def covered_by(self) -> Manifest:
         """The backup whose settings count. At the end of one, the next only adds changes of the same millisecond."""
+        if self.end_of is not None:
+            return self.end_of
         *earlier, last = self.chain.backups
         is_end = earlier and self.until_ms == earlier[-1].until_ms < last.until_ms
         return earlier[-1] if is_end else last
@@ -179,6 +218,8 @@ class Moment(NamedTuple):
 
         Those that were created after the moment are left out: their names may have stood for others.
         """
+        if self.end_of is not None:
+            return self.end_of.collections
         last = self.chain.backups[-1]
         later = [each for each in last.renames if not self._reaches(WHOLE, each.position, each.time_ms, last)]
         younger = self._younger_ids()
@@ -221,6 +262,27 @@ def moment_among(chains: Sequence[Chain], covering: Chain, time_ms: int) -> Mome
     begun = [chain for chain in chains if chain.end.history == covering.end.history and chain.from_ms <= time_ms]
     moments = [moment_in(chain, time_ms) for chain in (covering, *begun)]
     return max(moments, key=lambda moment: sum(moment.positions.values()))
+
+
+def moment_of(backups: Iterable[Manifest], backup: Manifest) -> Moment | None:
+    """Return the moment at which one of the backups ended; None: they do not lead there."""
+    chain = chain_to(backups, backup.base_name, backup.positions)
+    return None if chain is None else Moment(chain, backup.until_ms, backup.positions, end_of=backup)
+
+
+def manual_moment(backups: Sequence[Manifest], time_ms: int, nearest: Moment | None) -> Moment | None:
+    """Return the end of the manual backup that a time means, if there is one.
+
+    It ended at this very time. With parts, it is enough that it is nearer than the `nearest` moment of the chains.
+    """
+    ended = [backup for backup in backups if backup.until_ms == time_ms]
+    # The time of a database may stand still. A time then means the last state that had it.
+    meant = [each for each in ended if each.is_manual and not any(other.is_further_than(each) for other in ended)]
+    if not meant and nearest is not None and nearest.chain.end.cuts:
+        history, reached = nearest.chain.end.history, sum(nearest.positions.values())
+        earlier = [each for each in backups if each.is_manual and each.until_ms <= time_ms]
+        meant = [each for each in earlier if each.history == history and each.progress > reached]
+    return moment_of(backups, max(meant, key=lambda each: (each.progress, each.name))) if meant else None
 
 
 def newest(chains: Sequence[Chain]) -> Chain:

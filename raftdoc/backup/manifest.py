@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
@@ -112,6 +112,8 @@ class Manifest(NamedTuple):
     """Tells the database from others that had its name: its group, and when it was created."""
     rank_ms: int = 0
     """Its history counts as ending no earlier than this, whatever the clocks say. See `chains.rank_of_base`."""
+    is_manual: bool = False
+    """A user has asked for it. Its end comes back exactly, also when other backups take its place: see `chains`."""
 
     @property
     def history(self) -> tuple[str, str, int]:
@@ -146,6 +148,10 @@ class Manifest(NamedTuple):
     @property
     def byte_count(self) -> int:
         return sum(file.byte_count for file in self.files)
+
+    def reaches(self, positions: Mapping[str, int]) -> bool:
+        """Return whether it ends at or behind a position in each part."""
+        return all(self.positions[part] >= position for part, position in positions.items())
 
     def is_further_than(self, other: Manifest) -> bool:
         """Return whether it is certain that this one ends later, whatever the clocks said."""

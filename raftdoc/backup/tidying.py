@@ -75,7 +75,7 @@ def merge(archive: Archive, run: tuple[Manifest, ...]) -> Manifest:
     from_ms = min(backup.from_ms for backup in run)
     start = {"after": first.after, "behind": first.behind, "from_ms": from_ms}
     renames = tuple([rename for backup in run for rename in backup.renames])
-    terms = last._asdict() | start | {"cuts": _thinned(run), "renames": renames}
+    terms = last._asdict() | start | {"cuts": _thinned(run), "renames": renames, "is_manual": False}
     return writer.finish(**{name: terms[name] for name in terms.keys() - {"name", "database", "base", "files"}})
 
 
@@ -106,7 +106,7 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int, *, spar
         is_certain = False
     ended = [chain for chain in listing.chains if chain is not last and chain.until_ms < since_ms]
     outdated = {chain.backups[0].name for chain in ended if is_certain}
-    used = {backup.name for chain in listing.chains for backup in chain.backups}
+    used = {backup.name for chain in listing.chains for backup in listing.ends_in(chain)}
     # Such a chain may go on behind a backup that it does not use now.
     cut_short = {chain.backups[0].name for chain in listing.chains if listing.lost_behind(chain) is not None}
 
@@ -118,7 +118,7 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int, *, spar
             return is_certain and backup.until_ms < since_ms and not is_spared
         return backup.name not in used and backup.base_name not in cut_short and backup.until_ms < now_ms - SPARE_MS
 
-    old = dispensable(listing.backups, listing.chains, is_old)
+    old = dispensable(listing.backups, is_old)
     for backup in old:
         archive.delete(backup)
     broken = []

@@ -31,7 +31,7 @@ from raftdoc.cli.progress import Progress
 from raftdoc.limits import PARTS_MAX
 
 if TYPE_CHECKING:
-    from raftdoc.backup.archive import Archive
+    from raftdoc.backup.archive import Archive, Listing
     from raftdoc.backup.chains import Chain, Moment
     from raftdoc.backup.manifest import Manifest
     from raftdoc.backup.target import Target
@@ -99,7 +99,9 @@ def add_parser(commands: Subparsers) -> None:
     restore.add_argument(
         "--parts", metavar="N", type=whole_number(1, PARTS_MAX), help="spread the new database (default: as it was)"
     )
-    restore.add_argument("--as", dest="name", metavar="NAME", help="name of the new database (default: its own)")
+    restore.add_argument(
+        "--as", dest="name", metavar="NAME", type=not_empty, help="name of the new database (default: its own)"
+    )
     prune.add_argument("--keep", metavar="30d", type=period_ms, required=True, help="how far back one wants to go")
     for name, text in (("list", "show what can be restored"), ("verify", "read all backups, and compare")):
         action = actions.add_parser(name, help=text, allow_abbrev=False)
@@ -164,6 +166,10 @@ def _create(arguments: argparse.Namespace) -> int:
         # Where a part has no leader, this takes until it has one.
         progress.say("waiting for the state of all parts")
         backup = asyncio.run(_take(arguments, archive, follows, progress.show))
+        if chain is not None and backup.base is not None and not archive.has(chain):
+            complain("the backups that this one follows were deleted meanwhile: all documents are read again")
+            orphan, backup = backup, asyncio.run(_take(arguments, archive, None, progress.show))
+            archive.delete(orphan)
     what = "all documents" if backup.base is None else "what has changed"
     print(f"{arguments.database}: {what}, {backup.byte_count} bytes, up to {shown_time(backup.until_ms)}")
     return 0
@@ -180,20 +186,18 @@ async def _take(
 
     async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
         try:
-            return await Taking(client, archive.database, show).take(archive.target, follows)
+            return await Taking(client, archive.database, show).take(archive.target, follows, is_manual=True)
         except RaftdocError as error:
             # The rename of a collection can end a backup of all documents as `compacted`.
             if error.code not in ({"compacted"} if follows is None else NEW_BASE):
                 raise
             complain(f"{error.detail}: all documents are read again")
-            return await Taking(client, archive.database, show).take(archive.target, None)
+            return await Taking(client, archive.database, show).take(archive.target, None, is_manual=True)
 
 
 def _restore(arguments: argparse.Namespace) -> int:
     from raftdoc.backup.manifest import shown_time
 
-    if arguments.name == "":
-        arguments.command_parser.error("--as is empty: name the new database, or leave the option out")
     if arguments.only and (arguments.name or arguments.parts):
         arguments.command_parser.error(
             "--only puts documents back into the living database: it cannot have --as or --parts"
@@ -222,10 +226,10 @@ async def _bring_back(arguments: argparse.Namespace, archive: Archive, name: str
 
 def _put_back(arguments: argparse.Namespace, archive: Archive, moment: Moment) -> int:
     """Put single documents back into the living database."""
-    from raftdoc.cli.backup_restoring import newest_of, put_back, tell_of_rivals
+    from raftdoc.cli.backup_restoring import newest_of, put_back, tell_of_doubts
     from raftdoc.client.client import AsyncClient
 
-    tell_of_rivals(archive.listing(), moment)
+    tell_of_doubts(archive.listing(), moment, arguments.at)
     found = newest_of(archive.records(moment.chain, moment), arguments.only)
     missing = [name for name, record in found.items() if record is None]
     if missing:
@@ -302,9 +306,9 @@ def _list(arguments: argparse.Namespace) -> int:
 
     rows, faults = [], []
     for archive in _archives(arguments):
-        chains, its_faults = _chains_of(archive)
-        faults += its_faults
-        for chain in chains:
+        listing = _listing_of(archive)
+        faults += listing.faults
+        for chain in listing.chains:
             byte_count = sum(backup.byte_count for backup in chain.backups)
             moments = shown_time(chain.from_ms), shown_time(chain.until_ms)
             rows.append((archive.database, *moments, len(chain.backups), byte_count))
@@ -318,7 +322,8 @@ def _show(arguments: argparse.Namespace) -> int:
     from raftdoc.backup.manifest import shown_time
 
     archive = _archive(arguments)
-    chains, faults = _chains_of(archive)
+    listing = _listing_of(archive)
+    chains, faults = listing.chains, listing.faults
     if not chains:
         complain(*faults)
         return EXIT_BAD_NEWS
@@ -328,11 +333,12 @@ def _show(arguments: argparse.Namespace) -> int:
             "all documents" if backup.base is None else "what has changed",
             shown_time(backup.until_ms),
             backup.byte_count,
+            "yes" if backup.is_manual else "",
         )
         for chain in chains
-        for backup in chain.backups
+        for backup in listing.ends_in(chain)
     ]
-    print(table(("backup", "has", "until", "bytes"), rows))
+    print(table(("backup", "has", "until", "bytes", "manual"), rows))
     collections = [
         (one.name, one.document_count, one.document_bytes, ", ".join(index["name"] for index in one.indexes))
         for one in newest(chains).backups[-1].collections
@@ -348,9 +354,9 @@ def _verify(arguments: argparse.Namespace) -> int:
 
     faults = []
     for archive in _archives(arguments):
-        chains, its_faults = _chains_of(archive)
-        faults += its_faults
-        for chain in chains:
+        listing = _listing_of(archive)
+        faults += listing.faults
+        for chain in listing.chains:
             moments = f"from {shown_time(chain.from_ms)} to {shown_time(chain.until_ms)}"
             try:
                 verify(archive, chain)
@@ -432,12 +438,12 @@ def _archives(arguments: argparse.Namespace) -> list[Archive]:
     return [Archive(target, name) for name in names]
 
 
-def _chains_of(archive: Archive) -> tuple[list[Chain], list[str]]:
-    """Return what can be restored, and the faults. It is a fault that there is no backup at all."""
-    chains, faults = archive.chains()
-    if not chains and not faults:
-        return [], [f"there is no backup of {archive.database} in {archive.target}"]
-    return chains, faults
+def _listing_of(archive: Archive) -> Listing:
+    """Return what is there. It is a fault that there is no backup at all."""
+    listing = archive.listing()
+    if not listing.chains and not listing.faults:
+        return listing._replace(faults=[f"there is no backup of {archive.database} in {archive.target}"])
+    return listing
 
 
 ACTIONS: Final = {

@@ -122,7 +122,7 @@ class Keeping:
                 if chain and verified and f"{self._archive.database}/{verified}/{MANIFEST}" not in listing.files:
                     self._note(verified_until_ms=None, verified_ms=None, verified_name=None)
             elif self._schedule.every_ms > OFTEN_MS:
-                # Safety: the next backup would take the place of one by hand, without its moment and its indexes.
+                # Otherwise the next backup would store again what manual ones have, which can be much.
                 chain = await asyncio.to_thread(self._archive.continued, chain)
             self._chain = await self._go_on(chain)
         except RaftdocError as error:

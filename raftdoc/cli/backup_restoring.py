@@ -13,7 +13,7 @@ import orjson
 from raftdoc.backup.archive import Archive, Listing
 from raftdoc.backup.chains import Moment, rivals
 from raftdoc.backup.latest import Latest
-from raftdoc.backup.manifest import HOME, ArchiveFault, Manifest, StoredCollection, shown_time
+from raftdoc.backup.manifest import ArchiveFault, Manifest, StoredCollection, shown_time
 from raftdoc.backup.records import REMOVING, Record, in_batches
 from raftdoc.cli.commands import complain, counted
 from raftdoc.cli.new_database import CALL_TIMEOUT_S, NDJSON, NewDatabase, bulk_line, naming_too_large
@@ -101,7 +101,7 @@ async def restore(
                 f"the last backups of {archive.database} have {counted(moment.chain.document_count, 'document')}, and "
                 f"earlier ones {before.document_count}: to restore those, use --at {shown_time(before.until_ms)}"
             )
-        tell_of_rivals(listing, moment)
+        tell_of_doubts(listing, moment, at_ms)
         backups = (*listing.backups, *moment.chain.backups)
         highest = max(max(backup.revision, *backup.positions.values()) for backup in backups)
         count = max(1, len(positions) - 1) if parts is None else parts
@@ -127,8 +127,10 @@ async def restore(
     return Restored(sum(total.count for total in totals.values()), goal.time_ms)
 
 
-def tell_of_rivals(listing: Listing, moment: Moment) -> None:
-    """Say whose backups have a moment, if several clusters write to the place."""
+def tell_of_doubts(listing: Listing, moment: Moment, at_ms: int | None) -> None:
+    """Say why a moment may not be the one that the user means: a backup is lost, or several clusters write there."""
+    if at_ms is not None and (lost := listing.lost_near(moment, at_ms)):
+        complain(f"{lost}. Other backups are used: if you meant this one, check the moment, options and indexes")
     whose = f"This is what {moment.chain.cluster} had, by the base {moment.chain.backups[0].name}"
     complain(*[f"{fault}. {whose}" for fault in rivals(listing.chains)])
 
@@ -171,10 +173,8 @@ def _goal_left(
     goal = Goal(**note)
     if (at_ms, parts) != (goal.at_ms, goal.parts):
         return None, None
-    chain = archive.chain_to(goal.base, goal.positions)
-    if chain is None:
-        return None, None
-    return goal, Moment(chain, goal.time_ms, goal.positions, None if HOME in goal.positions else at_ms)
+    moment = archive.moment_again(goal.base, goal.positions, goal.time_ms, at_ms)
+    return None if moment is None else goal, moment
 
 
 async def _fill(

@@ -7,7 +7,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, complain, table
+from raftdoc.cli.commands import EXIT_BAD_NEWS, complain, not_empty, table
 from raftdoc.cli.connection import client_of
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ PERIODS = {
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("database", nargs="?", help="default: show all schedules")
-    parser.add_argument("place", nargs="?", help="s3://BUCKET/PREFIX, or a folder that all nodes have")
+    parser.add_argument("place", nargs="?", type=not_empty, help="s3://BUCKET/PREFIX, or a folder that all nodes have")
     parser.add_argument("--off", action="store_true", help="end the backups; their files stay")
     for name, text in PERIODS.items():
         parser.add_argument(f"--{name}", metavar="TIME", help=text)
@@ -36,8 +36,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def schedule(arguments: argparse.Namespace) -> int:
     """Set, end or show schedules."""
     periods = {name: period for name in PERIODS if (period := getattr(arguments, name)) is not None}
-    if arguments.place == "":
-        arguments.command_parser.error("the place is empty: name a folder, or the URL of a store")
     if (arguments.off or periods) and (arguments.off == bool(arguments.place) or not arguments.database):
         arguments.command_parser.error("name the database, and either a place or --off")
     with client_of(arguments) as client:

@@ -163,14 +163,14 @@ class Taking:
         self._changes: dict[str, Any] | None = None
         """The settings of its change log; known with its places."""
 
-    async def take(self, target: Target, follows: Manifest | None) -> Manifest:
+    async def take(self, target: Target, follows: Manifest | None, *, is_manual: bool = False) -> Manifest:
         """Write what changed behind a backup, or all documents; return what was written.
 
         Raises:
             RaftdocError: of the cluster; `compacted`: what follows the backup is no longer kept.
             OSError: a file cannot be written.
         """
-        backup = await self._take(target, follows, None if follows is None else await self.end())
+        backup = await self._take(target, follows, None if follows is None else await self.end(), is_manual=is_manual)
         assert backup is not None
         return backup
 
@@ -192,7 +192,13 @@ class Taking:
         return backup, end.time_ms
 
     async def _take(
-        self, target: Target, follows: Manifest | None, end: End | None, *, is_lazy: bool = False
+        self,
+        target: Target,
+        follows: Manifest | None,
+        end: End | None,
+        *,
+        is_lazy: bool = False,
+        is_manual: bool = False,
     ) -> Manifest | None:
         """`is_lazy`: nothing is written if no document has changed."""
         base = None if follows is None else follows.base_name
@@ -213,7 +219,7 @@ class Taking:
         if is_lazy and not is_news:
             return None
         # Who is cancelled here gives nothing up: the thread goes on, and its manifest needs all files.
-        return await asyncio.to_thread(writer.finish, **terms)
+        return await asyncio.to_thread(writer.finish, is_manual=is_manual, **terms)
 
     async def _read(
         self, writer: BackupWriter, follows: Manifest | None, end: End | None, earlier: Listing | None

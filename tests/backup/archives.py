@@ -37,6 +37,7 @@ class SmallArchive(Archive):
         base: Manifest | None = None,
         options: dict[str, Any] | None = None,
         begun_ms: int | None = None,
+        is_manual: bool = False,
     ) -> Manifest:
         """Write what came behind one position, up to another. The history is the same for all who write."""
         until_ms = until * self._step_ms
@@ -57,6 +58,7 @@ class SmallArchive(Archive):
             revision=0,
             token=str(until),
             collections=(self._collection(until, options or {}),),
+            is_manual=is_manual,
         )
 
     def restored(self, until_ms: int | None = None) -> list[object]:

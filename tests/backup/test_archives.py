@@ -42,7 +42,7 @@ def test_whoever_writes_at_once_nothing_is_missing_or_twice(archive: SmallArchiv
         after = random.choice(ends[-3:])
         ends.append(after + random.randrange(4))
         archive.add(after, ends[-1], base=base)
-    (chain,), faults = archive.chains()
+    (chain,), faults = archive.listing()[:2]
     assert (chain.until_ms, faults) == (max(ends), [])
     for moment in range(10, max(ends) + 1):
         assert archive.restored(moment) == list(range(1, moment + 1))
@@ -53,7 +53,7 @@ def test_what_a_missing_backup_leads_to_cannot_be_used(archive: SmallArchive) ->
     base = archive.add(0, 5)
     lost, _, _ = archive.add(5, 7, base=base), archive.add(7, 8, base=base), archive.add(8, 9, base=base)
     archive.delete(lost)
-    (chain,), (fault,) = archive.chains()
+    (chain,), (fault,) = archive.listing()[:2]
     assert chain.until_ms == 5
     assert "nor can 1 others" in fault
     with pytest.raises(ArchiveFault, match=r"the nearest is 1970-01-01T00:00:00.005Z: .* is missing"):
@@ -132,11 +132,11 @@ def test_short_backups_of_an_hour_become_one_and_each_moment_still_comes_back(tm
     base = archive.add(0, 6)
     for position in range(6, 20):
         archive.add(position, position + 1, base=base, options={} if position < 14 else {"on_violation": "warn"})
-    (chain,), _ = archive.chains()
+    (chain,), _ = archive.listing()[:2]
     runs = mergeable(chain, 20 * step_ms)
     assert [(run[0].after, run[-1].position) for run in runs] == [(6, 11), (11, 14), (14, 17)]
     merged = {merge(archive, run).name for run in runs}
-    (shorter,), faults = archive.chains()
+    (shorter,), faults = archive.listing()[:2]
     assert (len(shorter.backups), faults) == (7, [])
     assert merged < _names(shorter.backups)
     assert mergeable(shorter, 20 * step_ms) == []
@@ -146,7 +146,7 @@ def test_short_backups_of_an_hour_become_one_and_each_moment_still_comes_back(tm
     listing = archive.listing()
     assert prune(archive, listing, 20 * step_ms, HOUR_MS) == 0, "somebody may read the short ones now"
     assert prune(archive, listing, 20 * step_ms + SPARE_MS, HOUR_MS) == 11
-    assert archive.chains() == ([shorter], [])
+    assert archive.listing()[:2] == ([shorter], [])
 
 
 def test_short_backups_that_became_one_go_together(archive: SmallArchive) -> None:
@@ -157,7 +157,7 @@ def test_short_backups_that_became_one_go_together(archive: SmallArchive) -> Non
     counts = []
     for position in range(6, 13):
         counts.append(prune(archive, archive.listing(), now_ms=SPARE_MS + position, keep_ms=30 * SPARE_MS))
-        assert archive.chains() == ([chain], [])
+        assert archive.listing()[:2] == ([chain], [])
     assert counts == [0, 0, 0, 3, 0, 0, 3]
 
 
@@ -215,7 +215,7 @@ def test_what_may_be_whole_again_is_kept_as_long_as_the_rest(archive: SmallArchi
     archive.target.delete(name)
     assert prune(archive, archive.listing(), now_ms=2 * SPARE_MS, keep_ms=3 * SPARE_MS) == 0
     archive.target.write(name, data)
-    assert archive.chains()[0][0].backups == (base, gone, later)
+    assert archive.listing().chains[0].backups == (base, gone, later)
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])
@@ -363,7 +363,7 @@ def test_a_backup_that_is_written_while_the_place_is_listed_is_whole(tmp_path: P
 
     archive = SmallArchive(Busy(tmp_path))
     base = archive.add(0, 5)
-    assert archive.chains() == ([Chain((base,))], [])
+    assert archive.listing()[:2] == ([Chain((base,))], [])
 
 
 def test_a_backup_that_is_deleted_while_the_place_is_listed_is_no_fault(tmp_path: Path) -> None:
@@ -382,7 +382,7 @@ def test_a_backup_that_is_deleted_while_the_place_is_listed_is_no_fault(tmp_path
     second = archive.add(5, 8, base=first)
     last = archive.add(0, 9)
     old += [first, second]
-    assert archive.chains() == ([Chain((last,))], [])
+    assert archive.listing()[:2] == ([Chain((last,))], [])
 
 
 def test_backups_are_not_taken_for_deleted_because_a_share_is_away_for_a_moment(tmp_path: Path) -> None:
@@ -438,7 +438,7 @@ def test_the_backups_of_a_place_within_another_one_do_not_count_there(archive: S
     inner = SmallArchive(Folder(tmp_path / "shop"))
     # A backup without documents has no file that would be missed.
     empty = inner.add(9, 9)
-    (chain,), faults = archive.chains()
+    (chain,), faults = archive.listing()[:2]
     assert (chain.until_ms, faults) == (5, [])
     inner.target.write(f"shop/{empty.name}/{MANIFEST}", SEALED)
     assert archive.to_go_on()[0] == chain

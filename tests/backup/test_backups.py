@@ -75,7 +75,7 @@ def test_each_moment_comes_back(run: Run, shop: Database, copies: Client, tmp_pa
     shop["drafts"].create_index({"at": 1})
     before = contents(shop)
     assert run("create", shop.name, folder)[0] == 0
-    moment = shown_time(Archive(Folder(tmp_path), shop.name).chains()[0][0].until_ms)
+    moment = shown_time(Archive(Folder(tmp_path), shop.name).listing().chains[0].until_ms)
     shop["orders"].update_many({"qty": {"$lt": 10}}, {"$set": {"seen": True}})
     shop["orders"].delete_many({"qty": {"$gte": 290}})
     shop["notes"].rename("remarks")
@@ -141,7 +141,7 @@ def test_an_index_of_a_later_moment_deletes_nothing_that_comes_back(
     shop["orders"].create_index({"left": 1}, expire_after_s=60)
     assert run("create", shop.name, str(tmp_path))[0] == 0
     # Within the next backup: at the end of this one, the indexes are known.
-    moment_ms = Archive(Folder(tmp_path), shop.name).chains()[0][0].until_ms + 1
+    moment_ms = Archive(Folder(tmp_path), shop.name).listing().chains[0].until_ms + 1
     shop["orders"].create_index({"at": 1}, expire_after_s=60)
     wait_until(lambda: shop["orders"].get(1) is None, "the order expires")
     assert run("create", shop.name, str(tmp_path))[0] == 0
@@ -179,7 +179,7 @@ def test_an_index_that_was_gone_at_the_moment_deletes_nothing_that_comes_back(
     assert not copies[name]["orders"].indexes()
     assert (code, "the index at_1 of orders is left out" in told) == (0, True), told
     assert copies[name]["orders"].get(1) is not None
-    end = shown_time(Archive(Folder(tmp_path), shop.name).chains()[0][0].from_ms)
+    end = shown_time(Archive(Folder(tmp_path), shop.name).listing().chains[0].from_ms)
     assert run("restore", shop.name, str(tmp_path), "--at", end, "--as", f"{shop.name}-end")[0] == 0
     assert copies[f"{shop.name}-end"]["orders"].indexes(), "at the end of a backup, the indexes are known"
 
@@ -488,4 +488,4 @@ def test_a_restore_refuses_an_empty_name(tmp_path: Path, capsys: pytest.CaptureF
     """A script gives it if a variable is not set. It must not stand for the living database."""
     with pytest.raises(SystemExit, match="2"):
         main(["backup", "restore", "shop", str(tmp_path), "--as", "", *more])
-    assert "--as is empty" in capsys.readouterr().err
+    assert "--as: it is empty" in capsys.readouterr().err

@@ -7,6 +7,7 @@ from pathlib import Path
 import orjson
 
 from raftdoc.backup.archive import Archive
+from raftdoc.backup.chains import chain_to
 from raftdoc.backup.manifest import Cut, Manifest
 from raftdoc.backup.target import Folder
 from raftdoc.backup.tidying import HOUR_MS, merge, mergeable
@@ -88,12 +89,12 @@ def test_of_the_moments_of_an_hour_one_for_each_minute_is_left(tmp_path: Path) -
     base = archive.add(1)
     for second in range(2, 200):
         archive.add(second, base)
-    (chain,), _ = archive.chains()
+    (chain,), _ = archive.listing()[:2]
     assert mergeable(chain, 2 * HOUR_MS - 1) == [], "the last moment of the hour is not an hour old"
     (run,) = mergeable(chain, 2 * HOUR_MS)
     merged = merge(archive, run)
     assert [cut.time_ms for cut in merged.cuts] == [59_500, 119_500, 179_500, 199_500]
-    assert archive.chains() == ([chain._replace(backups=(base, merged))], [])
+    assert archive.listing()[:2] == ([chain._replace(backups=(base, merged))], [])
     assert archive.at(100 * SECOND_MS) == (59_500, _documents(59))
     assert archive.at(50 * SECOND_MS) == (1500, _documents(1))
     assert archive.at(None) == (199_500, _documents(199))
@@ -107,7 +108,7 @@ def test_a_backup_that_is_missing_is_noticed_also_if_nothing_was_written_at_home
     assert archive.at(None) == (4500, _documents(4))
     archive.delete(missing)
     assert archive.at(2500) == (2500, _documents(2))
-    (fault,) = archive.chains()[1]
+    (fault,) = archive.listing().faults
     assert "what comes before it is missing" in fault
 
 
@@ -116,7 +117,7 @@ def test_a_restore_goes_on_with_all_that_was_written_also_if_nothing_was_at_home
     archive.home = 7
     base = archive.add(1)
     later = [archive.add(second, base) for second in range(2, 5)]
-    chain = archive.chain_to(base.name, later[1].positions)
+    chain = chain_to(archive.listing().backups, base.name, later[1].positions)
     assert chain is not None
     assert chain.backups == (base, *later[:2])
 

@@ -47,7 +47,7 @@ async def test_each_moment_can_be_brought_back_also_where_all_documents_were_wri
     monkeypatch.setattr(backup_keeping, "Taking", Looking)
     monkeypatch.setattr(backup_keeping, "_now_ms", lambda: now_ms)
     keeping = Keeping(cast(AsyncClient, None), archive, Schedule(base_ms=2 * CHANGES))
-    while len(archive.chains()[0]) < 2 or len(archive.chains()[0][1].backups) < 2:
+    while len(archive.listing().chains) < 2 or len(archive.listing().chains[1].backups) < 2:
         await keeping._write()
     for moment_ms in range(CHANGES, now_ms + 1):
         assert archive.restored(moment_ms) == list(range(1, moment_ms + 1))

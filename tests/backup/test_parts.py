@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable, Iterator
 from itertools import count
@@ -11,10 +12,13 @@ from typing import Any
 import pytest
 
 from raftdoc.backup.archive import Archive
-from raftdoc.backup.manifest import shown_time
+from raftdoc.backup.manifest import Manifest, shown_time
 from raftdoc.backup.target import Folder
+from raftdoc.backup.tidying import SPARE_MS, prune
+from raftdoc.cli.backup_taking import Taking
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Database
+from raftdoc.client.client import AsyncClient
 from raftdoc.testing import LocalCluster
 from tests.cli.dev_process import wait_until
 
@@ -71,7 +75,7 @@ def test_what_was_there_comes_back_in_any_number_of_parts(
     shop, place = _made(client, "shop", 4), str(tmp_path)
     run("backup", "create", "shop", place)
     before = _contents(shop)
-    moment = shown_time(Archive(Folder(tmp_path), "shop").chains()[0][0].until_ms)
+    moment = shown_time(Archive(Folder(tmp_path), "shop").listing().chains[0].until_ms)
     shop["orders"].update_many({"_id": {"$lt": 300}}, {"$set": {"n": 1}})
     shop["orders"].delete_many({"_id": {"$gte": 1900}})
     shop.drop_collection("lines")
@@ -129,17 +133,46 @@ def test_every_moment_is_one_over_all_parts(
     try:
         client.schedule_backup("bank", str(folder), every="1s")
         archive = Archive(Folder(folder), "bank")
-        wait_until(lambda: any(len(chain.backups) >= 4 for chain in archive.chains()[0]), "some backups")
+        wait_until(lambda: any(len(chain.backups) >= 4 for chain in archive.listing().chains), "some backups")
         client.end_backup("bank")
         run("copy", "bank", "bank-copy")
     finally:
         is_over.set()
         mover.join()
     run("backup", "verify", str(folder), "bank")
-    (chain,), faults = archive.chains()
+    (chain,), faults = archive.listing()[:2]
     assert faults == []
     for number, backup in enumerate(chain.backups):
         run("backup", "restore", "bank", str(folder), "--as", f"bank-{number}", "--at", shown_time(backup.until_ms))
     for name in ("bank-copy", *[f"bank-{number}" for number in range(len(chain.backups))]):
         balances = [account["balance"] for account in client[name]["accounts"].find()]
         assert (len(balances), sum(balances)) == (ACCOUNTS, 100 * ACCOUNTS), name
+
+
+@pytest.mark.parametrize("flags", [[], ["--full"]])
+@pytest.mark.parametrize("parts", [1, 3])
+def test_a_manual_backup_comes_back_without_the_migration_that_a_schedule_has_seen(
+    cluster: LocalCluster, run: Callable[..., None], client: Client, tmp_path: Path, parts: int, flags: list[str]
+) -> None:
+    name = f"migrated-{parts}-{len(flags)}"
+    shop, archive = _made(client, name, parts), Archive(Folder(tmp_path), name)
+
+    async def scheduled(follows: Manifest | None) -> Manifest:
+        async with AsyncClient(cluster.urls) as reader:
+            return await Taking(reader, name).take(archive.target, follows)
+
+    base = asyncio.run(scheduled(None))
+    shop["lines"].insert_many([{"_id": f"{number}/late"} for number in range(9)])
+    shop["orders"].create_index({"late": 1})
+    run("backup", "create", name, str(tmp_path), *flags)
+    before, time_ms = _contents(shop), archive.moment_at(None).time_ms
+    shop.drop_collection("lines")
+    shop["orders"].drop_index("late_1")
+    shop["orders"].delete_many({"_id": {"$gte": 1900}})
+    shop["new"].insert_one({})
+    asyncio.run(scheduled(base))
+    prune(archive, archive.listing(), time_ms + 2 * SPARE_MS, 30 * SPARE_MS)
+    run("backup", "restore", name, str(tmp_path), "--as", f"{name}-then", "--at", shown_time(time_ms))
+    then = client[f"{name}-then"]
+    assert _contents(then) == before
+    assert {index["name"] for index in then["orders"].indexes()} == {"n_1", "late_1"}

@@ -136,12 +136,12 @@ def test_each_moment_has_its_names_and_the_backups_are_what_the_cluster_had(tmp_
         for _ in range(random.randrange(1, 12)):
             shop.change()
         shop.back_up()
-    (chain,), faults = archive.chains()
+    (chain,), faults = archive.listing()[:2]
     assert faults == []
     verify(archive, chain)
     for run in mergeable(chain, 1000 * HOUR_MS):
         merge(archive, run)
-    (shorter,), _ = archive.chains()
+    (shorter,), _ = archive.listing()[:2]
     verify(archive, shorter)
     told = {collection.id for backup in chain.backups for collection in backup.collections}
     for position in range(chain.backups[0].position, shop.position + 1):

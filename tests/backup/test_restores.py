@@ -140,7 +140,7 @@ def test_another_moment_begins_anew(cluster: LocalCluster, client: Client, tmp_p
     _made(client, "books")
     assert main(["backup", "create", f"--url={cluster.urls[0]}", "books", str(tmp_path)]) == 0
     archive = Archive(Folder(tmp_path), "books")
-    until_ms = archive.chains()[0][0].until_ms
+    until_ms = archive.listing().chains[0].until_ms
 
     async def work(client: AsyncClient) -> int:
         with pytest.raises(BrokenOff):
@@ -159,7 +159,7 @@ def test_a_restore_does_not_give_its_name_to_what_another_one_has_begun(
     _made(client, "twice")
     assert main(["backup", "create", f"--url={cluster.urls[0]}", "twice", str(tmp_path)]) == 0
     archive = Archive(Folder(tmp_path), "twice")
-    until_ms = archive.chains()[0][0].until_ms
+    until_ms = archive.listing().chains[0].until_ms
 
     async def work(client: AsyncClient) -> None:
         class Slow(NewDatabase):

@@ -78,7 +78,7 @@ def test_the_next_leader_goes_on_without_a_gap(cluster: LocalCluster, client: Cl
     wait_until(has_last, "a backup of the last document")
     assert client.end_backup("shop") is True
     assert client.end_backup("shop") is False
-    (chain,), faults = archive.chains()
+    (chain,), faults = archive.listing()[:2]
     assert faults == []
     verify(archive, chain)
 
@@ -114,11 +114,11 @@ def test_backups_that_are_gone_do_not_count_while_nothing_changes(client: Client
     until(client, "quiet", lambda backup: backup["fault"] is None)
     until(client, "quiet", lambda backup: (backup["verified_until_ms"] or 0) > verified_ms)
     archive = Archive(Folder(place), "quiet")
-    assert len(archive.chains()[0]) == 1
+    assert len(archive.listing().chains) == 1
     # Another disk takes the place of this one, between two looks at it.
     place.rename(folder / "gone too")
     place.mkdir()
-    wait_until(lambda: archive.chains()[0], "a backup on the new disk")
+    wait_until(lambda: archive.listing().chains, "a backup on the new disk")
     client.end_backup("quiet")
 
 
@@ -135,7 +135,7 @@ def test_the_backups_of_a_locked_cluster_go_on_if_a_node_leads_for_a_year(tmp_pa
             clock.write_text(f'{{"offset_ms": {PROOF_MS}, "rate": 1.0}}')
             # The clock of a client is now too far behind for a write. A lost backup makes work as well.
             (tmp_path / "shop").rename(tmp_path / "gone")
-            wait_until(lambda: Archive(Folder(tmp_path), "shop").chains()[0], "a new backup")
+            wait_until(lambda: Archive(Folder(tmp_path), "shop").listing().chains, "a new backup")
 
 
 def test_schedules_are_commands_too(

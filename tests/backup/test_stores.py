@@ -65,10 +65,10 @@ def archive(server: str) -> SmallArchive:
 def test_a_store_that_forgets_a_file_is_found_out(archive: SmallArchive) -> None:
     base = archive.add(0, 5)
     lost = archive.add(5, 7, base=base)
-    (chain,), faults = archive.chains()
+    (chain,), faults = archive.listing()[:2]
     assert (archive.restored(), faults) == (list(range(1, 8)), [])
     archive.target.delete(f"shop/{lost.name}/{lost.files[0].name}")
-    (shorter,), (fault,) = archive.chains()
+    (shorter,), (fault,) = archive.listing()[:2]
     assert (shorter.until_ms, lost.name in fault) == (5, True)
     with pytest.raises(ArchiveFault, match=f"{lost.name}/.* cannot be read: .* has no "):
         verify(archive, chain)

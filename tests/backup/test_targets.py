@@ -145,26 +145,26 @@ async def test_a_full_target_is_told_and_backups_go_on_when_there_is_room(
     async with _kept(raftdoc_cluster, archive) as until:
         told = await until(lambda status: status.fault is not None)
         assert "no room left" in (told.fault or "")
-        assert (told.until_ms, archive.chains()) == (None, ([], []))
+        assert (told.until_ms, archive.listing()[:2]) == (None, ([], []))
         place.room = 1 << 30
         await until(lambda status: status.fault is None and status.until_ms is not None)
         place.room = 0
         await write(orders.insert_one, {"_id": "late"})
         await until(lambda status: status.fault is not None)
         await write(orders.insert_one, {"_id": "later"})
-        (chain,), faults = archive.chains()
+        (chain,), faults = archive.listing()[:2]
         assert faults == [], "what could not be written does not count"
         assert {record.id for _, records in archive.records(chain) for record in records} == {*range(2000)}
         place.room = 1 << 30
 
         def ids() -> set[object]:
-            (chain,), _ = archive.chains()
+            (chain,), _ = archive.listing()[:2]
             return {record.id for _, records in archive.records(chain) for record in records}
 
         while not await write(ids) > {"late", "later"}:
             # The first backup that has room may have been begun before the last write.
             await until(lambda status: status.fault is None)
-    (chain,), faults = archive.chains()
+    (chain,), faults = archive.listing()[:2]
     verify(archive, chain)
     assert not [path for path in tmp_path.rglob("*") if path.suffix == ".part"]
 
@@ -240,7 +240,7 @@ async def test_writes_do_not_wait_for_a_target_that_stands_still(
         await asyncio.to_thread(place.is_asked.wait)
         for number in range(1, 200):
             await asyncio.to_thread(orders.insert_one, {"_id": number})
-        assert archive.chains() == ([], []), "the target still stands still"
+        assert archive.listing()[:2] == ([], []), "the target still stands still"
         place.moves.set()
         first = await until(lambda status: status.until_ms is not None)
         await until(lambda status: (status.until_ms or 0) > (first.until_ms or 0))
