@@ -92,7 +92,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "databases: revisions begin by the time of the first command, so that no earlier ETag fits",
                 "databases: the commands BEGIN_RESTORE, NOTE_RESTORE and RENAME_DATABASE",
                 "databases: the commands SET_FENCE and FENCED, and the attempt at a restore in those of the catalog",
-                "databases: the commands TAKE_LEASE and RENEW_LEASE",
+                "databases: the commands TAKE_LEASE, RENEW_LEASE and RAISE_EPOCH",
                 "databases: the record of one says where in the catalog's log it was renamed",
                 "databases: the command BEGIN_LIFE, behind a log that has lost its end",
                 "databases: BEGIN_LIFE notes that a group has begun anew",

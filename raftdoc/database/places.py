@@ -161,11 +161,12 @@ class Places:
         """
 
         async def do(request: Request, database: str, /, *args: P.args, **kwargs: P.kwargs) -> T:
-            request.bound_to = await self.record(database, deadline_ns=request.deadline_ns)
+            before = request.bound_to
+            request.bound_to = before or await self.record(database, deadline_ns=request.deadline_ns)
             try:
                 return await operation(request, database, *args, **kwargs)
             finally:
-                request.bound_to = None
+                request.bound_to = before
 
         return do
 

@@ -37,7 +37,7 @@ from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal, Waiter
 from raftdoc.node.replica import Replica
 from raftdoc.pauses import doubled
-from raftdoc.statemachine.commands import fenced
+from raftdoc.statemachine.commands import fenced, leased
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 BACKOFF_S_MIN = 0.01
@@ -350,6 +350,8 @@ class Router:
                 raise NotFound("database", bound.name)
             if request.attempt is not None and group != CATALOG_GROUP:
                 command = fenced(command, request.attempt)
+            elif request.lease is not None:
+                command = leased(command, *request.lease)
         proposal = Proposal(command, waiter, deadline_ns)
         replica = self._node.replicas.get(group)
         if replica is None:

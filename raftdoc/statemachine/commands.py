@@ -44,9 +44,10 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
     49  RENAME_COLLECTION   2    name, new name, drops a collection that has it
     50  BEGIN_LIFE          2    how many entries may have been lost
     51  SET_FENCE           2    attempt, log time in ms and position of its note in the catalog
-    52  FENCED              2    attempt, an encoded command of 1-63: see `fences`
+    52  FENCED              2    attempt or [collection, epoch], an encoded command of 1-63: see `fences`
     53  TAKE_LEASE          2    collection, owner, attempt, time in ms, stale version or nil: see `output_leases`
     54  RENEW_LEASE         2    collection, owner, attempt, time in ms, epoch
+    55  RAISE_EPOCH         2    collection, epoch
     64  INITIALISE          1    cluster id, cursor key
     65  REGISTER_NODE       1    id, store id, http, peer, host
     66  CREATE_DATABASE     1    name, options (JSON, sorted names), replicas, preferred leader, replica count. From
@@ -167,6 +168,7 @@ class Op(IntEnum):
     FENCED = 52
     TAKE_LEASE = 53
     RENEW_LEASE = 54
+    RAISE_EPOCH = 55
     INITIALISE = 64
     REGISTER_NODE = 65
     CREATE_DATABASE = 66
@@ -525,8 +527,20 @@ def fenced(command: bytes, attempt: str) -> bytes:
     if op_of(command) in (Op.DECIDE, Op.FINISH, Op.RESOLVE):
         # Safety: what was prepared before the fence must end in the same way in all groups.
         return command
+    return _with_token(command, attempt)
+
+
+def leased(command: bytes, collection: str, epoch: int) -> bytes:
+    """Return a command that writes documents only while the lease on a collection has this epoch.
+
+    The outcome is that of the command, or conflict.
+    """
+    return _with_token(command, (collection, epoch)) if writes_documents(command) else command
+
+
+def _with_token(command: bytes, token: str | tuple[str, int]) -> bytes:
     _, level, request, *_ = msgpack.unpackb(command, use_list=False)
-    encoded: bytes = msgpack.packb((int(Op.FENCED), max(level, 2), request, attempt, command))
+    encoded: bytes = msgpack.packb((int(Op.FENCED), max(level, 2), request, token, command))
     return encoded
 
 
@@ -549,11 +563,14 @@ def take_lease(collection: str, owner: str, attempt: int, lease_ms: int, stale_v
     return _encode(Op.TAKE_LEASE, None, collection, owner, attempt, lease_ms, stale_version, needs=2)
 
 
-def renew_lease(
-    collection: str, owner: str, attempt: int, lease_ms: int, epoch: int, idempotency: Idempotency | None = None
-) -> bytes:
+def renew_lease(collection: str, owner: str, attempt: int, lease_ms: int, epoch: int) -> bytes:
     """Keep a lease for this time from now on; 0 ends it. Outcome: as of `take_lease`."""
-    return _encode(Op.RENEW_LEASE, idempotency, collection, owner, attempt, lease_ms, epoch, needs=2)
+    return _encode(Op.RENEW_LEASE, None, collection, owner, attempt, lease_ms, epoch, needs=2)
+
+
+def raise_epoch(collection: str, epoch: int) -> bytes:
+    """Have a group refuse the writes of earlier leases on a collection. Outcome: ok with its highest `epoch`."""
+    return _encode(Op.RAISE_EPOCH, None, collection, epoch, needs=2)
 
 
 def op_of(command: bytes) -> int:

@@ -22,7 +22,7 @@ from raftdoc.statemachine.guards import read_guards
 from raftdoc.statemachine.index_commands import INDEX_HANDLERS, expire
 from raftdoc.statemachine.locks import beside_locks, change_beside_locks, is_held
 from raftdoc.statemachine.outcome import OK, Outcome
-from raftdoc.statemachine.output_leases import renew_lease, take_lease
+from raftdoc.statemachine.output_leases import raise_epoch, renew_lease, take_lease
 from raftdoc.statemachine.part_commands import align, begin_alignment, handlers_at_home, handlers_of_part, refuse_moved
 from raftdoc.statemachine.prepare_commands import finish, prepare
 from raftdoc.statemachine.refusal import Refused
@@ -206,6 +206,7 @@ OPEN_HANDLERS: Final[dict[int, Handler[DatabaseSlice]]] = {
     Op.FENCED: do_fenced,
     Op.TAKE_LEASE: take_lease,
     Op.RENEW_LEASE: renew_lease,
+    Op.RAISE_EPOCH: raise_epoch,
     Op.SERVE: serve,
     Op.ALIGN: refuse_moved,
     Op.SETTLE: refuse_moved,

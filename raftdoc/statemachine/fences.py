@@ -3,6 +3,8 @@
 The note in the catalog names the attempt that has the database. Each group learns of it by SET_FENCE, before the
 attempt gets its answer. Every write names its attempt, and apply compares the two: so it does not matter how long the
 write was under way, or what its node knew. For any other attempt, the database is gone.
+
+The writes of `$out` are FENCED too, by another token: see `output_leases`.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import msgpack
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.output_leases import check_epoch
 
 FENCE_NAME: Final = "fence"
 """The META record with the fields of the newest SET_FENCE."""
@@ -30,8 +33,10 @@ def set_fence(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def do_fenced(target: DatabaseSlice, command: Command) -> Outcome:
-    _, level, _, attempt, inner = command
-    if attempt != _fence(target)[0]:
+    _, level, _, token, inner = command
+    if isinstance(token, tuple):
+        check_epoch(target, *token)
+    elif token != _fence(target)[0]:
         return Outcome("database_not_found", time_ms=target.staged.time_ms)
     op, _, *rest = msgpack.unpackb(inner, use_list=False)
     return target.handlers[op](target, (op, level, *rest))

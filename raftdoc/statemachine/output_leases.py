@@ -1,6 +1,8 @@
 """The leases that let only one request at a time replace the documents of a collection (`$out`).
 
-The home group keeps them, so they outlast its leader. Apply refuses no write because of a lease: the requests ask.
+The home group keeps them, so they outlast its leader. The epoch of a lease is a fencing token: each write of its owner
+names it, and apply refuses the write if the group knows another one. A new owner tells all parts before it reads. So
+times decide only how long a request waits, and never which documents stay.
 """
 
 from __future__ import annotations
@@ -10,12 +12,15 @@ from typing import Final, NamedTuple
 import msgpack
 from xxhash import xxh3_64_intdigest
 
+from raftdoc.errors import Conflict
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.refusal import Undecided
 
 SLOTS: Final = 1024
 """The number of META records for leases. Collections share them by a hash of their names, so they need no cleanup."""
+PASSED: Final = "another $out went ahead while this one stalled: run the pipeline again if its result is to stay"
 
 
 class _Lease(NamedTuple):
@@ -52,6 +57,26 @@ def renew_lease(target: DatabaseSlice, command: Command) -> Outcome:
         lease = _Lease(owner, attempt, epoch, lease.version + 1, target.staged.time_ms + lease_ms)
         target.staged.put_meta(key, msgpack.packb(lease))
     return _outcome(target, lease, is_granted=True)
+
+
+def raise_epoch(target: DatabaseSlice, command: Command) -> Outcome:
+    """The new record has no owner. So in home, the next request gets the lease at once, with a higher epoch."""
+    _, _, _, collection, epoch = command
+    key, lease = _stored(target, collection)
+    if epoch > lease.epoch:
+        lease = _Lease(epoch=epoch, version=lease.version + 1)
+        target.staged.put_meta(key, msgpack.packb(lease))
+    return _outcome(target, lease, is_granted=True)
+
+
+def check_epoch(target: DatabaseSlice, collection: str, epoch: int) -> None:
+    """Check the fencing token of a write.
+
+    Raises:
+        Undecided: it is of another lease. The key of the write stays free for a retry that has a new one.
+    """
+    if epoch != _stored(target, collection)[1].epoch:
+        raise Undecided(Outcome(Conflict.code, data={"detail": PASSED}, time_ms=target.staged.time_ms))
 
 
 def _stored(target: DatabaseSlice, collection: str) -> tuple[bytes, _Lease]:

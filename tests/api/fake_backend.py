@@ -111,13 +111,12 @@ class OpenDoor:
 class FreeLease:
     """No other request wants the collection."""
 
-    epoch = 1
-
     async def take(self) -> None: ...
 
-    async def release(self, epoch: int) -> None: ...
+    def fenced(self, step: Request) -> Request:
+        return step
 
-    keep = give_up = take
+    keep = release = give_up = take
 
 
 class FakeBackend:

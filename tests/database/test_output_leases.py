@@ -16,9 +16,11 @@ from writing_outputs import Shaky, Stalled, write
 
 from raftdoc.database.outputs.progress import Written
 from raftdoc.database.store import find
-from raftdoc.errors import Cancelled, Conflict, DeadlineExceeded, SchemaViolation
+from raftdoc.database.transactions.coordinator import Coordinator
+from raftdoc.errors import Cancelled, Conflict, DeadlineExceeded, NotFound, SchemaViolation
 from raftdoc.limits import NS_PER_MS
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
+from raftdoc.statemachine.commands import raise_epoch
 
 OUT = {"$out": "report"}
 LONG_MS = 60_000
@@ -101,13 +103,14 @@ async def test_an_out_keeps_its_place_when_the_leader_dies(monkeypatch: pytest.M
 
 @pytest.mark.usefixtures("steps")
 @pytest.mark.parametrize("key", [None, "k"])
-async def test_an_out_that_was_passed_while_it_stalled_reports_no_success(
+async def test_an_out_that_was_passed_while_it_stalled_writes_nothing_more(
     world: World, monkeypatch: pytest.MonkeyPatch, key: str | None
 ) -> None:
     set_lease(monkeypatch, 20)
     store = Stalled(world.database("n1"), 0, lambda: write(world, OUT, result("abcdefx")))
-    with pytest.raises(Conflict, match="documents of both") as lost:
+    with pytest.raises(Conflict, match="went ahead") as lost:
         await write(world, OUT, result("abcdefy"), store=store, key=key)
+    assert await report(world) == result("abcdefx")
     assert lost.value.outcome == "unknown"
 
 
@@ -115,17 +118,14 @@ async def die() -> None:
     raise asyncio.CancelledError
 
 
-@pytest.mark.parametrize("dies", [False, True], ids=["its answer is lost", "it dies after its last step"])
-async def test_the_retry_of_an_out_that_was_passed_reports_no_success(
-    world: World, monkeypatch: pytest.MonkeyPatch, dies: bool
-) -> None:
+@pytest.mark.usefixtures("steps")
+async def test_the_retry_of_an_out_that_was_passed_begins_again(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     set_lease(monkeypatch, 20)
-    database = Shaky(world.database("n1"), 0, die, is_done=True) if dies else world.database("n1")
-    store = Stalled(database, 0, lambda: write(world, OUT, result("abcdefx")))
-    with pytest.raises(asyncio.CancelledError if dies else Conflict):
+    store = Stalled(world.database("n1"), 0, lambda: write(world, OUT, result("abcdefx")))
+    with pytest.raises(Conflict):
         await write(world, OUT, result("abcdefy"), store=store, request=world.request(key="k", timeout_ms=LONG_MS))
-    with pytest.raises(Conflict, match="documents of both"):
-        await write(world, OUT, result("abcdefy"), key="k")
+    await write(world, OUT, result("abcdefy"), key="k")
+    assert await report(world) == result("abcdefy")
 
 
 async def test_the_retry_of_an_out_that_has_ended_its_lease_has_no_conflict(world: World) -> None:
@@ -136,27 +136,40 @@ async def test_the_retry_of_an_out_that_has_ended_its_lease_has_no_conflict(worl
     assert await report(world) == result("b")
 
 
-async def test_an_out_that_cannot_ask_whether_it_was_passed_has_an_unknown_outcome(
+async def test_an_out_that_stalls_behind_its_last_step_succeeds(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_lease(monkeypatch, 20)
+    store = Shaky(world.database("n1"), 0, lambda: write(world, OUT, result("b")), is_done=True)
+    await write(world, OUT, result("a"), store=store, key="k")
+    assert await report(world) == result("b")
+
+
+@pytest.mark.parametrize("world", [{"parts": 2}], indirect=True)
+async def test_a_step_that_is_prepared_cannot_commit_after_it_was_passed(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    set_lease(monkeypatch, 0)
-    request = world.request(key="k", timeout_ms=LONG_MS)
+    set_lease(monkeypatch, 20)
+    decide = Coordinator._decide
 
-    async def meanwhile() -> None:
-        await write(world, OUT, result("abcdefx"))
-        # The step that is under way keeps its own deadline.
-        request.deadline_ns = 0
+    async def decide_late(*arguments: Any) -> Any:
+        monkeypatch.setattr(Coordinator, "_decide", decide)
+        await write(world, OUT, result("x"))
+        return await decide(*arguments)
 
-    class Lonely(Stalled):
-        async def commit_transaction(self, *arguments: Any, **options: Any) -> Any:
-            done = await super().commit_transaction(*arguments, **options)
-            for node in ("n2", "n3"):
-                await world.kill(node)
-            return done
+    await write(world, OUT, [])
+    monkeypatch.setattr(Coordinator, "_decide", decide_late)
+    with pytest.raises(Conflict):
+        await write(world, OUT, result("abcdef"), key="k")
+    assert await report(world) == result("x")
 
-    with pytest.raises(DeadlineExceeded) as late:
-        await write(world, OUT, result("abcdefy"), store=Lonely(world.database("n1"), 0, meanwhile), request=request)
-    assert late.value.outcome == "unknown"
+
+@pytest.mark.parametrize("world", [{"parts": 2}], indirect=True)
+async def test_an_out_works_after_home_has_lost_epochs_that_a_part_knows(world: World) -> None:
+    request = world.request()
+    lease = world.database("n1").output_lease(request, "shop", "report")
+    record = await lease._places.record("shop", deadline_ns=request.deadline_ns)
+    await lease._send(record.parts[0], raise_epoch("report", 1000), request.deadline_ns)
+    await write(world, OUT, result("uvwxyz"))
+    assert await report(world) == result("uvwxyz")
 
 
 async def test_the_lease_of_a_dead_request_ends_although_the_time_of_the_log_stands_still(
@@ -206,3 +219,18 @@ async def test_an_out_that_waits_can_be_cancelled(world: World, monkeypatch: pyt
     request.cancel()
     with pytest.raises(Cancelled):
         await write(world, OUT, result("a"), request=request)
+
+
+@pytest.mark.usefixtures("steps")
+async def test_an_epoch_does_not_count_in_the_next_database_of_the_name(world: World) -> None:
+    database = world.database("n1")
+
+    async def meanwhile() -> None:
+        await database.drop_database(world.request(), "shop")
+        await world.create("shop")
+        for _ in range(2):
+            await write(world, OUT, result("x"))
+
+    with pytest.raises(NotFound):
+        await write(world, OUT, result("abcdefy"), store=Stalled(database, 0, meanwhile))
+    assert await report(world) == result("x")

@@ -80,7 +80,6 @@ KEYED = {
     commands.drop_index: ("c", "n_1"),
     commands.set_changes: (commands.ChangesAction.KEEP,),
     commands.begin_restore: (Index(7),),
-    commands.renew_lease: ("c", "owner", 1, 0, 1),
     commands.close_database: ("shop",),
     commands.refuse: ("collection_not_found",),
 }

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from raftdoc.database.outcomes import applied, error_of
-from raftdoc.database.output_lease import LeaseLost, OutputLease
+from raftdoc.database.output_lease import OutputLease
 from raftdoc.database.outputs.asked import Output
 from raftdoc.database.request_fates import UNFINISHED, Fate
 from raftdoc.database.requests import Request
@@ -57,8 +57,6 @@ class Progress:
         """How many writes are done."""
         self._is_overtaken = False
         """Another attempt has done a step since `begin`."""
-        self._open_epoch: int | None = None
-        """Of the lease of the last step: from when `find` meets that step, until the release."""
         self._has_begun = False
         self._wait_count = 0
         self._lease: OutputLease | None = None
@@ -78,42 +76,26 @@ class Progress:
         """Have the lease on the collection, so that no other request replaces its documents meanwhile.
 
         Raises:
-            Conflict: one has done that all the same, because this attempt or an earlier one stalled.
+            Conflict: this attempt stalled, and another request has taken the lease.
         """
-        lease = self._new_lease()
-        await lease.take()
-        self._lease = lease
+        lease = self._store.output_lease(self._request, self._output.database, self._output.collection)
         try:
+            await lease.take()
+            self._lease = lease
             yield
-        except RaftdocError:
+        except RaftdocError as error:
             await lease.give_up()
-            raise
-        except LeaseLost:
-            # Another attempt may have done the last step in time.
+            if error.code != Conflict.code:
+                raise
+            # Another attempt may have done the last step in time, or may still do it under a new lease.
             await self.find()
             if self.place != ALL:
-                raise self._passed() from None
+                error.outcome = "unknown"
+                raise
+        else:
+            await lease.release()
         finally:
             self._lease = None
-        await self._release(lease)
-
-    def _new_lease(self) -> OutputLease:
-        return self._store.output_lease(self._request, self._output.database, self._output.collection)
-
-    async def _release(self, lease: OutputLease) -> None:
-        """End the lease of the last step. Raises as `alone` does."""
-        epoch, self._open_epoch = self._open_epoch or lease.epoch, None
-        try:
-            await lease.release(epoch)
-        except LeaseLost:
-            raise self._passed() from None
-
-    def _passed(self) -> Conflict:
-        return Conflict(
-            f"this request stalled, and another $out went ahead: {self._output.collection} may have documents of both, "
-            "or lack some. Run the pipeline again, as a new request",
-            outcome="unknown",
-        )
 
     async def keep_lease(self) -> None:
         """Call this before each step."""
@@ -137,7 +119,8 @@ class Progress:
     def step(self) -> Request:
         """Return the request of one step."""
         request = self._request
-        return Request(request.deadline_ns, caller=request.caller, cancellation=request.cancellation)
+        step = Request(request.deadline_ns, caller=request.caller, cancellation=request.cancellation)
+        return step if self._lease is None else self._lease.fenced(step)
 
     @contextmanager
     def writing(self) -> Iterator[Request]:
@@ -185,7 +168,6 @@ class Progress:
             answer = orjson.loads(fate.outcome.data["answer"])
             self.place, self.written, attempt = bytes.fromhex(answer["place"]), answer["written"], answer["attempt"]
             self._is_overtaken |= attempt != self._attempt
-            self._open_epoch = answer.get("epoch") if self.place == ALL else None
         if self._output.is_fed_back and attempt != self._attempt and self.place != ALL:
             # The client sends it again. If the other attempt still goes on, it gets the answer of that in the end.
             raise OutcomeUnknown(
@@ -223,8 +205,7 @@ class Progress:
         written = self.written + len(writes)
         # Even if the client has made the key for this one request: another attempt may write in other parts.
         asked = replace(self.step(), idempotency=key)
-        held = {} if self._lease is None else {"epoch": self._lease.epoch}
-        answer = encode_json({"place": place.hex(), "written": written, "attempt": self._attempt, **held})
+        answer = encode_json({"place": place.hex(), "written": written, "attempt": self._attempt})
         try:
             done = await self._store.commit_transaction(
                 asked, self._output.database, [], writes, bytes_max=self._bytes_max, answer=answer if key else None
@@ -252,9 +233,6 @@ class Progress:
         key = self._request.idempotency
         if key is None:
             return Written()
-        if self._open_epoch is not None:
-            # Safety: an earlier attempt has done all steps, but another request may have passed it.
-            await self._release(self._new_lease())
         # Safety: this takes the key of the next step, which another attempt may have on its way.
         await self.note(ALL)
         with applied():

@@ -15,7 +15,7 @@ from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.database.together import check_answers, together
-from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, RaftdocError
+from raftdoc.errors import Conflict, DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import KIB, MIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS
 from raftdoc.pauses import doubled
@@ -35,7 +35,9 @@ Begin: TypeAlias = Callable[[Coroutine[Any, Any, None]], None]
 
 FINISH_TIMEOUT_MS: Final = 5_000
 FORGET_AFTER_S: Final = 0.1
-UNSETTLED: Final = frozenset((KeyAhead.code, KeyExpired.code, KeyReused.code, KeysFull.code, MOVED, LOCKED, ABORTED))
+UNSETTLED: Final = frozenset(
+    (KeyAhead.code, KeyExpired.code, KeyReused.code, KeysFull.code, Conflict.code, MOVED, LOCKED, ABORTED)
+)
 """The codes with which home refuses a decision without remembering it: another copy of the message may have committed
 the transaction, or may still do it."""
 BEFORE_WRITES: Final = (MOVED, BUSY, CONFLICT, LOCKED, ABORTED)
