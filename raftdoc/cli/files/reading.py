@@ -98,7 +98,7 @@ def open_documents(
                 yield Reading(with_ids_of(records, options.id), source.share)
                 return
             with kept(source.file) as store:
-                yield from _opened([Path(store)], replace(options, kind=kind), notes, look)
+                yield from _opened([Path(store)], options, notes, look, kind=kind)
     elif path.is_dir():
         yield from _opened(files_of_table(path, notes), options, notes, look, is_folder=True)
     else:
@@ -106,10 +106,16 @@ def open_documents(
 
 
 def _opened(
-    paths: Sequence[Path], options: ReadOptions, notes: Notes, look: Look, *, is_folder: bool = False
+    paths: Sequence[Path],
+    options: ReadOptions,
+    notes: Notes,
+    look: Look,
+    *,
+    is_folder: bool = False,
+    kind: str | None = None,
 ) -> Iterator[Reading]:
     files = _Files(paths, options, notes, is_folder=is_folder)
-    files.look_over(look)
+    files.look_over(look, kind)
     if options.checks_all_first:
         files.check(look)
     with closing(files.records()) as records:
@@ -173,15 +179,15 @@ class _Files:
     def has_table(self) -> bool:
         return any(plan.kind in TABLES or plan.kind == "parquet" for plan in self._plans)
 
-    def look_over(self, look: Look) -> None:
-        """Find out how each file is read.
+    def look_over(self, look: Look, kind: str | None) -> None:
+        """Find out how each file is read. `kind`: the format of a pipe, whose copy has another name.
 
         Raises:
             BadFile: one cannot be read.
         """
         for path in self._paths:
             with self._named(path):
-                self._plans.append(self._plan(path, lambda count: look(count, self.share())))
+                self._plans.append(self._plan(path, kind, lambda count: look(count, self.share())))
             self._done += 1
         self._done = 0
         self._survey.settle()
@@ -219,10 +225,11 @@ class _Files:
         finally:
             self._notes.file = ""
 
-    def _plan(self, path: Path, look: Callable[[int], None]) -> _Plan:
+    def _plan(self, path: Path, kind: str | None, look: Callable[[int], None]) -> _Plan:
         name, options = str(path), self._options
-        with open_input(name) as source:
-            kind = _kind_of(source.file, name, options)
+        if kind is None:
+            with open_input(name) as source:
+                kind = _kind_of(source.file, name, options)
         _check_options(kind, options)
         if kind in {EMPTY, "parquet"}:
             return _Plan(kind)

@@ -82,3 +82,11 @@ def test_an_export_names_a_full_temporary_folder(tmp_path: Path, size: int) -> N
     line = ["sh", "-c", 'ulimit -f 1 && exec "$@"', "sh", sys.executable, "-B", "-c", program]
     done = subprocess.run(line, capture_output=True, text=True, env=os.environ | {"TMPDIR": str(tmp_path)}, check=False)
     assert f"BadFile: the documents cannot be kept in {tmp_path}" in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("options", [[], ["--drop"]])
+def test_a_named_pipe_with_a_list_in_one_object_is_asked_about(tmp_path: Path, options: list[str]) -> None:
+    (pipe := tmp_path / "orders.json").symlink_to("/dev/stdin")
+    with pytest.raises(subprocess.CalledProcessError) as refused:
+        imported(str(pipe), b'{"items":[{"a":1},{"a":2}]}', *options)
+    assert b"--member items" in refused.value.stderr
