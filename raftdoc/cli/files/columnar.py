@@ -7,7 +7,6 @@ types they have; `write_stored` makes the columns.
 from __future__ import annotations
 
 import datetime
-import errno
 import io
 import tempfile
 from collections import Counter
@@ -33,6 +32,7 @@ from raftdoc.cli.files.column_types import (
 )
 from raftdoc.cli.files.json_documents import record_of
 from raftdoc.cli.files.notes import Notes
+from raftdoc.cli.files.sources import filling
 
 if TYPE_CHECKING:
     import pyarrow
@@ -43,7 +43,6 @@ BYTES_OF_GROUP: Final = 64 * 1024 * 1024
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 NOT_A_TIME: Final = -(2**63)
 """NaT of pandas, in a column that cannot have nulls."""
-NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 NOT_INSTALLED: Final = "Parquet needs an extra: pip install 'raftdoc[parquet]'"
 
 
@@ -79,15 +78,8 @@ def temporarily_stored(documents: Iterable[dict[str, Any]]) -> Iterator[tuple[IO
         BadFile: the temporary folder has no room for them.
     """
     with tempfile.TemporaryFile() as stored:
-        try:
-            # Not through `stored`: its close would repeat a write that has failed, and hide this error.
-            with open(stored.fileno(), "wb", closefd=False) as file:
-                count, kind = store(documents, file)
-        except OSError as error:
-            if error.errno not in NO_ROOM:
-                raise
-            reason = f"the documents cannot be kept in {tempfile.gettempdir()} ({error.strerror})"
-            raise BadFile(f"{reason}: make room there, or set TMPDIR to another folder") from error
+        with filling(stored, "the documents") as file:
+            count, kind = store(documents, file)
         stored.seek(0)
         yield stored, count, kind
 

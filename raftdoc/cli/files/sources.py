@@ -20,6 +20,7 @@ from typing import IO, Any, Final, NamedTuple, cast
 
 import zstandard
 
+from raftdoc.cli.commands import FULL
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.encodings import NAMES, example_of, readings_of
 from raftdoc.cli.files.names import STANDARD
@@ -171,15 +172,30 @@ def kept(file: io.BufferedReader) -> Iterator[str]:
         BadFile: the temporary folder does not take it.
     """
     with tempfile.NamedTemporaryFile(prefix="raftdoc-import-", suffix=".zst") as store:
-        path = Path(store.name)
-        try:
-            # Not through `store`: its close would repeat a write that has failed, and hide this error.
-            with path.open("wb") as raw, zstandard.ZstdCompressor().stream_writer(raw, closefd=False) as writer:
-                shutil.copyfileobj(file, writer, CHUNK_BYTES)
-        except OSError as error:
-            advice = "make room there, or set TMPDIR to another folder"
-            raise BadFile(f"the input cannot be kept in {path.parent} ({error.strerror}): {advice}") from error
+        with (
+            filling(store, "the input") as raw,
+            zstandard.ZstdCompressor().stream_writer(raw, closefd=False) as writer,
+        ):
+            shutil.copyfileobj(file, writer, CHUNK_BYTES)
         yield store.name
+
+
+@contextmanager
+def filling(temporary: IO[bytes], what: str) -> Iterator[IO[bytes]]:
+    """Yield a writer for a temporary file. `what` names its content in the error.
+
+    Raises:
+        BadFile: the temporary folder is full.
+    """
+    try:
+        # Not through `temporary`: its close would repeat a write that has failed, and hide this error.
+        with open(temporary.fileno(), "wb", closefd=False) as file:
+            yield file
+    except OSError as error:
+        if error.errno not in FULL:
+            raise
+        reason = f"{what} cannot be kept in {tempfile.gettempdir()} ({error.strerror})"
+        raise BadFile(f"{reason}: make room there, or set TMPDIR to another folder") from error
 
 
 def encoding_of(name: str, notes: Notes) -> str | None:
