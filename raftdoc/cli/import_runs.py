@@ -82,6 +82,15 @@ class Run(NamedTuple):
         return timed_uuid(self.created_ms, number << 32 | zlib.crc32(self.mark.encode()))
 
 
+class Target(NamedTuple):
+    """The collection of an import, at one moment."""
+
+    created_ms: int | None = None
+    """None: it does not exist."""
+    document_count: int = 0
+    has_schema: bool = False
+
+
 def source_of(target: str, place: str, first: Iterable[bytes]) -> Source:
     """Return what an import into this target is known by: where its file is, and the first documents in it."""
     return Source(_digest(target, place), _digest(target, *first))
@@ -200,12 +209,9 @@ class Runs:
                 "DELETE", path, CallOptions(), is_write=True, database=self._database.name, key=run.key("end")
             )
 
-    async def target_created_ms(self) -> int | None:
-        """Return when the target was created; None: it does not exist."""
-        infos = await self._database.collections()
-        return next((info.created_ms for info in infos if info.name == self._target), None)
-
-    async def document_count(self) -> int:
-        """Return how many documents the target has."""
-        infos = await self._database.collections()
-        return next((info.document_count for info in infos if info.name == self._target), 0)
+    async def target(self) -> Target:
+        """Return the target as it is now."""
+        for info in await self._database.collections():
+            if info.name == self._target:
+                return Target(info.created_ms, info.document_count, bool(info.options.get("schema")))
+        return Target()

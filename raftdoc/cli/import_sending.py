@@ -177,13 +177,13 @@ class Import:
             known_by = source_of(self._collection, place or new_key(), [record.text for record in first])
             run = await self._runs.begin(known_by, self._policy)
             self._tally.has_begun = True
-            created_ms = await self._runs.target_created_ms()
+            created_ms = (await self._runs.target()).created_ms
             if first[0].id is None and (name := _name_of_ids(first)):
                 hint = Hint("each document got a new _id", ("--id", name), "takes its values instead", is_better=False)
                 self._tally.notes.hints.append(hint)
             self._is_catching_up = run.is_old
             await self._send(run, 0, skip, first)
-            if run.is_old and self._tally.earlier and await self._runs.document_count() == 0:
+            if run.is_old and self._tally.earlier and (await self._runs.target()).document_count == 0:
                 # Everything that the run had created was deleted since, so it starts again.
                 self._tally.earlier = self._tally.refused = self._tally.kept = 0
                 self._tally.faults.clear()
@@ -193,18 +193,10 @@ class Import:
                 run, batches, skip + len(first), lambda: progress.show(self._tally.done, source.share())
             )
             await self._finish(run, created_ms)
-            if self._tally.notes.hints:
-                self._tally.is_alone = await self._runs.document_count() <= self._tally.written
-                self._tally.has_rules = await self._has_rules()
 
     async def _check_ids(self, batch: Sequence[Record]) -> None:
         if self._checks_ids:
             await check_id_types(self._client.database(self._database)[self._collection], batch)
-
-    async def _has_rules(self) -> bool:
-        database = self._client.database(self._database)
-        infos = [info for info in await database.collections() if info.name == self._collection]
-        return any(info.options.get("schema") for info in infos) or bool(await database[self._collection].indexes())
 
     async def _create_database(self) -> None:
         """Create the database, unless it exists with any options, such as parts."""
@@ -237,27 +229,31 @@ class Import:
         """End the run, and tell if the collection differs from the file. `created_ms`: of the one it began with."""
         self._tally.is_complete = True
         await self._runs.end(run)
-        if await self._runs.target_created_ms() != created_ms:
+        target = await self._runs.target()
+        there, written = target.document_count, self._tally.written
+        if target.created_ms != created_ms:
             self._tally.is_other = True
             self._tally.faults.append(
                 f"{self._collection} was dropped or renamed during the import, perhaps by another import with --drop: "
                 "documents may be missing, or there twice. When no other import runs, use --drop to delete the "
                 "collection and start again"
             )
-        elif self._is_drop and (there := await self._runs.document_count()) > self._tally.written:
+        elif self._is_drop and there > written:
             self._tally.faults.append(
-                f"{self._collection} has {there} documents, but this import wrote {self._tally.written}: another "
+                f"{self._collection} has {there} documents, but this import wrote {written}: another "
                 "import or program has written to it meanwhile"
             )
-        elif self._tally.earlier and not self._is_upsert:
-            there, wanted = await self._runs.document_count(), self._tally.written
-            if there < wanted:
-                self._tally.is_other = True
-                self._tally.faults.append(
-                    f"{self._collection} has {there} documents, but the import had created {wanted}: some were "
-                    "deleted after the interruption. Use --drop to delete the collection and start again, or "
-                    "--restart to import the whole file again beside what is there"
-                )
+        elif self._tally.earlier and not self._is_upsert and there < written:
+            self._tally.is_other = True
+            self._tally.faults.append(
+                f"{self._collection} has {there} documents, but the import had created {written}: some were "
+                "deleted after the interruption. Use --drop to delete the collection and start again, or "
+                "--restart to import the whole file again beside what is there"
+            )
+        if self._tally.notes.hints:
+            collection = self._client.database(self._database)[self._collection]
+            self._tally.is_alone = there <= written
+            self._tally.has_rules = target.has_schema or bool(await collection.indexes())
 
     async def _send_rest(
         self, run: Run, batches: Iterator[list[Record]], number: int, show: Callable[[], None]

@@ -13,7 +13,18 @@ import pytest
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.reading import Reading
-from raftdoc.cli.import_runs import CannotGoOn, Policy, Run, Runs, Source, forgotten_marks, mark_of, open_run, source_of
+from raftdoc.cli.import_runs import (
+    CannotGoOn,
+    Policy,
+    Run,
+    Runs,
+    Source,
+    Target,
+    forgotten_marks,
+    mark_of,
+    open_run,
+    source_of,
+)
 from raftdoc.cli.import_sending import BATCH_DOCUMENTS, Import, Tally, batches_of
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import AccessDenied
@@ -160,11 +171,8 @@ class _Emptied:
     async def end(self, _: Run) -> None:
         pass
 
-    async def target_created_ms(self) -> int:
-        return 0
-
-    async def document_count(self) -> int:
-        return 0
+    async def target(self) -> Target:
+        return Target(created_ms=0)
 
 
 class _Importing(Import):
