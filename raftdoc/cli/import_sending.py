@@ -168,6 +168,8 @@ class Import:
             if first is None:
                 self._take_nothing(skip)
                 return
+            if source.largest is not None:
+                await self._check_size(source.largest)
             await self._create_database()
             if self._is_drop:
                 await self._drop()
@@ -193,6 +195,15 @@ class Import:
                 run, batches, skip + len(first), lambda: progress.show(self._tally.done, source.share())
             )
             await self._finish(run, created_ms)
+
+    async def _check_size(self, record: Record) -> None:
+        """Raise BadFile for a document that the nodes would refuse after the drop."""
+        bytes_max = (await self._client.cluster())["limits"]["document_bytes_max"]
+        if record.byte_count > bytes_max:
+            raise BadFile(
+                f"{record.place}: the document has {record.byte_count} bytes, and the limit is {bytes_max}, so "
+                f"{self._collection} was not dropped. Correct the file, or raise document_bytes_max on every node"
+            )
 
     async def _check_ids(self, batch: Sequence[Record]) -> None:
         if self._checks_ids:

@@ -549,3 +549,20 @@ def test_a_collection_is_not_dropped_while_it_feeds_the_pipe(raftdoc_cluster: Lo
     with subprocess.Popen([*program, "export", *names, "--format", "ndjson"], stdout=subprocess.PIPE) as export:
         subprocess.run([*program, "import", *names, "--drop"], stdin=export.stdout, timeout=READY_TIMEOUT_S, check=True)
     assert (export.returncode, count(client, "piped")) == (0, 10_000)
+
+
+@pytest.mark.parametrize("options", [["--drop"], ["--drop", "--upsert"]])
+def test_a_document_that_is_too_large_drops_nothing(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path, options: list[str]
+) -> None:
+    """The `_id` does not count, so the longest line fits, and a shorter one does not."""
+    path, text = tmp_path / "a.ndjson", "x" * (DOCUMENT_BYTES_MAX - len('{"a":""}'))
+    fitting = f'{{"_id":"a long id","a":"{text}"}}\n{{"a":"{text}"}}\n'
+    path.write_text(fitting)
+    assert imported(raftdoc_cluster, "limited", path, *options) == (0, "2 created")
+    docs = client.database(DATABASE)["limited"]
+    docs.insert_one({"_id": "old"})
+    path.write_text(f'{fitting}{{"_id":1,"a":"{text}x"}}\n{{}}\n')
+    code, said = imported(raftdoc_cluster, docs.name, path, *options)
+    assert docs.get("old") == {"_id": "old"}
+    assert (code, "line 3: " in said, "limited was not dropped" in said) == (2, True, True)

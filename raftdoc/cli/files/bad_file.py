@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from raftdoc.document import DocumentId
+from raftdoc.document import DocumentId, encode_json
 
 
 class BadFile(ValueError):
@@ -47,6 +47,11 @@ class Record(NamedTuple):
     """Of a folder; empty where one file is read."""
     id_cell: str | None = None
     """The text in the column `_id` of a table, before it was read as a value."""
+
+    @property
+    def byte_count(self) -> int:
+        """Return its size without the `_id`, which `document_bytes_max` does not count."""
+        return len(self.text) - (0 if self.id is None else len(b'"_id":,') + len(encode_json(self.id)))
 
     @property
     def place(self) -> str:

@@ -74,6 +74,8 @@ class Reading(NamedTuple):
     """How much has been read, from 0 to 1; None: the size is not known."""
     are_ids_guessed: bool = False
     """Neither the format nor the caller says which type the ids have."""
+    largest: Record | None = None
+    """Known only with `checks_all_first`."""
 
 
 @contextmanager
@@ -116,12 +118,11 @@ def _opened(
 ) -> Iterator[Reading]:
     files = _Files(paths, options, notes, is_folder=is_folder)
     files.look_over(look, kind)
-    if options.checks_all_first:
-        files.check(look)
+    largest = files.check(look) if options.checks_all_first else None
     with closing(files.records()) as records:
         # The import itself advises the type text, and other ids of the same table may be numbers.
         is_said = options.id is not None or options.table.types.get("_id", "text") != "text"
-        yield Reading(with_ids_of(records, options.id), files.share, files.has_table() and not is_said)
+        yield Reading(with_ids_of(records, options.id), files.share, files.has_table() and not is_said, largest)
 
 
 def with_ids_of(records: Iterator[Record], name: str | None) -> Iterator[Record]:
@@ -192,17 +193,21 @@ class _Files:
         self._done = 0
         self._survey.settle()
 
-    def check(self, look: Look) -> None:
-        """Make every document, and keep none.
+    def check(self, look: Look) -> Record | None:
+        """Make every document, and return the largest.
 
         Raises:
             BadFile: one cannot be made.
         """
+        largest, largest_bytes = None, 0
         with closing(self.records()) as records:
-            for count, _ in enumerate(with_ids_of(records, self._options.id), 1):
+            for count, record in enumerate(with_ids_of(records, self._options.id), 1):
+                if record.byte_count > largest_bytes:
+                    largest, largest_bytes = record, record.byte_count
                 if count % CHECKED_PER_LOOK == 0:
                     look(count, self.share())
         self._done = self._notes.blank_rows = 0
+        return largest
 
     def records(self) -> Generator[Record, None, None]:
         for path, plan in zip(self._paths, self._plans, strict=True):
