@@ -202,7 +202,7 @@ class ClusterBackend(Protocol):
         Raises:
             NotFound: there is no such group.
             NoLeader: it has no leader.
-            InvalidRequest: `target` has no vote in it.
+            InvalidRequest: `target` has no vote in it, or its disk takes no writes.
         """
 
     def members(self, request: Request, /) -> Awaitable[list[MembershipInfo]]: ...

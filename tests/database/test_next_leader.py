@@ -6,6 +6,8 @@ import pytest
 from leader_world import DB, HOUR_MS, create, set_wrong
 from world import World
 
+from raftdoc.errors import InvalidRequest
+
 
 @pytest.mark.parametrize("occasion", ["stop", "transfer"])
 @pytest.mark.parametrize("trouble", ["wrong clock", "full disk"])
@@ -39,3 +41,19 @@ async def test_a_node_that_stops_hands_over_to_a_wrong_clock_if_there_is_no_othe
         await set_wrong(world, HOUR_MS, *wrong)
         world.node(leader).is_draining = True
         await world.until("it has handed over", lambda: cores[leader].leader in wrong)
+
+
+async def test_a_transfer_to_a_full_node_is_refused_until_it_has_room() -> None:
+    async with World(3) as world:
+        cores = await create(world)
+        _, full, leader = cores
+        group, files = world.database(leader).home_of(DB), world.members[full].files
+        capacity_bytes, files.capacity_bytes = files.capacity_bytes, 0
+        await world.until("all know it", lambda: not any(world.node(node).can_lead(full) for node in cores))
+        for asked in cores:
+            with pytest.raises(InvalidRequest, match="full or hung"):
+                await world.database(asked).transfer_leader(group, full)
+        files.capacity_bytes = capacity_bytes
+        await world.until("it has room", lambda: world.node(leader).can_lead(full))
+        await world.database(leader).transfer_leader(group, full)
+        await world.until("it leads", lambda: cores[leader].leader == full)

@@ -153,7 +153,7 @@ class Membership:
 
         Raises:
             NotFound: there is no such group.
-            InvalidRequest: the target has no vote in it.
+            InvalidRequest: the target has no vote in it, or its disk takes no writes.
             Unavailable: it cannot be begun now.
         """
         record = self._directory.group_record(group)
@@ -164,6 +164,10 @@ class Membership:
         if target is not None and target not in state.voters:
             raise InvalidRequest(f"node {shown(target)} is not a voter of group {group}", pointer="/to")
         if target is None or target != state.leader:
+            # Such a node does not campaign, and the group would hold its writes until the transfer has failed.
+            if any(node.id == target and node.is_full for node in self._views.view().nodes.values()):
+                detail = f"node {target} cannot lead while its disk is full or hung: choose another node"
+                raise InvalidRequest(detail, pointer="/to")
             answer = await self._calls.transfer(group, hosts, target)
             if answer.code == NOT_LEADER:
                 raise NotLeader(group, answer.leader)
