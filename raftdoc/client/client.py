@@ -268,7 +268,7 @@ class AsyncClient(NamesElsewhere):
         return (await self.call("GET", path_of("users", name), self._options)).object()
 
     async def create_user(
-        self, name: str, password: str | None = None, *, roles: Names = (), grants: Grants = ()
+        self, name: str, password: str | None = None, *, roles: Names = (), grants: Grants = (), replace: bool = True
     ) -> AccessChange:
         """Create a user. The first one locks the cluster, and must have the role `root`.
 
@@ -276,9 +276,11 @@ class AsyncClient(NamesElsewhere):
 
         Raises:
             Conflict: nobody could administrate the cluster afterwards.
+            PreconditionFailed: the user exists, and `replace` is False.
         """
         settings = user_settings(password, roles, grants)
-        return access_change(await self._change_once("PUT", path_of("users", name), settings))
+        conditions = [] if replace else [("If-None-Match", "*")]
+        return access_change(await self._change_once("PUT", path_of("users", name), settings, conditions=conditions))
 
     async def change_user(
         self, name: str, *, password: str | None = None, roles: Names | None = None, grants: Grants | None = None
@@ -389,22 +391,35 @@ class AsyncClient(NamesElsewhere):
         return self._options.changed({"consistency": "linearizable", "max_staleness_ms": None, "session": None})
 
     async def _change(
-        self, method: str, path: str, settings: Mapping[str, Any] | None = None, *, is_repeatable: bool = True
+        self,
+        method: str,
+        path: str,
+        settings: Mapping[str, Any] | None = None,
+        *,
+        is_repeatable: bool = True,
+        conditions: Sequence[tuple[str, str]] = (),
     ) -> Answer:
         """Change the cluster itself, not its data: these requests have no key.
 
         `is_repeatable`: the request names what is to be there afterwards, so it may be sent again after a lost answer.
         """
         body = b"" if settings is None else encode(dict(settings))
-        details: dict[str, Any] = {"body": body, "key": None, "is_repeatable": is_repeatable}
+        details: dict[str, Any] = {"body": body, "key": None, "is_repeatable": is_repeatable, "conditions": conditions}
         return await self.call(method, path, self._options, is_write=True, **details)
 
-    async def _change_once(self, method: str, path: str, settings: Mapping[str, Any] | None = None) -> Answer:
+    async def _change_once(
+        self,
+        method: str,
+        path: str,
+        settings: Mapping[str, Any] | None = None,
+        *,
+        conditions: Sequence[tuple[str, str]] = (),
+    ) -> Answer:
         """Change access or a schedule of backups. If the answer is lost, the request is not sent again.
 
         Safety: the first copy may come after the second has succeeded, and undo what the caller has changed since.
         """
-        return await self._change(method, path, settings, is_repeatable=False)
+        return await self._change(method, path, settings, is_repeatable=False, conditions=conditions)
 
     async def stream(
         self,

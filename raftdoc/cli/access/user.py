@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,10 +12,9 @@ from raftdoc.cli.access.administration import moment, report_drop, tell_pending
 from raftdoc.cli.access.grants import FORM, add_grants, short_form
 from raftdoc.cli.access.passwords import add_new_password, ask, new_password
 from raftdoc.cli.commands import EXIT_BAD_NEWS, CannotRun, Subparsers, add_group, complain, table
-from raftdoc.cli.connection import add_action, client_of, login_command, options_of, tls_options_of, urls_of
+from raftdoc.cli.connection import add_action, client_of, login_command, tls_options_of, urls_of
 
 if TYPE_CHECKING:
-    from raftdoc.client.access import AccessChange
     from raftdoc.client.blocking import Client
 
 DESCRIPTION = """\
@@ -83,9 +81,11 @@ def _add(arguments: argparse.Namespace) -> int:
         if not was_locked and not arguments.roles and not arguments.grants:
             complain("the first user locks the cluster, and must be able to administrate it: add --role root")
             return EXIT_BAD_NEWS
-    password = None if arguments.no_password else new_password(arguments, name)
-    with _never_lost(arguments, password):
-        change = asyncio.run(_create(arguments, password))
+        password = None if arguments.no_password else new_password(arguments, name)
+        with _never_lost(arguments, password):
+            change = client.create_user(
+                name, password, roles=arguments.roles or (), grants=arguments.grants, replace=False
+            )
     print(f"created {name}")
     _show_generated(arguments, password)
     if not was_locked:
@@ -93,25 +93,6 @@ def _add(arguments: argparse.Namespace) -> int:
         print(f"Go on with: {login_command(arguments, name)}")
     tell_pending(change.pending)
     return 0
-
-
-async def _create(arguments: argparse.Namespace, password: str | None) -> AccessChange:
-    """Create the user. `Client.create_user` would replace one that another command has created meanwhile.
-
-    Raises:
-        PreconditionFailed: the user exists.
-    """
-    from raftdoc.client.access import access_change, user_settings
-    from raftdoc.client.call import path_of
-    from raftdoc.client.client import AsyncClient
-    from raftdoc.client.options import CallOptions
-    from raftdoc.client.values import encode
-
-    path, only_new = path_of("users", arguments.name), [("If-None-Match", "*")]
-    body = encode(user_settings(password, arguments.roles or (), arguments.grants))
-    async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
-        answer = await client.call("PUT", path, CallOptions(), is_write=True, body=body, key=None, conditions=only_new)
-    return access_change(answer)
 
 
 def _exists(client: Client, name: str) -> bool:

@@ -30,14 +30,13 @@ def test_a_generated_password_is_shown_if_it_may_have_been_set(
 ) -> None:
     sent: list[str] = []
 
-    def change(who: object, password: str, **rights: object) -> None:
+    def change(name: str, password: str, **rights: object) -> None:
         sent.append(password)
         raise error
 
     me = {"user": "ada", "credential": "password", "locked": False, "grants": []}
-    client = SimpleNamespace(whoami=lambda: me, change_user=change)
+    client = SimpleNamespace(whoami=lambda: me, create_user=change, change_user=change)
     monkeypatch.setattr(user, "client_of", lambda arguments: nullcontext(client))
-    monkeypatch.setattr(user, "_create", change)
     monkeypatch.setattr(user, "_exists", lambda client, name: False)
     arguments = build_parser(["user"]).parse_args(["user", *command, "--generate"])
     with pytest.raises(type(error)):
