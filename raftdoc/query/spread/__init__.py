@@ -11,6 +11,7 @@ single part with all the documents gives: the same documents in the same order, 
 - `share`       the share of one part, and its answer, as values that a call can carry
 - `rows`        the rows of an answer, packed, and merged in the order of their places
 - `finds`       pages of documents, by ids too; `totals`: counts and different values
+- `portions`    how much of a page each part is first asked for
 - `pipelines`   where a pipeline is cut; `groups`: groups in two halves
 - `joined`      other collections, for the stages that run after the merge
 - `explained`   both halves, described
