@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeAlias
 
@@ -88,6 +88,7 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
         check_count("limit", query.limit)
         check_count("skip", query.skip)
         self._caller = caller
+        self._new_caller: Callable[[], Caller] | None = None
         self._database = database
         self._path = path
         self._options = options
@@ -131,7 +132,7 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
     async def explain(self) -> dict[str, Any]:
         """Return the plan of the query, and its cost."""
         body = self._query.body() | _bounds(min(self._query.limit, PAGE_DOCUMENTS_MAX), self._query.skip)
-        answer = await self._caller.call(
+        answer = await self._begin_read().call(
             "POST",
             f"{self._path}/explain",
             self._options,
@@ -150,13 +151,14 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
         if self._is_started:
             raise InvalidUse("a cursor can be read only once: call find again")
         self._is_started = True
+        caller = self._begin_read()
         query = encode(self._query.body(), typed=self._options.typed)
         left = self._query.limit or None
         skip = self._query.skip
         cursor: str | None = None
         size = PAGE_DOCUMENTS
         while left is None or left > 0:
-            documents, cursor = await self._page(query, min(left or size, size), skip, cursor)
+            documents, cursor = await self._page(caller, query, min(left or size, size), skip, cursor)
             if self._reads_again(len(documents)):
                 size = min(2 * size, PAGE_DOCUMENTS_MAX)
             if documents:
@@ -166,6 +168,9 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
                 left -= len(documents)
             if cursor is None:
                 return
+
+    def _begin_read(self) -> Caller:
+        return self._caller if self._new_caller is None else self._new_caller()
 
     def _reads_again(self, found: int) -> bool:
         """Return whether the last page read many more entries of an index than it has documents, and quickly.
@@ -178,11 +183,11 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
         return keys_examined > 2 * found and time_ms < QUICK_SHARE * 1000 * self._options.timeout_s
 
     async def _page(
-        self, query: bytes, limit: int, skip: int, cursor: str | None
+        self, caller: Caller, query: bytes, limit: int, skip: int, cursor: str | None
     ) -> tuple[list[DocumentT], str | None]:
         """Return the documents of a page, and the position of the next page, or None after the last."""
         place = _bounds(limit, skip) | ({} if cursor is None else {"cursor": cursor})
-        answer = await self._caller.call(
+        answer = await caller.call(
             "POST",
             f"{self._path}/query",
             self._options,
@@ -201,7 +206,14 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
         if self._is_started:
             raise InvalidUse("a cursor that is being read cannot be changed")
         query = dataclasses.replace(self._query, **changes)
-        return AsyncCursor(self._caller, self._database, self._path, self._options, query)
+        cursor: AsyncCursor[DocumentT] = AsyncCursor(self._caller, self._database, self._path, self._options, query)
+        cursor._new_caller = self._new_caller
+        return cursor
+
+
+def separate_reads(cursor: AsyncCursor[Any], new_caller: Callable[[], Caller]) -> None:
+    """Give each read of a cursor, and of the cursors that it makes, a caller of its own for all its pages."""
+    cursor._new_caller = new_caller
 
 
 def _bounds(limit: int, skip: int) -> dict[str, int]:

@@ -28,7 +28,7 @@ from raftdoc.client.backoff import wait_s
 from raftdoc.client.call import Answer, key_of_part, outcome_path, path_of
 from raftdoc.client.caller import Caller
 from raftdoc.client.collection import AsyncCollection, Filter
-from raftdoc.client.cursor import AsyncCursor
+from raftdoc.client.cursor import AsyncCursor, separate_reads
 from raftdoc.client.errors import (
     DeadlineExceeded,
     InvalidRequest,
@@ -243,7 +243,10 @@ class AsyncTransactionCollection:
 
     def find(self, filter: Filter | None = None, projection: Any = None, **options: Any) -> AsyncCursor[Document]:
         """Return a cursor, as outside. All is done only if no document that matches came, went or changed since."""
-        return self._ask().find(filter, projection, **options)
+        cursor = self._ask().find(filter, projection, **options)
+        # Safety: a second `first()` must see the writes since the first one.
+        separate_reads(cursor, lambda: Question(self._run))
+        return cursor
 
     async def find_one(
         self, /, filter: Filter | None = None, projection: Any = None, **options: Any

@@ -447,6 +447,25 @@ async def test_a_write_that_comes_after_the_end_is_refused_and_not_lost() -> Non
         ended[0]["orders"].insert_one({"sku": "ink"})
 
 
+async def test_each_read_of_one_cursor_sees_the_writes_before_it_and_is_checked() -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        index = f"Raftdoc-Index: 1:{len(server.received)}\r\n"
+        writer.write(DONE if request.path.endswith("/txn") else answer(200, b'{"documents":[]}', fields=index))
+
+    async def read_often(txn: AsyncTransaction) -> None:
+        cursor = txn["stock"].find({"qty": 1})
+        for read in (cursor.explain, cursor.first, cursor.first, cursor.limit(2).to_list, cursor.to_list):
+            await read()
+            txn["stock"].update_one({"_id": "ink"}, {"$inc": {"qty": -1}})
+
+    server = ScriptedServer(act)
+    async with running(server) as urls, AsyncClient(urls) as client:
+        await client["shop"].transaction(read_often)
+    *reads, commit = [json.loads(request.body) for request in server.received]
+    assert [len(read.get("pending", ())) for read in reads] == [0, 1, 2, 3, 4]
+    assert {"collection": "stock", "filter": {"_id": {"$in": ["ink"]}}, "since": "1:2"} in commit["checks"]
+
+
 async def test_a_cursor_that_is_read_after_the_end_is_refused_and_does_not_show_the_writes_twice() -> None:
     async def show(txn: AsyncTransaction) -> AsyncCursor[Document]:
         await take(txn)
