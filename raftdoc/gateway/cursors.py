@@ -15,7 +15,7 @@ from bson.int64 import Int64
 
 from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.gateway.command import Command
-from raftdoc.gateway.failures import CURSOR_NOT_FOUND, CommandRefused
+from raftdoc.gateway.failures import CURSOR_FROM_OUTSIDE, CURSOR_NOT_FOUND, CommandRefused
 from raftdoc.gateway.retries import key_of
 from raftdoc.limits import MIB, NS_PER_S
 
@@ -90,13 +90,17 @@ class Cursors:
         """Return the answer with the next batch.
 
         Raises:
-            CommandRefused: there is no such cursor of this client.
+            CommandRefused: there is no such cursor of this client, or not in this transaction.
         """
         cursor = self._find(command, id)
         if cursor is None or cursor.namespace != namespace:
             raise CommandRefused(f"cursor id {id} not found", CURSOR_NOT_FOUND)
         if cursor.transaction is not None and cursor.transaction != _transaction(command):
             raise CommandRefused(f"cursor id {id} can only be used in its transaction", CURSOR_NOT_FOUND)
+        if cursor.transaction is None and command.is_in_transaction:
+            # Safety: the batch would lack the writes of the transaction, and no check would cover a pipeline.
+            detail = f"cursor id {id} was opened outside the transaction: send the query again in it"
+            raise CommandRefused(detail, CURSOR_FROM_OUTSIDE)
         if cursor.is_busy:
             raise CommandRefused(f"cursor id {id} is already in use", CURSOR_NOT_FOUND)
         cursor.is_busy = True

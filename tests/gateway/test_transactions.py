@@ -70,6 +70,25 @@ async def test_a_cursor_ends_with_its_transaction(client: Any, shop: Any, end: s
         assert refused.value.code == 43
 
 
+@pytest.mark.parametrize("is_pipeline", [False, True])
+async def test_a_cursor_from_before_a_transaction_cannot_be_read_in_it(
+    client: Any, shop: Any, is_pipeline: bool
+) -> None:
+    async with client.start_session() as session:
+        if is_pipeline:
+            cursor = await shop.stock.aggregate([], batchSize=1, session=session)
+        else:
+            cursor = shop.stock.find({}, batch_size=1, session=session)
+        await cursor.next()
+        await session.start_transaction()
+        await shop.stock.update_one({"_id": "pen"}, {"$inc": {"qty": -1}}, session=session)
+        with pytest.raises(OperationFailure, match="opened outside") as refused:
+            await cursor.to_list()
+        assert refused.value.code == 50739
+        with pytest.raises(OperationFailure, match="an error has ended the transaction"):
+            await session.commit_transaction()
+
+
 async def test_a_change_that_ends_with_its_transaction_is_not_told_as_made(
     world: World, client: Any, shop: Any
 ) -> None:
