@@ -18,7 +18,7 @@ from typing import Final
 
 from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
-from raftdoc.limits import PIPELINE_STAGES_MAX
+from raftdoc.limits import INTEGER_MAX, PIPELINE_STAGES_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Value, fault
 from raftdoc.query.filters.filter import Filter
@@ -132,7 +132,8 @@ def needed(stages: Iterable[Stage]) -> int | None:
     skipped = 0
     for stage in stages:
         if isinstance(stage, Limit):
-            return skipped + stage.count
+            # Programs write the largest integer for "no limit". `islice` and messages need a sum that fits in 64 bits.
+            return min(skipped + stage.count, INTEGER_MAX)
         if not isinstance(stage, plain.Skip):
             return None
         skipped += stage.count

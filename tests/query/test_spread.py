@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from raftdoc.document import id_key
 from raftdoc.errors import DuplicateKey, QueryOverBudget, RaftdocError
+from raftdoc.limits import INTEGER_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.reads.asked import KINDS
 from raftdoc.query.reads.requests import go_on, parse_find, parse_violations, with_page_bytes
@@ -346,6 +347,13 @@ def test_a_join_has_the_limit_of_what_parts_send_not_that_of_an_answer(
     monkeypatch.setattr("raftdoc.query.spread.rows.PIPELINE_BYTES_MAX", 20_000)
     with pytest.raises(QueryOverBudget, match="would send more"):
         ask(numbers.many, "aggregate", body)
+
+
+@pytest.mark.parametrize("before", [[], [{"$sort": {"b": 1}}]])
+@pytest.mark.parametrize(("skips", "count"), [([5], 795), ([INTEGER_MAX] * 9, 0)])
+def test_the_largest_limit_can_follow_a_skip(numbers: Pair, before: list[Body], skips: list[int], count: int) -> None:
+    pipeline = [*before, *({"$skip": skip} for skip in skips), {"$limit": INTEGER_MAX}]
+    assert len(numbers.check("aggregate", {"pipeline": pipeline})) == count
 
 
 def test_a_pipeline_with_a_limit_reads_little_more_than_it_needs(numbers: Pair) -> None:
