@@ -163,3 +163,10 @@ def test_minutes_behind_a_hyphen_are_not_taken_for_a_zone() -> None:
     assert parse_date("2024-02-03 9-05") is None
     for text in "2024-02-03T10-05", "2024-02-03 10:00-05", "2024-02-03 10-05:00", "2024-02-03 15":
         assert parse_date(text) == parse_date("2024-02-03T15:00:00Z")
+
+
+@pytest.mark.parametrize(("start_ms", "end_ms"), [(-5, 2**63 - 1), (5, -(2**63))])
+def test_a_difference_beyond_64_bits_is_a_double(start_ms: int, end_ms: int) -> None:
+    spec = {"$dateDiff": {"startDate": "$a", "endDate": "$b", "unit": "millisecond"}}
+    difference = value_of(spec, a=dates.tagged_date(start_ms, ""), b=dates.tagged_date(end_ms, ""))
+    assert (type(difference), difference) == (float, float(end_ms - start_ms))

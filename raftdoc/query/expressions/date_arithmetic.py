@@ -22,7 +22,7 @@ from raftdoc.query.expressions.calendar import (
 from raftdoc.query.expressions.dates import ms_of_value, zone_of
 from raftdoc.query.expressions.operands import is_nullish, named
 from raftdoc.query.expressions.scope import Builder, Value, fault
-from raftdoc.query.values.numbers import as_whole, is_number
+from raftdoc.query.values.numbers import as_whole, fitted, is_number
 from raftdoc.query.values.type_names import type_name
 
 _MONTHS: Final = {"month": 1, "quarter": 3, "year": 12}
@@ -118,7 +118,7 @@ def _difference(members: dict[str, Value], pointer: str) -> Value:
     unit = _unit(members["unit"], pointer, 5439013)
     offset_ms = zone_of(members, pointer) or 0
     weekday = _weekday(members, pointer) if unit == "week" else 0
-    return _count_of(end + offset_ms, unit, weekday) - _count_of(start + offset_ms, unit, weekday)
+    return fitted(_count_of(end + offset_ms, unit, weekday) - _count_of(start + offset_ms, unit, weekday))
 
 
 def _truncated(members: dict[str, Value], pointer: str) -> Value:
