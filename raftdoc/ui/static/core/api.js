@@ -214,6 +214,20 @@ export async function call(method, path, body, options = {}) {
 }
 
 /**
+ * Change a database, a collection or an index: as `call`, with an idempotency key. If a connection breaks before the
+ * answer, the browser sends the request again by itself, and does not tell the page.
+ *
+ * @param {string} method
+ * @param {string} path
+ * @param {any} [body]
+ * @param {Options} [options]
+ * @returns {Promise<any>}
+ */
+export function change(method, path, body, options = {}) {
+  return call(method, path, body, { ...options, headers: { ...options.headers, "Idempotency-Key": freshKey() } });
+}
+
+/**
  * Ask for documents: as `call`, but the answer is Json that keeps every digit.
  *
  * @param {string} method

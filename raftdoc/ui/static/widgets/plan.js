@@ -101,7 +101,7 @@ function adviceBox(advice, { database, collection }) {
   const create = async () => {
     button.disabled = true;
     try {
-      const index = await api.call("POST", api.collectionPath(database, collection, "indexes"), advice.index);
+      const index = await api.change("POST", api.collectionPath(database, collection, "indexes"), advice.index);
       note(`The index ${index.name} is being built. The query uses it as soon as it is ready.`);
       button.replaceWith(h("a", { href: link("data", [database, collection], { tab: "indexes" }) }, "See it being built"));
     } catch (error) {

@@ -80,7 +80,7 @@ async function dropCollection(database, name, signal) {
     typed: count > 0 ? name : undefined,
   });
   if (!isSure) return;
-  await api.call("DELETE", api.collectionPath(database, name));
+  await api.change("DELETE", api.collectionPath(database, name));
   note(`${name} is deleted.`);
   go(link("data", [database]));
 }

@@ -71,7 +71,7 @@ function askForDatabase() {
     ],
     submit: async () => {
       const options = parts.value === "1" ? {} : { parts: Number(parts.value) };
-      await api.call("PUT", api.path("dbs", name.value), options);
+      await api.change("PUT", api.path("dbs", name.value), options);
       go(link("data", [name.value]));
     },
   });
@@ -140,7 +140,7 @@ function askForCollection(database) {
     action: "Create",
     content: h("label", { class: "field", for: name.id }, "Name", name),
     submit: async () => {
-      await api.call("PUT", api.collectionPath(database, name.value), {});
+      await api.change("PUT", api.collectionPath(database, name.value), {});
       go(link("data", [database, name.value]));
     },
   });
@@ -159,7 +159,7 @@ export function askForNewName(path, present, linkTo) {
     action: "Rename",
     content: h("label", { class: "field", for: name.id }, "New name", name, h("small", null, "Programs that use the old name do not find it any more.")),
     submit: async () => {
-      await api.call("POST", `${path}/rename`, { to: name.value });
+      await api.change("POST", `${path}/rename`, { to: name.value });
       go(linkTo(name.value));
     },
   });
@@ -176,7 +176,7 @@ async function dropDatabase(name, signal) {
     typed: name,
   });
   if (!isSure) return;
-  await api.call("DELETE", api.path("dbs", name));
+  await api.change("DELETE", api.path("dbs", name));
   note(`${name} is deleted.`);
   go(link("data"));
 }

@@ -95,7 +95,7 @@ function indexRow(index, use, hasUses, place, changed) {
 async function dropIndex(index, place, changed) {
   const isSure = await confirm({ title: `Delete the index ${index.name}?`, text: h("p", null, whatEndsWith(index) || "Queries that use it read more documents from then on."), action: "Delete the index" });
   if (!isSure) return;
-  await api.call("DELETE", api.collectionPath(place.database, place.name, "indexes", index.name)).catch(noteProblem);
+  await api.change("DELETE", api.collectionPath(place.database, place.name, "indexes", index.name)).catch(noteProblem);
   changed();
 }
 
@@ -129,7 +129,7 @@ function askForIndex(place, done) {
         unique: unique.checked || undefined,
         expire_after_s: expire.value ? Number(expire.value) : undefined,
       };
-      await api.call("POST", api.collectionPath(place.database, place.name, "indexes"), body);
+      await api.change("POST", api.collectionPath(place.database, place.name, "indexes"), body);
       done();
     },
   });

@@ -50,7 +50,7 @@ export async function openRules(view, signal, place) {
             known = present;
             throw new Error(`The rules were changed meanwhile. Save again to replace them. They are now: ${present}`);
           }
-          known = rulesIn((await api.call("PATCH", path, options, { signal, exact: ["options"] })).options);
+          known = rulesIn((await api.change("PATCH", path, options, { signal, exact: ["options"] })).options);
           note(read.value !== null ? "The rules hold for all writes from now on." : "The collection has no rules any more.");
           drawViolations(violations, signal, place, read.value !== null);
         } catch (error) {

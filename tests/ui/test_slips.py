@@ -1,0 +1,56 @@
+"""The page when a user leaves too early or clicks twice, and when the browser repeats a request."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from .conftest import Look, expect
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Page, Route
+
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("goods")]
+
+
+def press(page: Page, name: str) -> None:
+    page.get_by_role("button", name=name, exact=True).last.click()
+
+
+def choose(page: Page, name: str) -> None:
+    press(page, "More")
+    page.get_by_role("menuitem", name=name).click()
+
+
+def press_and_hold(page: Page, name: str, method: str, path: str) -> Route:
+    """Press a button, and return its request, which waits. Later ones pass."""
+    held: list[Route] = []
+    page.route(path, lambda route: route.continue_() if held or route.request.method != method else held.append(route))
+    with page.expect_request(lambda request: request.method == method):
+        press(page, name)
+    while not held:
+        page.wait_for_timeout(10)
+    return held[0]
+
+
+def test_a_repeated_deletion_leaves_what_was_written_since(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    choose(page, "Delete the collection")
+    page.get_by_label("to confirm").fill("goods")
+    request = press_and_hold(page, "Delete the collection", "DELETE", "**/goods")
+    assert request.fetch().ok
+    goods.put("later", {})
+    request.continue_()
+    expect(page.get_by_text("goods is deleted.")).to_be_visible()
+    assert goods.find().to_list() == [{"_id": "later"}]
+
+
+def test_a_repeated_rename_is_told_as_done(look: Look, raftdoc_database: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    choose(page, "Rename the collection")
+    page.get_by_label("New name").fill("wares")
+    request = press_and_hold(page, "Rename", "POST", "**/rename")
+    assert request.fetch().ok
+    request.continue_()
+    expect(page.get_by_role("heading", name="wares")).to_be_visible()
