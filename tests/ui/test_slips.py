@@ -54,3 +54,20 @@ def test_a_repeated_rename_is_told_as_done(look: Look, raftdoc_database: Any) ->
     assert request.fetch().ok
     request.continue_()
     expect(page.get_by_role("heading", name="wares")).to_be_visible()
+
+
+@pytest.mark.parametrize(("button", "method"), [("Create", "POST"), ("Delete", "DELETE")])
+def test_leaving_before_the_answer_tells_that_the_change_may_be_done(
+    look: Look, raftdoc_database: Any, button: str, method: str
+) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    press(page, "pen")
+    if button == "Create":
+        press(page, "New document")
+        page.get_by_label("Document as JSON").fill("{n: 1}")
+    request = press_and_hold(page, button, method, "**/docs" if button == "Create" else "**/docs/pen")
+    page.get_by_role("link", name="Rules").click()
+    expect(page.get_by_role("dialog")).to_contain_text("may be done")
+    press(page, "Cancel")
+    request.continue_()
+    expect(page.get_by_text("3 found" if button == "Create" else "1 found")).to_be_visible()

@@ -92,10 +92,11 @@ async function findMe(frame) {
 function followAddress(main) {
   let leave = new AbortController();
   const open = async () => {
-    if (holdsUnsaved()) {
+    const warning = holdsUnsaved();
+    if (warning) {
       const wanted = location.hash;
       stay();
-      const isSure = await confirm({ title: "Leave without saving?", text: h("p", null, "What you changed here is not saved."), action: "Leave" });
+      const isSure = await confirm({ title: warning.title, text: h("p", null, warning.text), action: "Leave" });
       if (!isSure) return;
       holdsUnsaved(null);
       go(wanted);

@@ -66,14 +66,18 @@ export function note(to) {
   here = location.hash;
 }
 
-/** @type {(() => boolean) | null} */
+/** @typedef {{title: string, text: string}} Warning */
+
+export const NOT_SAVED = { title: "Leave without saving?", text: "What you changed here is not saved." };
+
+/** @type {(() => Warning | false) | null} */
 let unsaved = null;
 
 /**
- * Without an argument: return whether something typed would be lost by leaving the page. With one: say how to find out,
+ * Without an argument: return the warning for a user who leaves the page, or false. With one: say how to find out,
  * null when there is nothing any more.
  *
- * @param {(() => boolean) | null} [look]
+ * @param {(() => Warning | false) | null} [look]
  */
 export function holdsUnsaved(look) {
   if (look !== undefined) unsaved = look;

@@ -4,7 +4,7 @@ import * as api from "../../core/api.js";
 import { h, show } from "../../core/dom.js";
 import { ago, bytes, date } from "../../core/format.js";
 import { idText, parse, pretty, same, write } from "../../core/json.js";
-import { holdsUnsaved, link } from "../../core/router.js";
+import { holdsUnsaved, link, NOT_SAVED } from "../../core/router.js";
 import { confirm, note, problemBox } from "../../widgets/dialog.js";
 import { icon } from "../../core/icons.js";
 import { JsonField } from "../../widgets/json-text.js";
@@ -17,6 +17,8 @@ import { rememberDeleted, undoDelete } from "./undo.js";
  * @property {Map<string, any> | null} document as it is now; null: deleted
  * @property {boolean} isNew
  */
+
+const UNDER_WAY = { title: "Leave before the answer?", text: "Your change was sent, and may be done even if you leave: look before you try again. You cannot undo a deletion then." };
 
 export class DocumentPanel {
   /**
@@ -67,6 +69,10 @@ export class DocumentPanel {
 
   get isChanged() {
     return this.field.text !== this.shown;
+  }
+
+  get warning() {
+    return this.isBusy ? UNDER_WAY : this.isChanged && NOT_SAVED;
   }
 
   /** Ask whether a change that is not saved may be lost. */
@@ -139,7 +145,7 @@ export class DocumentPanel {
       ". ",
       h("a", { href: link("live", [this.place.database, this.place.name], { filter: write(new Map([["_id", this.id]])) }) }, "Follow it"),
     );
-    holdsUnsaved(() => this.isChanged);
+    holdsUnsaved(() => this.warning);
     this.drawButtons();
   }
 
@@ -153,7 +159,7 @@ export class DocumentPanel {
     show(this.told, "Without an _id it gets one.");
     this.shown = this.field.text = "{\n  \n}";
     this.field.input.readOnly = false;
-    holdsUnsaved(() => this.isChanged);
+    holdsUnsaved(() => this.warning);
     this.drawButtons();
     this.field.input.focus();
     this.field.input.setSelectionRange(4, 4);
