@@ -71,3 +71,14 @@ def test_leaving_before_the_answer_tells_that_the_change_may_be_done(
     press(page, "Cancel")
     request.continue_()
     expect(page.get_by_text("3 found" if button == "Create" else "1 found")).to_be_visible()
+
+
+def test_a_form_that_was_closed_still_tells_its_error(look: Look, raftdoc_database: Any) -> None:
+    raftdoc_database.create_collection("wares")
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    choose(page, "Rename the collection")
+    page.get_by_label("New name").fill("wares")
+    request = press_and_hold(page, "Rename", "POST", "**/rename")
+    press(page, "Close")
+    request.continue_()
+    expect(page.locator(".note")).to_contain_text("wares")

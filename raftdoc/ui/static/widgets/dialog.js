@@ -101,7 +101,8 @@ export function openForm({ title, content, action, submit, isWide }) {
           await submit(form);
           dialog.close();
         } catch (error) {
-          trouble.replaceChildren(actionProblemBox(error));
+          if (dialog.open) trouble.replaceChildren(actionProblemBox(error));
+          else noteProblem(error);
         } finally {
           button.disabled = false;
         }
