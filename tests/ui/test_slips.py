@@ -82,3 +82,16 @@ def test_a_form_that_was_closed_still_tells_its_error(look: Look, raftdoc_databa
     press(page, "Close")
     request.continue_()
     expect(page.locator(".note")).to_contain_text("wares")
+
+
+@pytest.mark.parametrize("button", ["Delete name_1", "New index"])
+def test_back_closes_a_question_about_the_page(look: Look, raftdoc_database: Any, goods: Any, button: str) -> None:
+    goods.create_index({"name": 1})
+    raftdoc_database.create_collection("wares")
+    page = look.at(f"data/{raftdoc_database.name}/wares?tab=indexes")
+    expect(page.get_by_role("heading", name="wares")).to_be_visible()
+    look.at(f"data/{raftdoc_database.name}/goods?tab=indexes")
+    press(page, button)
+    expect(page.get_by_role("dialog")).to_be_visible()
+    page.go_back()
+    expect(page.get_by_role("dialog")).to_have_count(0)

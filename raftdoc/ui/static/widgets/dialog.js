@@ -36,6 +36,18 @@ export function openDialog(title, content, { isWide = false, onclose } = {}) {
 }
 
 /**
+ * Close a dialog when the address changes, as by Back. Over the next page, it would seem to be about what that page shows.
+ *
+ * @param {HTMLDialogElement} dialog
+ * @param {() => boolean} [mayClose]
+ */
+export function closeOnLeave(dialog, mayClose = () => true) {
+  const close = () => mayClose() && dialog.close();
+  addEventListener("hashchange", close);
+  dialog.addEventListener("close", () => removeEventListener("hashchange", close));
+}
+
+/**
  * Ask before something that cannot be taken back; true if it was confirmed.
  *
  * @param {object} question
@@ -74,6 +86,7 @@ export function confirm({ title, text, action, typed }) {
       ),
       { onclose: () => resolve(isConfirmed) },
     );
+    closeOnLeave(dialog);
   });
 }
 
@@ -113,6 +126,7 @@ export function openForm({ title, content, action, submit, isWide }) {
     h("footer", { class: "buttons" }, h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), button),
   );
   const dialog = openDialog(title, form, { isWide });
+  closeOnLeave(dialog);
   return dialog;
 }
 

@@ -3,7 +3,7 @@
 import { h } from "../../core/dom.js";
 import { dense } from "../../core/json.js";
 import { merge } from "../../core/merge.js";
-import { openDialog } from "../../widgets/dialog.js";
+import { closeOnLeave, openDialog } from "../../widgets/dialog.js";
 
 /** Three values stand side by side. */
 const VALUE_WIDTH_CH = 32;
@@ -27,6 +27,7 @@ export function askAboutConflict(before, mine, theirs) {
     const content = theirs ? changedContent(before, mine, theirs, choose) : deletedContent(mine, choose);
     const title = theirs ? "Somebody else has changed this document" : "Somebody else has deleted this document";
     const dialog = openDialog(title, content, { isWide: theirs !== null, onclose: () => resolve(choice) });
+    closeOnLeave(dialog);
   });
 }
 

@@ -7,7 +7,7 @@ import { ENCODINGS, tellingWord, textIn, unicodeText } from "../../core/file-tex
 import { bytes, count, things } from "../../core/format.js";
 import { idText, parse, plain, write } from "../../core/json.js";
 import { documentsOf, readRows } from "../../core/tables.js";
-import { note, noteProblem, openDialog, problemBox } from "../../widgets/dialog.js";
+import { closeOnLeave, note, noteProblem, openDialog, problemBox } from "../../widgets/dialog.js";
 import { jsonView } from "../../widgets/json-text.js";
 import { checkIdTypes } from "./import-ids.js";
 
@@ -140,6 +140,8 @@ async function offerFile(place, file, done) {
     footer,
   );
   const dialog = openDialog(`Import ${file.name}`, form, { onclose: () => stopping.abort() });
+  // An import that has begun goes on.
+  closeOnLeave(dialog, () => !isTyped.disabled);
   draw();
 }
 
