@@ -95,3 +95,25 @@ def test_back_closes_a_question_about_the_page(look: Look, raftdoc_database: Any
     expect(page.get_by_role("dialog")).to_be_visible()
     page.go_back()
     expect(page.get_by_role("dialog")).to_have_count(0)
+
+
+def test_undo_leaves_the_mark_on_the_open_document(look: Look, raftdoc_database: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    for name in ("pen", "Delete"):
+        press(page, name)
+    expect(page.get_by_text("1 found")).to_be_visible()
+    for name in ("ink", "Undo"):
+        press(page, name)
+    expect(page.get_by_text("2 found")).to_be_visible()
+    assert page.locator("tr[aria-selected=true]").get_attribute("data-id") == '"ink"'
+
+
+def test_undo_on_another_page_leaves_its_address(look: Look, raftdoc_database: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    for name in ("pen", "Delete"):
+        press(page, name)
+    page.get_by_role("button", name="Undo").hover()
+    look.at("members")
+    press(page, "Undo")
+    expect(page.get_by_text(f"pen is back in {raftdoc_database.name} / goods.")).to_be_visible()
+    assert page.evaluate("location.hash") == "#/members"

@@ -326,6 +326,7 @@ export class DocumentPanel {
         run: async () => {
           try {
             await undoDelete(deleted);
+            note(`${idText(id)} is back in ${deleted.database} / ${deleted.collection}.`);
             this.onChange({ id, document: parse(text), isNew: true });
           } catch (error) {
             note(error instanceof Error ? error.message : String(error));

@@ -266,6 +266,8 @@ class DocumentList {
 
   /** Keep what is shown in the address, so that it can be sent to somebody. */
   noteState() {
+    // The address belongs to the next page by then.
+    if (this.signal.aborted) return;
     const { place } = this;
     noteAddress(
       link("data", [place.database, place.name], {
@@ -419,7 +421,8 @@ class DocumentList {
   changed({ id, document, isNew }) {
     this.place.refreshSize().catch(noteProblem);
     const text = write(id);
-    if (document) this.shownId = text;
+    // Undo brings back a document that is not open.
+    if (document && this.panel.etag && this.panel.id === id) this.shownId = text;
     if (isNew || this.isJson) this.reload();
     else {
       this.grid.replace((/** @type {any} */ row) => write(row.get("_id")) === text, document);
