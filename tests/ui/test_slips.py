@@ -117,3 +117,21 @@ def test_undo_on_another_page_leaves_its_address(look: Look, raftdoc_database: A
     press(page, "Undo")
     expect(page.get_by_text(f"pen is back in {raftdoc_database.name} / goods.")).to_be_visible()
     assert page.evaluate("location.hash") == "#/members"
+
+
+def test_typed_rules_are_not_dropped_without_a_question(look: Look, raftdoc_database: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods?tab=rules")
+    page.get_by_label("Rules as JSON Schema").fill("{}")
+    page.get_by_role("link", name="Documents").click()
+    expect(page.get_by_role("dialog")).to_contain_text("is not saved")
+    press(page, "Leave")
+    expect(page.get_by_text("2 found")).to_be_visible()
+
+
+def test_rules_that_are_under_way_cannot_be_saved_again(look: Look, raftdoc_database: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods?tab=rules")
+    page.get_by_label("Rules as JSON Schema").fill("{}")
+    request = press_and_hold(page, "Save the rules", "PATCH", "**/goods")
+    expect(page.get_by_role("button", name="Save the rules")).to_be_disabled()
+    request.continue_()
+    expect(page.get_by_role("button", name="Save the rules")).to_be_enabled()

@@ -4,13 +4,14 @@ import * as api from "../../core/api.js";
 import { freshId, h } from "../../core/dom.js";
 import { count, things } from "../../core/format.js";
 import { idText, parse, pretty, write } from "../../core/json.js";
-import { link } from "../../core/router.js";
+import { holdsUnsaved, link, NOT_SAVED } from "../../core/router.js";
 import { suggestRules } from "../../core/suggest-rules.js";
 import { actionProblemBox, note, problemBox } from "../../widgets/dialog.js";
 import { JsonField } from "../../widgets/json-text.js";
 
 const SAMPLE = 500;
 const VIOLATIONS_MAX = 200;
+const UNDER_WAY = { title: "Leave before the answer?", text: "The rules may be saved, or not: look at them later." };
 
 /**
  * @param {HTMLElement} view
@@ -27,6 +28,11 @@ export async function openRules(view, signal, place) {
   const field = new JsonField({ label: "Rules as JSON Schema", text: schema === null ? "" : pretty(schema), rows: 18, onsubmit: () => form.requestSubmit() });
   const warns = h("input", { type: "checkbox", id: freshId("warns"), checked: options.get("on_violation") === "warn" });
   const violations = h("section", { class: "part" });
+  const save = h("button", { class: "main" }, "Save the rules");
+  const typed = () => `${warns.checked} ${field.text}`;
+  let saved = typed();
+  holdsUnsaved(() => (save.disabled ? UNDER_WAY : typed() !== saved && NOT_SAVED));
+  signal.addEventListener("abort", () => holdsUnsaved(null));
   const suggest = async () => {
     const answer = await api.callExact("POST", `${path}/query`, { limit: SAMPLE }, { signal });
     const documents = answer.get("documents");
@@ -39,9 +45,12 @@ export async function openRules(view, signal, place) {
       class: "rules",
       onsubmit: async (/** @type {SubmitEvent} */ event) => {
         event.preventDefault();
+        if (save.disabled) return;
         trouble.replaceChildren();
         const read = field.text.trim() ? field.read() : { value: null };
         if (!read) return;
+        const sent = typed();
+        save.disabled = true;
         try {
           const options = read.value === null ? { schema: null } : { schema: read.value, on_violation: warns.checked ? "warn" : "refuse" };
           // The request has no condition, so a change within this moment is not seen.
@@ -51,10 +60,13 @@ export async function openRules(view, signal, place) {
             throw new Error(`The rules were changed meanwhile. Save again to replace them. They are now: ${present}`);
           }
           known = rulesIn((await api.change("PATCH", path, options, { signal, exact: ["options"] })).options);
+          saved = sent;
           note(read.value !== null ? "The rules hold for all writes from now on." : "The collection has no rules any more.");
           drawViolations(violations, signal, place, read.value !== null);
         } catch (error) {
           if (!signal.aborted) trouble.replaceChildren(actionProblemBox(error));
+        } finally {
+          save.disabled = false;
         }
       },
     },
@@ -62,7 +74,7 @@ export async function openRules(view, signal, place) {
     field.element,
     h("label", { class: "check", for: warns.id }, warns, "Only warn: write documents that violate the rules, and count them"),
     trouble,
-    h("div", { class: "buttons" }, h("button", { class: "main" }, "Save the rules"), h("button", { type: "button", onclick: () => suggest().catch((error) => trouble.replaceChildren(problemBox(error))) }, "Suggest rules from the documents")),
+    h("div", { class: "buttons" }, save, h("button", { type: "button", onclick: () => suggest().catch((error) => trouble.replaceChildren(problemBox(error))) }, "Suggest rules from the documents")),
   );
   view.replaceChildren(form, violations);
   drawViolations(violations, signal, place, schema !== null);
