@@ -12,7 +12,7 @@ there were. It needs none of the short backups that once led to it.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import combinations
+from itertools import combinations, count
 from typing import NamedTuple, TypeAlias
 
 from raftdoc.backup.manifest import WHOLE, Manifest, StoredCollection
@@ -270,14 +270,27 @@ def moment_of(backups: Iterable[Manifest], backup: Manifest) -> Moment | None:
     return None if chain is None else Moment(chain, backup.until_ms, backup.positions, end_of=backup)
 
 
+def earliest_end_behind(backup: Manifest) -> int:
+    """Return the first time at which the next backup may end. A manual backup keeps its time for itself."""
+    return backup.until_ms + 1 if backup.is_manual else backup.until_ms
+
+
+def manual_end(time_ms: int, others: Iterable[Manifest]) -> int:
+    """Return the time that names a manual backup which ends at `time_ms`: the next millisecond that is free.
+
+    Later states can have `time_ms` too. It is a whole second if the clock of the writer does not fit, and the time of
+    a database stands still after its clocks were ahead.
+    """
+    taken = {each_ms for backup in others for each_ms in (backup.until_ms, earliest_end_behind(backup))}
+    return next(each_ms for each_ms in count(time_ms + 1) if each_ms not in taken)
+
+
 def manual_moment(backups: Sequence[Manifest], time_ms: int, nearest: Moment | None) -> Moment | None:
     """Return the end of the manual backup that a time means, if there is one.
 
     It ended at this very time. With parts, it is enough that it is nearer than the `nearest` moment of the chains.
     """
-    ended = [backup for backup in backups if backup.until_ms == time_ms]
-    # The time of a database may stand still. A time then means the last state that had it.
-    meant = [each for each in ended if each.is_manual and not any(other.is_further_than(each) for other in ended)]
+    meant = [each for each in backups if each.is_manual and each.until_ms == time_ms]
     if not meant and nearest is not None and nearest.chain.end.cuts:
         history, reached = nearest.chain.end.history, sum(nearest.positions.values())
         earlier = [each for each in backups if each.is_manual and each.until_ms <= time_ms]

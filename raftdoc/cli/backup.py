@@ -165,10 +165,10 @@ def _create(arguments: argparse.Namespace) -> int:
     with Progress("records") as progress:
         # Where a part has no leader, this takes until it has one.
         progress.say("waiting for the state of all parts")
-        backup = asyncio.run(_take(arguments, archive, follows, progress.show))
+        backup = asyncio.run(_take(arguments, archive, listing.backups, follows, progress.show))
         if chain is not None and backup.base is not None and not archive.has(chain):
             complain("the backups that this one follows were deleted meanwhile: all documents are read again")
-            orphan, backup = backup, asyncio.run(_take(arguments, archive, None, progress.show))
+            orphan, backup = backup, asyncio.run(_take(arguments, archive, listing.backups, None, progress.show))
             archive.delete(orphan)
     what = "all documents" if backup.base is None else "what has changed"
     print(f"{arguments.database}: {what}, {backup.byte_count} bytes, up to {shown_time(backup.until_ms)}")
@@ -176,9 +176,13 @@ def _create(arguments: argparse.Namespace) -> int:
 
 
 async def _take(
-    arguments: argparse.Namespace, archive: Archive, follows: Manifest | None, show: Callable[[int], None]
+    arguments: argparse.Namespace,
+    archive: Archive,
+    others: list[Manifest],
+    follows: Manifest | None,
+    show: Callable[[int], None],
 ) -> Manifest:
-    """Write the next backup of a database."""
+    """Write the next backup of a database, beside the `others` that are there."""
     from raftdoc.cli.backup_keeping import NEW_BASE
     from raftdoc.cli.backup_taking import Taking
     from raftdoc.client.client import AsyncClient
@@ -186,13 +190,13 @@ async def _take(
 
     async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
         try:
-            return await Taking(client, archive.database, show).take(archive.target, follows, is_manual=True)
+            return await Taking(client, archive.database, show).take(archive.target, follows, manual_beside=others)
         except RaftdocError as error:
             # The rename of a collection can end a backup of all documents as `compacted`.
             if error.code not in ({"compacted"} if follows is None else NEW_BASE):
                 raise
             complain(f"{error.detail}: all documents are read again")
-            return await Taking(client, archive.database, show).take(archive.target, None, is_manual=True)
+            return await Taking(client, archive.database, show).take(archive.target, None, manual_beside=others)
 
 
 def _restore(arguments: argparse.Namespace) -> int:

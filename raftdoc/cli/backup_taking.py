@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -13,7 +13,7 @@ import orjson
 
 import raftdoc
 from raftdoc.backup.archive import Archive, Listing
-from raftdoc.backup.chains import rank_of_base
+from raftdoc.backup.chains import earliest_end_behind, manual_end, rank_of_base
 from raftdoc.backup.manifest import HOME, WHOLE, Cut, Manifest, StoredCollection, have_same_forms
 from raftdoc.backup.records import Record, parse_record, without_token
 from raftdoc.backup.renames import Rename
@@ -163,14 +163,20 @@ class Taking:
         self._changes: dict[str, Any] | None = None
         """The settings of its change log; known with its places."""
 
-    async def take(self, target: Target, follows: Manifest | None, *, is_manual: bool = False) -> Manifest:
+    async def take(
+        self, target: Target, follows: Manifest | None, *, manual_beside: Sequence[Manifest] | None = None
+    ) -> Manifest:
         """Write what changed behind a backup, or all documents; return what was written.
+
+        With `manual_beside` it is a manual backup, and gets a time that none of these backups has.
 
         Raises:
             RaftdocError: of the cluster; `compacted`: what follows the backup is no longer kept.
             OSError: a file cannot be written.
         """
-        backup = await self._take(target, follows, None if follows is None else await self.end(), is_manual=is_manual)
+        backup = await self._take(
+            target, follows, None if follows is None else await self.end(), manual_beside=manual_beside
+        )
         assert backup is not None
         return backup
 
@@ -198,7 +204,7 @@ class Taking:
         end: End | None,
         *,
         is_lazy: bool = False,
-        is_manual: bool = False,
+        manual_beside: Sequence[Manifest] | None = None,
     ) -> Manifest | None:
         """`is_lazy`: nothing is written if no document has changed."""
         base = None if follows is None else follows.base_name
@@ -208,7 +214,7 @@ class Taking:
         # Before the documents are read: what others write meanwhile may be newer.
         earlier = await asyncio.to_thread(Archive(target, self._database).listing) if follows is None else None
         with writer.or_nothing():
-            terms = await self._read(writer, follows, end, earlier)
+            terms = await self._read(writer, follows, end, earlier, manual_beside)
         settings = terms["collections"], terms["changes"]
         is_news = (
             writer.record_count > 0
@@ -219,10 +225,15 @@ class Taking:
         if is_lazy and not is_news:
             return None
         # Who is cancelled here gives nothing up: the thread goes on, and its manifest needs all files.
-        return await asyncio.to_thread(writer.finish, is_manual=is_manual, **terms)
+        return await asyncio.to_thread(writer.finish, is_manual=manual_beside is not None, **terms)
 
     async def _read(
-        self, writer: BackupWriter, follows: Manifest | None, end: End | None, earlier: Listing | None
+        self,
+        writer: BackupWriter,
+        follows: Manifest | None,
+        end: End | None,
+        earlier: Listing | None,
+        manual_beside: Sequence[Manifest] | None,
     ) -> dict[str, Any]:
         """Add the records up to an end, or all documents; return what the manifest says of them.
 
@@ -247,7 +258,9 @@ class Taking:
             first_ms = min(first_ms, record.time_ms or first_ms)
             self._on_record(writer.record_count)
         assert end is not None, "a feed ended"
-        until_ms = max(last_ms, end.time_ms)
+        until_ms = max(last_ms, end.time_ms, 0 if follows is None else earliest_end_behind(follows))
+        if manual_beside is not None:
+            until_ms = manual_end(until_ms, manual_beside)
         cuts = (Cut(until_ms, end.positions),) if HOME in end.positions else ()
         cluster = await self.cluster_id()
         if follows is None:

@@ -102,7 +102,9 @@ def test_create_writes_all_documents_if_its_base_is_pruned_meanwhile(
     archive = SmallArchive(Folder(tmp_path))
     base = archive.add(0, 1)
 
-    async def take(_arguments: object, _archive: object, follows: Manifest | None, _show: object) -> Manifest:
+    async def take(
+        _arguments: object, _archive: object, _others: object, follows: Manifest | None, _show: object
+    ) -> Manifest:
         if follows is None:
             return archive.add(0, 3)
         archive.delete(base)
@@ -111,3 +113,11 @@ def test_create_writes_all_documents_if_its_base_is_pruned_meanwhile(
     monkeypatch.setattr("raftdoc.cli.backup._take", take)
     assert main(["backup", "create", "shop", str(tmp_path)]) == 0
     assert (archive.restored(), archive.listing().faults) == ([1, 2, 3], [])
+
+
+def test_its_time_means_a_manual_backup_also_if_a_later_one_ends_then(tmp_path: Path) -> None:
+    archive = SmallArchive(Folder(tmp_path), step_ms=0)
+    base = archive.add(0, 1)
+    archive.add(1, 2, base=base, is_manual=True)
+    archive.add(1, 3, base=base)
+    assert (archive.restored(0), archive.restored()) == ([1, 2], [1, 2, 3])

@@ -176,3 +176,31 @@ def test_a_manual_backup_comes_back_without_the_migration_that_a_schedule_has_se
     then = client[f"{name}-then"]
     assert _contents(then) == before
     assert {index["name"] for index in then["orders"].indexes()} == {"n_1", "late_1"}
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+def test_a_manual_backup_has_a_time_of_its_own_while_the_time_stands_still(
+    cluster: LocalCluster,
+    run: Callable[..., None],
+    client: Client,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    parts: int,
+) -> None:
+    name = f"still-{parts}"
+    shop, archive = client.create_database(name, {"parts": parts}), Archive(Folder(tmp_path), name)
+    monkeypatch.setattr("raftdoc.cli.backup_taking._time_of", lambda *_: 4 * 10**12)
+
+    async def scheduled(follows: Manifest) -> None:
+        async with AsyncClient(cluster.urls) as reader:
+            await Taking(reader, name).take(archive.target, follows)
+
+    ends: list[Manifest] = []
+    for step in ("create", "create", "schedule", "create --full", "create --full", "create"):
+        shop["orders"].insert_one({})
+        if step == "schedule":
+            asyncio.run(scheduled(ends[-1]))
+        else:
+            run("backup", *step.split(), name, str(tmp_path))
+        ends.append(archive.moment_at(None).chain.end)
+    assert [archive.moment_at(end.until_ms).covered_by.name for end in ends] == [end.name for end in ends]
