@@ -89,7 +89,8 @@ class Listing(NamedTuple):
         """Return why a backup cannot be used, if it may be nearer to a time than the moment that was found."""
         first, last = moment.chain.backups[0].name, moment_name(time_ms + NEAR_MS)
         reasons = (reason for name, reason in reversed(self.unusable.items()) if first < name < last)
-        return next(reasons, None) if moment.end_of is None else None
+        is_exact = moment.end_of is not None and moment.time_ms == time_ms
+        return None if is_exact else next(reasons, None)
 
     def lost_behind(self, chain: Chain) -> str | None:
         """Return why a later backup than those of a chain brings nothing back; None: no later one is unusable."""

@@ -106,7 +106,10 @@ async def restore(
         highest = max(max(backup.revision, *backup.positions.values()) for backup in backups)
         count = max(1, len(positions) - 1) if parts is None else parts
         await new.create(highest >> REVISION_ORDINAL_BITS, goal._asdict(), collections, count)
-    elif at_ms is None and not is_drill:
+    elif at_ms is not None:
+        # The backup that gave the first attempt its options and indexes may be lost by now.
+        tell_of_doubts(archive.listing(), moment, at_ms)
+    elif not is_drill:
         # That attempt may be long ago, and who asks for the last moment does not expect an earlier one.
         complain(
             f"the restore that was broken off goes on, with {archive.database} as it was at "

@@ -121,3 +121,13 @@ def test_its_time_means_a_manual_backup_also_if_a_later_one_ends_then(tmp_path: 
     archive.add(1, 2, base=base, is_manual=True)
     archive.add(1, 3, base=base)
     assert (archive.restored(0), archive.restored()) == ([1, 2], [1, 2, 3])
+
+
+def test_an_earlier_manual_backup_does_not_hide_that_the_one_meant_is_damaged(tmp_path: Path) -> None:
+    """With parts, a restore takes the last moment before a time."""
+    archive, earlier = _passed_by(tmp_path)
+    meant = archive.add(3, 4, base=earlier, is_manual=True)
+    archive.target.write(f"shop/{meant.name}/{MANIFEST}", b"")
+    moment = archive.moment_at(earlier.until_ms)
+    assert archive.listing().lost_near(moment, earlier.until_ms) is None
+    assert meant.name in str(archive.listing().lost_near(moment, meant.until_ms))

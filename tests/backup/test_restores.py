@@ -13,12 +13,12 @@ from typing import Any, cast
 import pytest
 
 from raftdoc.backup.archive import Archive
-from raftdoc.backup.manifest import ArchiveFault, StoredCollection
+from raftdoc.backup.manifest import MANIFEST, ArchiveFault, StoredCollection
 from raftdoc.backup.records import Record, parse_record
 from raftdoc.backup.target import Folder
 from raftdoc.cli import backup_restoring, copy_database
 from raftdoc.cli.backup_restoring import Restored, restore
-from raftdoc.cli.backup_taking import follower_of
+from raftdoc.cli.backup_taking import Taking, follower_of
 from raftdoc.cli.main import main
 from raftdoc.cli.new_database import NewDatabase
 from raftdoc.cli.progress import Progress
@@ -134,6 +134,26 @@ def test_a_restore_that_was_broken_off_goes_on(
     sent = sum(new.count for new in told)
     assert sent < COUNT * 1.5, "each attempt sent only what was missing, and what came behind the last note"
     assert [index["name"] for index in client[copy]["orders"].indexes()] == ["n_1"]
+
+
+def test_a_restore_that_goes_on_tells_that_its_manual_backup_is_damaged(
+    cluster: LocalCluster, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    orders, archive = _made(client, "torn")["orders"], Archive(Folder(tmp_path), "torn")
+    for _ in range(2):
+        assert main(["backup", "create", f"--url={cluster.urls[0]}", "torn", str(tmp_path)]) == 0
+        orders.insert_one({})
+    base, manual = archive.listing().backups
+
+    async def work(client: AsyncClient) -> None:
+        await Taking(client, "torn").take(archive.target, base)
+        with pytest.raises(BrokenOff):
+            await restore(archive, manual.until_ms, Filled(client, "mended", 500), Progress("records"))
+        archive.target.write(f"torn/{manual.name}/{MANIFEST}", b"")
+        await restore(archive, manual.until_ms, Filled(client, "mended"), Progress("records"))
+
+    _run(cluster, work)
+    assert manual.name in capsys.readouterr().err
 
 
 def test_another_moment_begins_anew(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
