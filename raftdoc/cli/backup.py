@@ -127,7 +127,9 @@ def add_parser(commands: Subparsers) -> None:
 def _moment(text: str) -> int:
     """Return a time as milliseconds since 1970; without a zone it is the machine's."""
     try:
-        return int(datetime.fromisoformat(text).timestamp() * 1000)
+        moment = datetime.fromisoformat(text)
+        # A float can lose the millisecond that names a manual backup.
+        return int(moment.replace(microsecond=0).timestamp()) * 1000 + moment.microsecond // 1000
     except ValueError:
         raise argparse.ArgumentTypeError(f"{text!r} is not a time such as 2026-12-19T22:15:00Z") from None
 

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdoc.backup.chains import Chain, dispensable, join, manual_moment, moment_in
-from raftdoc.backup.manifest import MANIFEST, Cut, Manifest
+from raftdoc.backup.manifest import MANIFEST, Cut, Manifest, shown_time
 from raftdoc.backup.target import Folder
 from raftdoc.backup.tidying import MINUTE_MS, SPARE_MS, merge, mergeable, prune
 from raftdoc.cli.backup_restoring import tell_of_doubts
-from raftdoc.cli.main import main
+from raftdoc.cli.main import build_parser, main
 
 from .archives import SmallArchive
 
@@ -131,3 +131,9 @@ def test_an_earlier_manual_backup_does_not_hide_that_the_one_meant_is_damaged(tm
     moment = archive.moment_at(earlier.until_ms)
     assert archive.listing().lost_near(moment, earlier.until_ms) is None
     assert meant.name in str(archive.listing().lost_near(moment, meant.until_ms))
+
+
+def test_at_takes_a_printed_time_to_the_millisecond() -> None:
+    parser, in_2038_ms = build_parser(), 2_150_000_000_000
+    for time_ms in range(in_2038_ms, in_2038_ms + 50):
+        assert parser.parse_args(["backup", "restore", "shop", "place", "--at", shown_time(time_ms)]).at == time_ms
