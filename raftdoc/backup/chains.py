@@ -244,10 +244,12 @@ def moment_in(chain: Chain, time_ms: int | None) -> Moment:
     base, *others = chain.backups
     if time_ms is None:
         return Moment(chain, chain.until_ms, chain.backups[-1].positions)
+    # Safety: only the last ones may be left out. One amid the chain can have a later time, by the clock of its writer.
+    while others and (others[-1].cuts[0].time_ms if base.cuts else others[-1].from_ms) > time_ms:
+        others.pop()
+    chain = Chain((base, *others))
     if not base.cuts:
-        chain = Chain((base, *(backup for backup in others if backup.from_ms <= time_ms)))
         return Moment(chain, time_ms, chain.backups[-1].positions, time_ms)
-    chain = Chain((base, *(backup for backup in others if backup.cuts[0].time_ms <= time_ms)))
     cut = [cut for cut in chain.backups[-1].cuts if cut.time_ms <= time_ms][-1]
     return Moment(chain, cut.time_ms, cut.positions)
 

@@ -81,7 +81,9 @@ def merge(archive: Archive, run: tuple[Manifest, ...]) -> Manifest:
 
 def _thinned(run: tuple[Manifest, ...]) -> tuple[Cut, ...]:
     """Return the last moment over all parts of each minute."""
-    return tuple({cut.time_ms // MINUTE_MS: cut for backup in run for cut in backup.cuts}.values())
+    # Safety: the end has to stay the last one, also if the writer of an earlier one was a minute further.
+    minutes = groupby((cut for backup in run for cut in backup.cuts), key=lambda cut: cut.time_ms // MINUTE_MS)
+    return tuple([list(cuts)[-1] for _, cuts in minutes])
 
 
 def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int, *, spared_ms: int = 0) -> int:

@@ -137,3 +137,30 @@ def test_at_takes_a_printed_time_to_the_millisecond() -> None:
     parser, in_2038_ms = build_parser(), 2_150_000_000_000
     for time_ms in range(in_2038_ms, in_2038_ms + 50):
         assert parser.parse_args(["backup", "restore", "shop", "place", "--at", shown_time(time_ms)]).at == time_ms
+
+
+def _with_a_clock_ahead(archive: SmallArchive) -> Chain:
+    """Return a chain with parts. The writer of its third backup was ahead; the fourth followed a twin of that one."""
+    base = archive.add(0, 1)
+    backups = [base, *(archive.add(after, after + 1, base=base) for after in (1, 2, 3))]
+    times = zip(backups, (1, 2, MINUTE_MS, 4), strict=True)
+    return Chain(tuple(each._replace(until_ms=ms, cuts=(Cut(ms, each.positions),)) for each, ms in times))
+
+
+def test_a_moment_with_parts_needs_all_earlier_backups_whatever_their_times(tmp_path: Path) -> None:
+    chain = _with_a_clock_ahead(SmallArchive(Folder(tmp_path)))
+    assert moment_in(chain, 4).chain == chain
+
+
+def test_a_moment_without_parts_needs_all_earlier_backups_whatever_their_times(tmp_path: Path) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    base = archive.add(0, 1)
+    quiet = archive.add(1, 1, base=base)._replace(from_ms=8, until_ms=9)
+    chain = Chain((base, quiet, archive.add(1, 10, base=base)))
+    assert moment_in(chain, 4).chain == chain
+
+
+def test_a_merged_backup_ends_where_its_last_one_does_whatever_their_times(tmp_path: Path) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    chain = _with_a_clock_ahead(archive)
+    assert merge(archive, chain.backups[1:]).positions == chain.end.positions
