@@ -46,7 +46,7 @@ from raftdoc.backup.target import Target
 from raftdoc.backup.writer import FILE_BYTES_MAX, moment_name
 
 NEAR_MS: Final = 3600 * SECOND_MS
-"""A backup has its name by the clock of its writer, which may be ahead."""
+"""A backup has its name by the clock of its writer, which may be ahead or behind."""
 READERS: Final = 16
 AHEAD_FILES_MAX: Final = 8
 AHEAD_BYTES_MAX: Final = 1 << 20
@@ -87,7 +87,7 @@ class Listing(NamedTuple):
 
     def lost_near(self, moment: Moment, time_ms: int) -> str | None:
         """Return why a backup cannot be used, if it may be nearer to a time than the moment that was found."""
-        first, last = moment.chain.backups[0].name, moment_name(time_ms + NEAR_MS)
+        first, last = min(moment.chain.backups[0].name, moment_name(time_ms - NEAR_MS)), moment_name(time_ms + NEAR_MS)
         reasons = (reason for name, reason in reversed(self.unusable.items()) if first < name < last)
         is_exact = moment.end_of is not None and moment.time_ms == time_ms
         return None if is_exact else next(reasons, None)

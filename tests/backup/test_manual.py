@@ -164,3 +164,11 @@ def test_a_merged_backup_ends_where_its_last_one_does_whatever_their_times(tmp_p
     archive = SmallArchive(Folder(tmp_path))
     chain = _with_a_clock_ahead(archive)
     assert merge(archive, chain.backups[1:]).positions == chain.end.positions
+
+
+def test_a_damaged_manual_backup_is_told_also_if_it_began_before_the_base_that_is_used(tmp_path: Path) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    manual = archive.add(0, 3, begun_ms=1, is_manual=True)
+    archive.add(2, 4, base=archive.add(0, 2))
+    archive.target.write(f"shop/{manual.name}/{MANIFEST}", b"")
+    assert manual.name in str(archive.listing().lost_near(archive.moment_at(3), 3))
