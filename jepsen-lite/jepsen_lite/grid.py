@@ -55,6 +55,8 @@ PAIRS: Final = (
     ("large-writes", "kill"),
     ("large-writes", "torn-tail"),
     ("large-writes", "snapshot-storm"),
+    ("out", "kill"),
+    ("out", "pause,partition-leader"),
 )
 """Combinations that are known to find errors. Every fault occurs at least twice, here or alone."""
 OVER_PARTS: Final = (
@@ -67,6 +69,7 @@ OVER_PARTS: Final = (
     ("change-feed", "moves,kill"),
     ("availability", "pause"),
     ("large-writes", "moves,kill"),
+    ("out", "partition-leader"),
 )
 """The same in a database with parts. Mostly its groups move. Where they stay, some node lacks a replica of each."""
 PARTS: Final = 4
@@ -91,8 +94,8 @@ class Cell(NamedTuple):
 
 def cells() -> list[Cell]:
     """Return all cells: first every fault alone, with the workloads in turn, then the pairs."""
-    # A workload with settings of its own meets only the faults that were chosen for it.
-    workloads = [name for name in WORKLOADS if name not in WORKLOAD_SETTINGS]
+    # A workload with settings of its own meets only the faults that were chosen for it. So does `out`, which is slow.
+    workloads = [name for name in WORKLOADS if name not in {*WORKLOAD_SETTINGS, "out"}]
     alone = [Cell(workloads[at % len(workloads)], (name,)) for at, name in enumerate(FAULTS)]
     pairs = [Cell(workload, tuple(names.split(","))) for workload, names in PAIRS]
     return alone + pairs + [Cell(workload, tuple(names.split(",")), PARTS) for workload, names in OVER_PARTS]

@@ -40,7 +40,7 @@ EXPECTED_ERRORS = frozenset(
         "no_leader", "not_leader", "over_budget", "draining", "not_ready", "unavailable", "not_hosted", "disk_full",
         "outcome_unknown", "deadline_exceeded", "staleness_not_met", "timeout", "change_pending",
         "precondition_failed", "duplicate_key", "document_not_found", "cas-mismatch", "empty", "transaction_conflict",
-        "broken: ConnectionResetError", "broken: BrokenPipeError", "broken: IncompleteReadError",
+        "broken: ConnectionResetError", "broken: BrokenPipeError", "broken: IncompleteReadError", "out-stalled",
     )
 )  # fmt: skip
 """The errors that a client may get during faults. Any other error is a bug of the product or of the harness."""

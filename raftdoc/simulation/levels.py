@@ -80,6 +80,8 @@ LEVELS: Final[dict[str, Level]] = {
             "index_compared",
             "ok_txn",
             "ok_duty",
+            "ok_out",
+            "ok_survey",
             "feeds_events",
             "feeds_ready",
             "feeds_compacted",

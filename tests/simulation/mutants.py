@@ -305,6 +305,24 @@ NODES = (
         "if header.stop > base + len(data):",
         "if header.stop > base + len(data) and base < offset:",
     ),
+    Fault(
+        "an $out without a lease",
+        "raftdoc.database.outputs.outputs",
+        "async with progress.alone():",
+        "if True:",
+    ),
+    Fault(
+        "an $out that was passed reports success",
+        "raftdoc.database.outputs.progress",
+        "except LeaseLost:\n            raise self._passed() from None",
+        "except LeaseLost:\n            pass",
+    ),
+    Fault(
+        "the retry of an $out that was passed reports success",
+        "raftdoc.database.outputs.progress",
+        "if self._open_epoch is not None:",
+        "if False:",
+    ),
 )
 """Faults between the tasks of a node, and of the database above: only the level of whole nodes has these."""
 

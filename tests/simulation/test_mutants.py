@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.simulation.cores.run import run_seed
-from raftdoc.simulation.nodes.plan import LARGE_EVERY, LARGE_FIRST, MS, Plan
+from raftdoc.simulation.nodes.plan import LARGE_EVERY, LARGE_FIRST, MS, OUTS_EVERY, OUTS_FIRST, Plan
 from tests.planting import StaleFault
 
 from .mutants import faults
@@ -78,6 +78,12 @@ def test_lasting_faults_find_an_outage_that_ends_with_them(name: str, lasting: s
 def test_seeds_with_large_frames_find_a_start_that_misreads_them() -> None:
     seeds = [LARGE_FIRST + number * LARGE_EVERY for number in range(1, 20)]
     assert first_caught(FAULTS["a large frame behind another one read in part"], seeds) is not None
+
+
+def test_seeds_with_outs_find_that_they_have_no_lease() -> None:
+    caught = first_caught(FAULTS["an $out without a lease"], range(OUTS_FIRST, 10 * OUTS_EVERY, OUTS_EVERY))
+    assert caught is not None
+    assert "I13: outputs: illegal" in caught.verdict
 
 
 def run_directed(name: str) -> subprocess.CompletedProcess[str]:

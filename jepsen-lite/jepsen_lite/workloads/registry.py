@@ -13,6 +13,7 @@ from jepsen_lite.workloads.expiry import ExpiryWorkload
 from jepsen_lite.workloads.index_scan import IndexScanWorkload
 from jepsen_lite.workloads.large_writes import LARGE_LOG, LargeWritesWorkload
 from jepsen_lite.workloads.ordering import CausalReverseWorkload, LongForkWorkload
+from jepsen_lite.workloads.outputs import OutWorkload
 from jepsen_lite.workloads.queries import QueriesWorkload
 from jepsen_lite.workloads.queue import QueueWorkload
 from jepsen_lite.workloads.register import RegisterWorkload
@@ -43,6 +44,7 @@ WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     "tickets": TicketsWorkload,
     "expiry": ExpiryWorkload,
     "large-writes": LargeWritesWorkload,
+    "out": OutWorkload,
 }
 WORKLOAD_SETTINGS: Final = {"large-writes": LARGE_LOG}
 """What a workload needs of the nodes. The settings of a fault replace these."""

@@ -7,6 +7,7 @@ from raftdoc.simulation.checkers.feeds import check_feeds
 from raftdoc.simulation.checkers.linearizability import Limits, check_linearizability
 from raftdoc.simulation.checkers.list_append import check_list_append
 from raftdoc.simulation.checkers.models import REGISTER
+from raftdoc.simulation.checkers.outputs import check_outputs
 from raftdoc.simulation.checkers.resolution import resolve, settled
 from raftdoc.simulation.checkers.sanity import check_sanity
 from raftdoc.simulation.checkers.sessions import check_sessions
@@ -17,6 +18,7 @@ from raftdoc.simulation.history import Operation, operations
 from raftdoc.simulation.nodes.clients import COUNTER, session_of_process
 from raftdoc.simulation.nodes.duty import DUTY
 from raftdoc.simulation.nodes.lists import LISTS
+from raftdoc.simulation.nodes.outputs import REPORT
 from raftdoc.simulation.nodes.parts import OWN
 from raftdoc.simulation.nodes.world import World
 
@@ -34,8 +36,13 @@ def judge(world: World) -> None:
     if world.readers:
         world.ledger.check()
     history = operations(events)
-    resolution = resolve(history, world.watch.effects)
-    registers = [operation for operation in history if operation.key not in {COUNTER, LISTS, DUTY, OWN}]
+    effects = world.watch.effects
+    if world.plan.out_client_count:
+        # Nodes make keys of their own for the steps and the lease of an $out.
+        sent = {operation.id for operation in history}
+        effects = {key: places for key, places in effects.items() if key in sent}
+    resolution = resolve(history, effects)
+    registers = [operation for operation in history if operation.key not in {COUNTER, LISTS, DUTY, OWN, REPORT}]
     strong = [operation for operation in registers if operation.f not in WEAK_READS]
     counted = [operation for operation in history if operation.key == COUNTER]
     reports = (
@@ -44,6 +51,7 @@ def judge(world: World) -> None:
         check_linearizability(settled(strong, resolution), REGISTER, LIMITS),
         check_counter(counted),
         check_list_append(history),
+        check_outputs(history),
         check_feeds(world.ledger.changes, [reading for reader in world.readers for reading in reader.readings]),
         *[check_feeds(ledger.changes, [one]) for reader in world.part_readers for ledger, one in reader.readings()],
         check_sessions(history, _session_of),

@@ -182,6 +182,11 @@ class Nemesis:
     def _pause(self, process: Process, random: Random) -> None:
         self._world.pause(process, random.randrange(20, 2500) * MS)
 
+    def _long_pause(self, process: Process, random: Random) -> None:
+        """Pause a node for longer than the lease of an `$out`, if the others can go on meanwhile."""
+        if not any(one.is_paused for one in self._world.processes.values()):
+            self._world.pause(process, random.randrange(8_000, 12_000) * MS)
+
     def _sleep_apart(self, process: Process, random: Random) -> None:
         """Pause a leader until there is another one, and cut off one of the others just before it wakes up.
 

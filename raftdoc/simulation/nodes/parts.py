@@ -48,7 +48,7 @@ class Found(NamedTuple):
     node: NodeId
 
 
-class _InParts(Client):
+class InParts(Client):
     """A client that first of all creates the database. Below level 2 that is refused."""
 
     database = WIDE
@@ -70,7 +70,7 @@ class _InParts(Client):
         return request
 
 
-class PartClient(_InParts):
+class PartClient(InParts):
     _lost_count = 0
 
     async def _act(self) -> None:
@@ -187,7 +187,7 @@ class PartClient(_InParts):
         return not self._has_database or all([await self.read(key, "linearizable") for key in KEYS])
 
 
-class PartListClient(_InParts, ListClient):
+class PartListClient(InParts, ListClient):
     """A client whose transactions are over several groups. It also reads all lists as of one moment."""
 
     lists = LISTS

@@ -98,6 +98,9 @@ class Plan:
     """The number of additional clients whose transactions are over several of its groups."""
     part_reader_count: int = 0
     """Readers who follow what changes in it."""
+    out_client_count: int = 0
+    """The number of additional clients that replace the documents of one collection by `$out`."""
+    has_outs_in_parts: bool = False
     key_count: int = 4
     padding_bytes: int = 0
     """The size of the padding in every document."""
@@ -161,12 +164,16 @@ SITUATION_EVERY: Final = 6
 LASTING_EVERY: Final = 4
 LARGE_EVERY: Final = 24
 LARGE_FIRST: Final = 22
+OUTS_EVERY: Final = 24
+OUTS_FIRST: Final = 19
 
 
 def plan_of(seed: int, random: Random) -> Plan:
     """Return the plan of a seed."""
     if seed % LARGE_EVERY == LARGE_FIRST:
         return draw_large(random)
+    if seed % OUTS_EVERY == OUTS_FIRST:
+        return draw_outs(random)
     if seed % LASTING_EVERY == 0:
         return replace(draw(random), lasting_faults=LASTING_FAULTS)
     number, rest = divmod(seed, SITUATION_EVERY)
@@ -190,6 +197,24 @@ def draw_large(random: Random) -> Plan:
         think_ns=100 * MS,
         fault_interval_ns=400 * MS,
         faults=("crash", "crash_on_write", "crash_on_flush", "crash_twice", "crash_all", "restart", "fail_disk"),
+        has_index=False,
+        has_collections=False,
+    )
+
+
+def draw_outs(random: Random) -> Plan:
+    """Return a plan with clients of `$out`. It lasts for longer than their leases, and so do some pauses."""
+    return Plan(
+        duration_ns=14_000 * MS,
+        election_timeout_ms=1000,
+        heartbeat_interval_ms=200,
+        delay_tail_ns=random.choice((0, 0, 100)) * MS,
+        client_count=1,
+        out_client_count=3,
+        has_outs_in_parts=random.random() < 0.5,
+        think_ns=300 * MS,
+        fault_interval_ns=random.choice((1_000, 3_000)) * MS,
+        faults=("long_pause", *random.sample(FAULTS, 4)),
         has_index=False,
         has_collections=False,
     )

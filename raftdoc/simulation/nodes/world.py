@@ -36,6 +36,7 @@ from raftdoc.simulation.nodes.members import Members
 from raftdoc.simulation.nodes.nemesis import Nemesis
 from raftdoc.simulation.nodes.network import Network
 from raftdoc.simulation.nodes.operator import Operator
+from raftdoc.simulation.nodes.outputs import OutClient
 from raftdoc.simulation.nodes.part_readers import LASTING, PartFeedReader
 from raftdoc.simulation.nodes.parts import WIDE, PartClient, PartListClient
 from raftdoc.simulation.nodes.plan import MS, Plan, plan_of
@@ -115,6 +116,9 @@ class World:
         first = len(self.clients)
         for number in range(first, first + plan.part_list_client_count):
             self.clients.append(PartListClient(self, number, Random(random.getrandbits(62))))
+        first = len(self.clients)
+        for number in range(first, first + plan.out_client_count):
+            self.clients.append(OutClient(self, number, Random(random.getrandbits(62))))
         self.part_readers = [
             PartFeedReader(self, number, Random(random.getrandbits(62))) for number in range(plan.part_reader_count)
         ]

@@ -1,0 +1,119 @@
+"""Whether collections that only `$out` writes have what docs/query.md promises ("Writing the result").
+
+The key of an operation is its collection. There are two kinds:
+
+    out       one request with all its attempts. Its value is a `Result`, and its answer is the number of attempts
+    survey    a read of all documents as of one moment. Its answer has a `Share` for each generation
+
+A request with an unknown outcome may do a step at any later time. So its documents may lie among those of any other.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from raftdoc.simulation.checkers.verdict import Report, report
+from raftdoc.simulation.history import Operation
+
+OUT: Final = "out"
+SURVEY: Final = "survey"
+ONE_STEP_MAX: Final = 4096
+"""The documented number of writes and deletions."""
+SURVEY_STAGE: Final[dict[str, Any]] = {
+    "$group": {"_id": "$generation", "first": {"$min": "$_id"}, "last": {"$max": "$_id"}, "size": {"$sum": 1}}
+}
+
+
+class Result(NamedTuple):
+    """Documents whose ids are the numbers from `first` to `last`. No other request has their generation."""
+
+    generation: int
+    first: int
+    last: int
+
+
+class Share(NamedTuple):
+    """The documents of one generation that a survey has found."""
+
+    generation: int
+    first: int
+    last: int
+    size: int
+
+
+def shares_of(groups: Sequence[Mapping[str, int]]) -> list[list[int]]:
+    """Return the answer of a survey, from the documents of `SURVEY_STAGE`."""
+    return sorted([one["_id"], one["first"], one["last"], one["size"]] for one in groups)
+
+
+def check_outputs(history: Sequence[Operation]) -> Report:
+    """Return whether the requests of each collection explain its surveys."""
+    by_key: dict[str | None, list[Operation]] = defaultdict(list)
+    for one in history:
+        by_key[one.key].append(one)
+    illegal: list[str] = []
+    for own in by_key.values():
+        outs = {Result(*one.value).generation: one for one in own if one.f == OUT and one.type != "fail"}
+        surveys = [one for one in own if one.f == SURVEY and one.type == "ok"]
+        has_steps = any(Result(*one.value).last >= ONE_STEP_MAX for one in outs.values())
+        for survey in surveys:
+            begun = {generation: one for generation, one in outs.items() if not _precedes(survey, one)}
+            if why := _misplaced(survey, begun) or _incomplete(survey, begun, has_steps=has_steps):
+                illegal.append(f"{why}: {survey}")
+        if not has_steps:
+            illegal += _repeated(surveys)
+    return report("outputs", illegal)
+
+
+def _misplaced(survey: Operation, outs: Mapping[int, Operation]) -> str | None:
+    """Return why some documents cannot be there, whatever runs meanwhile."""
+    done = [one for one in outs.values() if _precedes(one, survey)]
+    for share in map(Share._make, survey.result):
+        out = outs.get(share.generation)
+        if out is None:
+            return f"generation {share.generation} was refused, or not sent yet"
+        _, first, last = out.value
+        if share.first < first or share.last > last or share.size > share.last - share.first + 1:
+            return f"documents that {out} has not written"
+        if done and _precedes(out, done[-1]):
+            return f"documents of {out} have outlasted {done[-1]}"
+    return None
+
+
+def _incomplete(survey: Operation, outs: Mapping[int, Operation], *, has_steps: bool) -> str | None:
+    """Return why the documents are not the result of one request, if they have to be."""
+    acknowledged = {generation: one for generation, one in outs.items() if one.type == "ok"}
+    if has_steps and not all(_precedes(one, survey) for one in acknowledged.values()):
+        return None
+    sizes = {share.generation: share.size for share in map(Share._make, survey.result)}
+    if len(sizes.keys() & acknowledged.keys()) > 1:
+        return "acknowledged results are mixed"
+    # A late step may delete documents of any result. After a retry was answered, it spares those of its own request.
+    if has_steps and any(one.type == "info" or (one.result > 1 and at not in sizes) for at, one in outs.items()):
+        return None
+    if not sizes:
+        return "all documents are lost" if any(_precedes(one, survey) for one in outs.values()) else None
+    results = [Result(*outs[generation].value) for generation in sizes]
+    return None if any(sizes[one.generation] == one.last - one.first + 1 for one in results) else "no result is whole"
+
+
+def _repeated(surveys: Sequence[Operation]) -> Iterator[str]:
+    """Yield the generations that were there, then gone, and then there again."""
+    seen: dict[int, Operation] = {}
+    gone: dict[int, Operation] = {}
+    for survey in surveys:
+        generations = [Share(*share).generation for share in survey.result]
+        for generation in [at for at, one in seen.items() if at not in generations and _precedes(one, survey)]:
+            gone[generation] = survey
+            del seen[generation]
+        for generation in generations:
+            if generation not in gone:
+                seen.setdefault(generation, survey)
+            elif _precedes(gone[generation], survey):
+                yield f"generation {generation} was gone at {gone[generation]}, and came back: {survey}"
+
+
+def _precedes(one: Operation, other: Operation) -> bool:
+    return one.stop is not None and one.stop < other.start

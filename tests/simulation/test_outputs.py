@@ -1,0 +1,93 @@
+"""What the checker of `$out` says of histories that were written by hand, and of simulated ones."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftdoc.simulation.checkers.outputs import ONE_STEP_MAX, OUT, SURVEY, check_outputs
+from raftdoc.simulation.history import EventType, Operation
+from raftdoc.simulation.nodes.plan import MS, Plan
+from raftdoc.simulation.nodes.run import run_seed
+
+SMALL = 10
+LARGE = ONE_STEP_MAX + 1
+
+
+def operation(f: str, value: Any, type: EventType, result: Any, start: int, stop: int) -> Operation:
+    return Operation(
+        0, f, "report", value, type, result, None, None, start, None if type == "info" else stop, None, None
+    )
+
+
+def out(
+    generation: int, start: int, stop: int, type: EventType = "ok", *, size: int = SMALL, attempts: int = 1
+) -> Operation:
+    return operation(OUT, [generation, 0, size - 1], type, attempts, start, stop)
+
+
+def survey(start: int, sizes: dict[int, int], *, took: int = 1) -> Operation:
+    shares = [[generation, 0, size - 1, size] for generation, size in sizes.items()]
+    return operation(SURVEY, None, "ok", shares, start, start + took)
+
+
+BOTH = out(1, 0, 10), out(2, 1, 11)
+BOTH_LARGE = out(1, 0, 10, size=LARGE), out(2, 1, 11, size=LARGE)
+UNKNOWN = out(1, 0, 1, "info"), out(2, 2, 3)
+RETRIED = out(1, 0, 10, size=LARGE, attempts=2), out(2, 1, 11, size=LARGE)
+LEGAL = {
+    "nothing yet": [*BOTH, survey(2, {})],
+    "the first is the last": [*BOTH, survey(20, {1: SMALL})],
+    "one after the other": [*BOTH, survey(2, {1: SMALL}), survey(20, {2: SMALL})],
+    "a slow survey": [*BOTH, survey(2, {1: SMALL}), survey(4, {2: SMALL}, took=9), survey(5, {1: SMALL})],
+    "between steps": [*BOTH_LARGE, survey(2, {1: 5, 2: 5})],
+    "a late step": [*UNKNOWN, survey(4, {2: SMALL}), survey(6, {1: SMALL, 2: 3})],
+    "a late deletion": [out(1, 0, 1, "info", size=LARGE), out(2, 2, 3), survey(4, {2: 3})],
+    "a late deletion after a retry": [*RETRIED, survey(20, {2: 5})],
+}
+ILLEGAL = [
+    ("are mixed", [*BOTH, survey(2, {1: SMALL, 2: 3})]),
+    ("are mixed", [*BOTH_LARGE, out(3, 2, 3, "info"), survey(20, {1: LARGE, 2: 3})]),
+    ("no result is whole", [*BOTH, survey(2, {1: 3})]),
+    ("no result is whole", [out(1, 0, 9, size=ONE_STEP_MAX), survey(2, {1: 3})]),
+    ("no result is whole", [*BOTH_LARGE, survey(20, {1: 250})]),
+    ("no result is whole", [*UNKNOWN, survey(4, {1: 3, 2: 3})]),
+    ("no result is whole", [*RETRIED, survey(20, {1: 5})]),
+    ("are lost", [*BOTH, survey(20, {})]),
+    ("outlasted", [out(1, 0, 1), out(2, 2, 3), survey(4, {1: SMALL})]),
+    ("refused", [out(1, 0, 1, "fail"), survey(2, {1: SMALL})]),
+    ("not sent yet", [survey(0, {1: SMALL}), out(1, 2, 3)]),
+    ("has not written", [*BOTH, survey(20, {1: SMALL + 1})]),
+    ("came back", [*BOTH, survey(2, {1: SMALL}), survey(4, {2: SMALL}), survey(6, {1: SMALL})]),
+]
+
+
+@pytest.mark.parametrize("name", LEGAL)
+def test_what_the_documentation_allows_is_ok(name: str) -> None:
+    assert check_outputs(LEGAL[name]).details == ()
+
+
+@pytest.mark.parametrize(("why", "history"), ILLEGAL)
+def test_a_broken_promise_is_illegal(why: str, history: list[Operation]) -> None:
+    (detail,) = check_outputs(history).details
+    assert why in detail
+
+
+@pytest.mark.parametrize("has_parts", [False, True])
+def test_outs_in_several_steps_keep_their_promises(monkeypatch: pytest.MonkeyPatch, has_parts: bool) -> None:
+    # Results of the true size would take minutes.
+    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "MERGED_AT_ONCE"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 3)
+    monkeypatch.setattr("raftdoc.simulation.checkers.outputs.ONE_STEP_MAX", 3)
+    plan = Plan(
+        client_count=1,
+        out_client_count=3,
+        has_outs_in_parts=has_parts,
+        think_ns=500 * MS,
+        fault_interval_ns=1_500 * MS,
+        faults=("crash", "isolate_leader", "pause"),
+    )
+    result = run_seed(1, plan=plan)
+    assert result.is_ok, result.verdict
+    assert result.counters["ok_out"] >= plan.out_client_count
