@@ -244,6 +244,20 @@ async def test_a_merge_that_is_cancelled_ends_before_its_next_step(world: World)
     assert cancelled.value.detail.endswith("writes were already done")
 
 
+@pytest.mark.parametrize(("name", "advice"), [("$merge", "it continues from there"), ("$out", "it begins again")])
+async def test_an_error_between_steps_says_what_a_retry_does(
+    world: World, monkeypatch: pytest.MonkeyPatch, name: str, advice: str
+) -> None:
+    async def be_late() -> None:
+        raise DeadlineExceeded("the deadline has passed", outcome="not_applied")
+
+    for limit in ("ATOMIC_STEPS_MAX", "MERGED_AT_ONCE"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{limit}", 1)
+    with pytest.raises(DeadlineExceeded) as late:
+        await write(world, {name: "report"}, MADE[:2], key="k", store=Shaky(world.database("n1"), 1, be_late))
+    assert advice in late.value.detail
+
+
 async def test_a_document_that_changes_in_the_meantime_loses_nothing(world: World) -> None:
     async def change() -> None:
         wanted = Wanted(filter={"_id": "a"}, update={"$inc": {"n": 1000}}, bytes_max=MIB)

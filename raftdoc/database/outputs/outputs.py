@@ -105,6 +105,8 @@ class Outputs:
                 error.detail += f"; {progress.written} writes were already done"
                 if output.is_fed_back:
                     error.detail += f", and the pipeline reads {output.collection}: it cannot be continued"
+                elif output.name == "$out" and progress.place != ALL:
+                    error.detail += ": if you send the request again, it begins again, and needs time for all writes"
                 elif request.idempotency is not None:
                     error.detail += ": send the same request with the same key, and it continues from there"
             raise
