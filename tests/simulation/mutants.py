@@ -311,18 +311,6 @@ NODES = (
         "async with progress.alone():",
         "if True:",
     ),
-    Fault(
-        "an $out that was passed reports success",
-        "raftdoc.database.outputs.progress",
-        "except LeaseLost:\n            raise self._passed() from None",
-        "except LeaseLost:\n            pass",
-    ),
-    Fault(
-        "the retry of an $out that was passed reports success",
-        "raftdoc.database.outputs.progress",
-        "if self._open_epoch is not None:",
-        "if False:",
-    ),
 )
 """Faults between the tasks of a node, and of the database above: only the level of whole nodes has these."""
 

@@ -81,7 +81,8 @@ def test_seeds_with_large_frames_find_a_start_that_misreads_them() -> None:
 
 
 def test_seeds_with_outs_find_that_they_have_no_lease() -> None:
-    caught = first_caught(FAULTS["an $out without a lease"], range(OUTS_FIRST, 10 * OUTS_EVERY, OUTS_EVERY))
+    seeds = [OUTS_FIRST + number * OUTS_EVERY for number in range(1, 20)]
+    caught = first_caught(FAULTS["an $out without a lease"], seeds)
     assert caught is not None
     assert "I13: outputs: illegal" in caught.verdict
 

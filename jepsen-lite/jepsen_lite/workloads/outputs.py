@@ -128,7 +128,9 @@ async def _send(client: Client, request: Request) -> Answer:
 
 
 async def _survey(client: Client, collection: str, send: Callable[[Request], Awaitable[Answer]]) -> Answer:
-    request = Request("POST", command(collection, "aggregate"), {"pipeline": [SURVEY_STAGE]}, SNAPSHOT, SURVEY_TIMEOUT_S)
+    request = Request(
+        "POST", command(collection, "aggregate"), {"pipeline": [SURVEY_STAGE]}, SNAPSHOT, SURVEY_TIMEOUT_S
+    )
 
     async def act() -> Answer:
         answer = nothing(await send(request), "collection_not_found")
