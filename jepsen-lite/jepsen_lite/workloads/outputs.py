@@ -34,7 +34,6 @@ TIMEOUT_S = 12.0
 """Longer than the lease of a dead request."""
 LARGE_TIMEOUT_S = 40.0
 """A retry begins again, so one attempt must have time for all steps."""
-SURVEY_TIMEOUT_S = 5.0
 RETRY_S = 1.0
 ATTEMPTS_MAX = 8
 KEYED_SHARE = 0.8
@@ -128,9 +127,7 @@ async def _send(client: Client, request: Request) -> Answer:
 
 
 async def _survey(client: Client, collection: str, send: Callable[[Request], Awaitable[Answer]]) -> Answer:
-    request = Request(
-        "POST", command(collection, "aggregate"), {"pipeline": [SURVEY_STAGE]}, SNAPSHOT, SURVEY_TIMEOUT_S
-    )
+    request = Request("POST", command(collection, "aggregate"), {"pipeline": [SURVEY_STAGE]}, SNAPSHOT)
 
     async def act() -> Answer:
         answer = nothing(await send(request), "collection_not_found")
