@@ -25,6 +25,7 @@ from raftdoc.simulation.checkers.verdict import Report, report
 
 SOURCE = "report-source"
 SMALL = "report"
+LARGE = "large-report"
 SMALL_ID_COUNT = 20
 SMALL_AT_ONCE_MAX = 3
 LARGE_AT_ONCE = 2
@@ -51,10 +52,8 @@ class OutWorkload:
     def __init__(self) -> None:
         self._generation = 0
         self._small_count = 0
-        self._large = ["report-0"]
-        """The collections of large results. The last one is in use."""
         self._begun_count = 0
-        self._ended: list[Answer] = []
+        self._ended_count = 0
         self._rest_until_s = 0.0
 
     async def prepare(self, client: Client) -> None:
@@ -72,7 +71,7 @@ class OutWorkload:
 
     async def finish(self, client: Client) -> Any:
         """Survey every collection. Return whether that succeeded."""
-        answers = [await _survey(client, name, partial(insist, client)) for name in (SMALL, *self._large)]
+        answers = [await _survey(client, name, partial(insist, client)) for name in (SMALL, LARGE)]
         return all(one.outcome == "ok" for one in answers)
 
     @staticmethod
@@ -83,17 +82,15 @@ class OutWorkload:
     async def _join_round(self, client: Client) -> None:
         self._begun_count += 1
         first = client.random.randrange(LARGE_SHIFT_MAX)
-        self._ended.append(await self._out(client, self._large[-1], first, first + ONE_STEP_MAX))
-        if len(self._ended) < LARGE_AT_ONCE:
+        await self._out(client, LARGE, first, first + ONE_STEP_MAX)
+        self._ended_count += 1
+        if self._ended_count < LARGE_AT_ONCE:
             return
         for _ in range(ATTEMPTS_MAX):
-            if (await _survey(client, self._large[-1], client.send)).outcome == "ok":
+            if (await _survey(client, LARGE, client.send)).outcome == "ok":
                 break
             await asyncio.sleep(RETRY_S)
-        if any(one.outcome == "info" or (one.outcome == "ok" and one.body > 1) for one in self._ended):
-            # A late step would excuse every later loss in this collection.
-            self._large.append(f"report-{len(self._large)}")
-        self._begun_count, self._ended, self._rest_until_s = 0, [], time.monotonic() + REST_S
+        self._begun_count, self._ended_count, self._rest_until_s = 0, 0, time.monotonic() + REST_S
 
     async def _out(self, client: Client, collection: str, first: int, last: int) -> Answer:
         self._generation += 1

@@ -5,7 +5,7 @@ The key of an operation is its collection. There are two kinds:
     out       one request with all its attempts. Its value is a `Result`, and its answer is the number of attempts
     survey    a read of all documents as of one moment. Its answer has a `Share` for each generation
 
-A request with an unknown outcome may do a step at any later time. So its documents may lie among those of any other.
+A request with an unknown outcome may begin at any later time, and may end between its steps.
 """
 
 from __future__ import annotations
@@ -88,10 +88,10 @@ def _incomplete(survey: Operation, outs: Mapping[int, Operation], *, has_steps: 
     if has_steps and not all(_precedes(one, survey) for one in acknowledged.values()):
         return None
     sizes = {share.generation: share.size for share in map(Share._make, survey.result)}
-    if len(sizes.keys() & acknowledged.keys()) > 1:
-        return "acknowledged results are mixed"
-    # A late step may delete documents of any result. After a retry was answered, it spares those of its own request.
-    if has_steps and any(one.type == "info" or (one.result > 1 and at not in sizes) for at, one in outs.items()):
+    if len(sizes.keys() & acknowledged.keys() if has_steps else sizes) > 1:
+        return "results are mixed"
+    # A request writes before it deletes, so one that has ended between its steps leaves documents of its own.
+    if has_steps and sizes.keys() - acknowledged.keys():
         return None
     if not sizes:
         return "all documents are lost" if any(_precedes(one, survey) for one in outs.values()) else None
