@@ -154,8 +154,6 @@ PIPELINE_DEPTH_MAX: Final = 20
 """Pipelines inside of pipelines, as of `$lookup`."""
 PIPELINE_BYTES_MAX: Final = 64 * MIB
 """Of documents, as JSON, that one stage holds: a sort, a group, a join. In Python they take some five times that."""
-STAGES_BYTES_MAX: Final = 4 * PIPELINE_BYTES_MAX
-"""The same of all stages of a pipeline together."""
 
 # Exactly once -----------------------------------------------------------------------------------
 IDEMPOTENCY_KEY_BYTES_MAX: Final = 128

@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from raftdoc.document import JsonValue
 from raftdoc.errors import QueryOverBudget
-from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT, NO_DISK_USE_ALLOWED
-from raftdoc.limits import STAGES_BYTES_MAX
+from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
 
 if TYPE_CHECKING:
     from raftdoc.query.filters.filter import Filter
@@ -116,39 +115,6 @@ class Budget:
 
     measured: dict[int, tuple[Any, int]] = field(default_factory=dict)
     """The last large values of computed fields and their bytes, by `id`. After an `$unwind`, documents share them."""
-
-    stage_bytes: dict[str, int] = field(default_factory=dict)
-    """The most that each stage has held, as JSON, by its pointer. So a stage that runs many times counts once."""
-    held_bytes: int = 0
-    """The sum of `stage_bytes`."""
-
-    def hold(self, pointer: str, byte_count: int) -> None:
-        """Note how many bytes a stage holds now.
-
-        Raises:
-            QueryOverBudget: all stages together hold more than allowed.
-        """
-        growth = byte_count - self.stage_bytes.get(pointer, 0)
-        if growth <= 0:
-            return
-        self.stage_bytes[pointer] = byte_count
-        self.held_bytes += growth
-        if self.held_bytes > STAGES_BYTES_MAX:
-            raise QueryOverBudget(
-                f"the stages together would need more than {STAGES_BYTES_MAX} bytes of memory for documents: "
-                "use $match or $project earlier, and an index of the foreign field of each $lookup",
-                pointer=pointer,
-                mongo_code=NO_DISK_USE_ALLOWED,
-            )
-
-    def release_below(self, pointer: str) -> None:
-        """Count no longer the stages below a pointer. They must have ended, and freed their documents."""
-        for stage in [stage for stage in self.stage_bytes if stage.startswith(f"{pointer}/")]:
-            self.held_bytes -= self.stage_bytes.pop(stage)
-
-    def can_spare(self, byte_count: int) -> bool:
-        """Return whether a stage may hold bytes that only make it faster. Half of the room stays for other stages."""
-        return self.held_bytes + byte_count <= STAGES_BYTES_MAX // 2
 
     def rest(self) -> bool:
         """Give the next document its own number of steps before a pause. Return whether a pause is due before it."""

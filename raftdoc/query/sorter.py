@@ -41,8 +41,7 @@ class Sorter:
         self._held = 0
         self._worst: bytes | None = None
         """The key of the last kept row, when there are as many as wanted."""
-        self.byte_count = 0
-        """Of the rows that it holds now, with their keys."""
+        self._bytes = 0
 
     def takes(self, key: bytes) -> bool:
         """Return whether a row with this key can still be in the answer. Most rows of a long scan cannot."""
@@ -57,8 +56,8 @@ class Sorter:
         size += len(key)
         self._open.append((key, row, size))
         self._held += 1
-        self.byte_count += size
-        if self.byte_count > SORT_BYTES_MAX:
+        self._bytes += size
+        if self._bytes > SORT_BYTES_MAX:
             help = _HELP_OF_PIPELINE if self._pointer.startswith("/pipeline") else _HELP_OF_FIND
             raise QueryOverBudget(
                 f"the sort needs more than {SORT_BYTES_MAX} bytes of memory: {help}",
@@ -72,7 +71,7 @@ class Sorter:
         """Drop rows that cannot be in the answer, in steps."""
         if self._row_count is None:
             return
-        is_short = self.byte_count > SORT_BYTES_MAX // 2
+        is_short = self._bytes > SORT_BYTES_MAX // 2
         excess = self._row_count // EXCESS_SHARE + 1 if is_short else self._row_count + RUN_ROWS
         if self._held < self._row_count + excess:
             return
@@ -85,7 +84,7 @@ class Sorter:
                 yield
         self._runs, self._open, self._held = [kept], [], len(kept)
         self._worst = kept[-1][0]
-        self.byte_count = byte_count
+        self._bytes = byte_count
 
     def rows(self) -> Iterator[tuple[bytes, Any]]:
         """Yield the rows in order, no more than wanted."""

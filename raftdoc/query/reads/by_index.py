@@ -41,7 +41,7 @@ class ByIndex:
     def equal(
         self, path: tuple[str, ...], values: list[JsonValue], context: Context
     ) -> Iterator[Document | None] | None:
-        if self._left < COST_OF_SEARCH and context.budget.can_spare(self._reader.document_bytes):
+        if self._left < COST_OF_SEARCH:
             return None
         try:
             filter = parse_filter({".".join(path): {"$in": values}})

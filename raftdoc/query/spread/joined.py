@@ -71,8 +71,6 @@ def run_with_joins(
         reads = _reads_of([stage])
         if isinstance(stage, Lookup) and stage.fields is not None and stage.collection is not None:
             held = yield from _held(documents, stage.pointer)
-            # All stages before this one have ended.
-            context.budget.release_below("")
             documents = paced(held, context)
             if len(reads[stage.collection]) == 1:
                 # First, because an expression may fail at a document that is not joined.

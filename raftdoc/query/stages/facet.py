@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from raftdoc.document.path import is_object
 from raftdoc.errors import escaped
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import check_field_name
 from raftdoc.query.expressions.scope import Value, fault
-from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Items, Meter, Runnable, Setting, paced
+from raftdoc.query.stages.stage import Document, Items, Meter, Runnable, Setting, paced
 from raftdoc.query.values.type_names import type_name
 
 NOT_IN_FACET: Final = 40600
@@ -37,28 +37,13 @@ class Facet:
                 # The pipeline before may have examined as many documents as fit between two pauses.
                 yield None
             found = made[name] = []
-            start = len(context.held or ())
             for document in pipeline.run(paced(held, context), context):
                 if document is None:
                     yield None
                 else:
                     meter.keep(document)
                     found.append(document)
-            # The next pipeline gets the room of this one. Only the results stay.
-            if context.held is not None:
-                yield from _free(context.held, start)
-                context.held += found
-            context.budget.release_below(self.pointer)
         yield made
-
-
-def _free(held: list[Any], start: int) -> Iterator[None]:
-    """Free the values from start on, in their order: see `Context.held`. Yields only pauses."""
-    for place in range(start, len(held)):
-        held[place] = None
-        if not place % PAUSE_DOCUMENTS:
-            yield None
-    del held[start:]
 
 
 def build_facet(spec: Value, pointer: str, setting: Setting) -> Facet:

@@ -97,7 +97,7 @@ class Lookup:
                 yield None
                 continue
             found: list[Document] = []
-            meter = Meter(self.pointer, context)
+            meter = Meter(self.pointer)
             for other in source.of(document):
                 if other is None:
                     yield None

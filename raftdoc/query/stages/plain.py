@@ -158,7 +158,7 @@ class Sample:
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
         kept: list[Document] = []
-        meter, seen = Meter(self.pointer, context), 0
+        meter, seen = Meter(self.pointer), 0
         for document in documents:
             if document is None:
                 yield None

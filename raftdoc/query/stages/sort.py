@@ -31,7 +31,6 @@ class SortStage:
             key = key_of(document)
             if sorter.takes(key):
                 sorter.add(key, document, len(encode_result(document)))
-                context.budget.hold(self.pointer, sorter.byte_count)
                 if self.limit is None and context.held is not None:
                     context.held.append(document)
                 yield from sorter.settle()

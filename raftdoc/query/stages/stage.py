@@ -8,7 +8,7 @@ from typing import Any, Final, NoReturn, Protocol, TypeAlias
 
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
-from raftdoc.limits import KIB, PIPELINE_BYTES_MAX, PIPELINE_DEPTH_MAX
+from raftdoc.limits import PIPELINE_BYTES_MAX, PIPELINE_DEPTH_MAX
 from raftdoc.query.context import BURST_STEPS_MAX, Context
 from raftdoc.query.expressions.expression import compile_in, new_scope
 from raftdoc.query.expressions.parsed import Expression
@@ -25,8 +25,6 @@ PAUSE_VALUES: Final = 1000
 """A document with more members and elements than this waits for a pause now and then between stages."""
 _HOLDING: Final = frozenset({dict, list})
 _NUMBER_BYTES: Final = 8
-_UNCHECKED_BYTES: Final = 16 * KIB
-"""A stage may grow by this much before it tells the budget of the request."""
 FIELD_BYTES: Final = 50
 """The size that is counted for each field of a group. It includes a small value."""
 LESS_INPUT: Final = "use $match or $limit before it"
@@ -164,16 +162,13 @@ def is_large(document: Document) -> bool:
 class Meter:
     """Counts the bytes of JSON in a stage's memory."""
 
-    __slots__ = ("_budget", "_check_at", "_held", "_help", "_left", "_pointer")
+    __slots__ = ("_held", "_help", "_left", "_pointer")
 
     def __init__(self, pointer: str, context: Context | None = None, help: str = LESS_INPUT) -> None:
-        """`context`: that of the query, for `keep` and the sum of its stages. `help`: what to do without room."""
+        """`context`: that of the query, for `keep`. `help`: what to do if there is no room."""
         self._help = help
         self._left = PIPELINE_BYTES_MAX
-        # A join makes a meter for each document, and a call of `max` would slow it down.
-        self._check_at = self._left - _UNCHECKED_BYTES if self._left > _UNCHECKED_BYTES else 0
         self._pointer = pointer
-        self._budget = None if context is None else context.budget
         self._held = None if context is None else context.held
 
     def hold(self, value: Value) -> None:
@@ -201,8 +196,8 @@ class Meter:
             QueryOverBudget: the stage holds more than allowed.
         """
         self._left -= _NUMBER_BYTES
-        if self._left < self._check_at:
-            self._check()
+        if self._left < 0:
+            self._refuse()
 
     def exchange(self, size: int, value: Value) -> int:
         """Count the only value of a field instead of one that counted `size` bytes. Return what it counts.
@@ -213,8 +208,8 @@ class Meter:
         excess = size_in_memory(value) - FIELD_BYTES
         counted = excess if excess > 0 else 0
         self._left += size - counted
-        if self._left < self._check_at:
-            self._check()
+        if self._left < 0:
+            self._refuse()
         return counted
 
     def release(self, value: Value) -> None:
@@ -228,15 +223,8 @@ class Meter:
             QueryOverBudget: the stage holds more than allowed.
         """
         self._left -= size
-        if self._left < self._check_at:
-            self._check()
-
-    def _check(self) -> None:
         if self._left < 0:
             self._refuse()
-        self._check_at = max(0, self._left - _UNCHECKED_BYTES)
-        if self._budget is not None:
-            self._budget.hold(self._pointer, PIPELINE_BYTES_MAX - self._left)
 
     def _refuse(self) -> NoReturn:
         raise QueryOverBudget(
