@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+from itertools import count
 from typing import Any
 
 import pytest
 
+from raftdoc.database.outputs.progress import Progress
 from raftdoc.simulation.checkers.outputs import ONE_STEP_MAX, OUT, SURVEY, check_outputs
 from raftdoc.simulation.history import EventType, Operation
 from raftdoc.simulation.nodes.plan import MS, Plan
@@ -21,10 +24,8 @@ def operation(f: str, value: Any, type: EventType, result: Any, start: int, stop
     )
 
 
-def out(
-    generation: int, start: int, stop: int, type: EventType = "ok", *, size: int = SMALL, attempts: int = 1
-) -> Operation:
-    return operation(OUT, [generation, 0, size - 1], type, attempts, start, stop)
+def out(generation: int, start: int, stop: int, type: EventType = "ok", *, size: int = SMALL) -> Operation:
+    return operation(OUT, [generation, 0, size - 1], type, None, start, stop)
 
 
 def survey(start: int, sizes: dict[int, int], *, took: int = 1) -> Operation:
@@ -35,7 +36,6 @@ def survey(start: int, sizes: dict[int, int], *, took: int = 1) -> Operation:
 BOTH = out(1, 0, 10), out(2, 1, 11)
 BOTH_LARGE = out(1, 0, 10, size=LARGE), out(2, 1, 11, size=LARGE)
 UNKNOWN = out(1, 0, 1, "info"), out(2, 2, 3)
-RETRIED = out(1, 0, 10, size=LARGE, attempts=2), out(2, 1, 11, size=LARGE)
 LEGAL = {
     "nothing yet": [*BOTH, survey(2, {})],
     "the first is the last": [*BOTH, survey(20, {1: SMALL})],
@@ -48,14 +48,13 @@ LEGAL = {
 ILLEGAL = [
     ("are mixed", [*UNKNOWN, survey(4, {2: SMALL}), survey(6, {1: SMALL, 2: 3})]),
     ("no result is whole", [out(1, 0, 1, "info", size=LARGE), out(2, 2, 3), survey(4, {2: 3})]),
-    ("no result is whole", [*RETRIED, survey(20, {2: 5})]),
+    ("no result is whole", [*BOTH_LARGE, survey(20, {2: 5})]),
     ("are mixed", [*BOTH, survey(2, {1: SMALL, 2: 3})]),
     ("are mixed", [*BOTH_LARGE, out(3, 2, 3, "info"), survey(20, {1: LARGE, 2: 3})]),
     ("no result is whole", [*BOTH, survey(2, {1: 3})]),
     ("no result is whole", [out(1, 0, 9, size=ONE_STEP_MAX), survey(2, {1: 3})]),
     ("no result is whole", [*BOTH_LARGE, survey(20, {1: 250})]),
     ("are mixed", [*UNKNOWN, survey(4, {1: 3, 2: 3})]),
-    ("no result is whole", [*RETRIED, survey(20, {1: 5})]),
     ("are lost", [*BOTH, survey(20, {})]),
     ("outlasted", [out(1, 0, 1), out(2, 2, 3), survey(4, {1: SMALL})]),
     ("refused", [out(1, 0, 1, "fail"), survey(2, {1: SMALL})]),
@@ -93,3 +92,34 @@ def test_outs_in_several_steps_keep_their_promises(monkeypatch: pytest.MonkeyPat
     result = run_seed(1, plan=plan)
     assert result.is_ok, result.verdict
     assert result.counters["ok_out"] >= plan.out_client_count
+
+
+@pytest.mark.parametrize("has_parts", [False, True])
+def test_only_the_fence_keeps_stalled_steps_out(monkeypatch: pytest.MonkeyPatch, has_parts: bool) -> None:
+    monkeypatch.setattr("raftdoc.database.output_lease.LEASE_MS", 100)
+    keep_lease = Progress.keep_lease
+    plan = Plan(
+        client_count=1,
+        out_client_count=3,
+        has_outs_in_parts=has_parts,
+        think_ns=200 * MS,
+        duration_ns=10_000 * MS,
+        faults=("pause",),
+    )
+
+    def verdict(seed: int) -> str:
+        calls = count()
+
+        async def stall(progress: Progress) -> None:
+            await keep_lease(progress)
+            if next(calls) % 5 == 3:
+                await asyncio.sleep(0.4)
+
+        monkeypatch.setattr(Progress, "keep_lease", stall)
+        return run_seed(seed, plan=plan).verdict
+
+    with monkeypatch.context() as planted:
+        planted.setattr("raftdoc.statemachine.fences.check_epoch", lambda *_: None)
+        seed = next((seed for seed in range(1, 20) if "results are mixed" in verdict(seed)), None)
+    assert seed is not None
+    assert verdict(seed) == "ok"

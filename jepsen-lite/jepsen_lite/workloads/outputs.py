@@ -108,12 +108,12 @@ class OutWorkload:
 
 
 async def _send(client: Client, request: Request) -> Answer:
-    """Send a request, and repeat one with a key after a fault. A success counts the attempts that may have written."""
+    """Send a request, and repeat one with a key after a fault."""
     unknown_count = 0
     for _ in range(ATTEMPTS_MAX if request.id else 1):
         answer = await client.send(request)
         if answer.outcome == "ok":
-            return answer._replace(body=unknown_count + 1)
+            return answer._replace(body=None)
         unknown_count += answer.outcome == "info"
         if answer.error == "conflict" and "stalled" in answer.body["detail"]:
             answer = answer._replace(error="out-stalled")

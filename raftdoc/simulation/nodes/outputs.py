@@ -61,7 +61,7 @@ class OutClient(InParts):
         key = self._idempotency(str(result)) if random.random() < KEYED_SHARE else None
         invoked = self._invoke(OUT, REPORT, list(result))
         may_have_happened, error = False, "no_answer"
-        for number in range(1, 1 + (ATTEMPTS_MAX if key else 1)):
+        for _ in range(ATTEMPTS_MAX if key else 1):
             attempt = asyncio.create_task(self._attempt(partial(self._replace, result, key)))
             self._attempts.append(attempt)
             await asyncio.wait([attempt], timeout=random.choice(PATIENCES_S) if key else None)
@@ -71,7 +71,7 @@ class OutClient(InParts):
             answer = attempt.result()
             if answer.is_decided:
                 assert answer.error is None, ("I13: $out was refused", result, answer)
-                self._complete(invoked, "ok", number)
+                self._complete(invoked, "ok", None)
                 return
             may_have_happened, error = may_have_happened or answer.may_have_happened, code_of(answer)
         self._complete(invoked, "info" if may_have_happened else "fail", None, error=error)
