@@ -20,7 +20,7 @@ from raftdoc.statemachine.refusal import Undecided
 
 SLOTS: Final = 1024
 """The number of META records for leases. Collections share them by a hash of their names, so they need no cleanup."""
-PASSED: Final = "another $out went ahead while this one stalled: run the pipeline again if its result is to stay"
+PASSED: Final = "another $out went ahead while this one stalled"
 
 
 class _Lease(NamedTuple):

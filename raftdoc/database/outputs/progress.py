@@ -90,7 +90,9 @@ class Progress:
             # Another attempt may have done the last step in time, or may still do it under a new lease.
             await self.find()
             if self.place != ALL:
-                error.outcome = "unknown"
+                if not self.written:
+                    # After writes, the caller sets this outcome, and tells whether a retry is safe.
+                    error.outcome = "unknown"
                 raise
         else:
             await lease.release()
