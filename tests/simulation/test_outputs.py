@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from itertools import count
 from typing import Any
 
 import pytest
@@ -108,12 +107,17 @@ def test_only_the_fence_keeps_stalled_steps_out(monkeypatch: pytest.MonkeyPatch,
     )
 
     def verdict(seed: int) -> str:
-        calls = count()
+        step_count = 0
 
         async def stall(progress: Progress) -> None:
+            """Hold each fifth step until other requests have done three, or until no other one seems to come."""
+            nonlocal step_count
             await keep_lease(progress)
-            if next(calls) % 5 == 3:
-                await asyncio.sleep(0.4)
+            own = step_count = step_count + 1
+            for _ in range(20 if own % 5 == 4 else 0):
+                if step_count >= own + 3:
+                    break
+                await asyncio.sleep(0.02)
 
         monkeypatch.setattr(Progress, "keep_lease", stall)
         return run_seed(seed, plan=plan).verdict
