@@ -245,7 +245,7 @@ def moment_in(chain: Chain, time_ms: int | None) -> Moment:
     if time_ms is None:
         return Moment(chain, chain.until_ms, chain.backups[-1].positions)
     # Safety: only the last ones may be left out. One amid the chain can have a later time, by the clock of its writer.
-    while others and (others[-1].cuts[0].time_ms if base.cuts else others[-1].from_ms) > time_ms:
+    while others and (min([cut.time_ms for cut in others[-1].cuts], default=others[-1].from_ms)) > time_ms:
         others.pop()
     chain = Chain((base, *others))
     if not base.cuts:

@@ -172,3 +172,9 @@ def test_a_damaged_manual_backup_is_told_also_if_it_began_before_the_base_that_i
     archive.add(2, 4, base=archive.add(0, 2))
     archive.target.write(f"shop/{manual.name}/{MANIFEST}", b"")
     assert manual.name in str(archive.listing().lost_near(archive.moment_at(3), 3))
+
+
+def test_a_moment_in_a_merged_backup_counts_though_its_first_writer_was_ahead(tmp_path: Path) -> None:
+    base = SmallArchive(Folder(tmp_path)).add(0, 1)._replace(cuts=(Cut(1, {"home": 1}),))
+    merged = base._replace(base=base.name, cuts=(Cut(2 * MINUTE_MS, {"home": 2}), Cut(5, {"home": 3})))
+    assert moment_in(Chain((base, merged)), 5).positions == {"home": 3}
