@@ -37,6 +37,7 @@ from raftdoc.limits import (
 )
 from raftdoc.query.indexes.work import TOO_MUCH_WORK
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.output_leases import PASSED
 from raftdoc.statemachine.service import is_claim
 from raftdoc.statemachine.update_steps import error_of_reason
 
@@ -129,6 +130,8 @@ def error_of(code: str, names: dict[str, str], data: Any = None) -> RaftdocError
         return _refusal_of_index(code, data)
     if code == Moved.code:
         return _moved(data)
+    if code == PASSED:
+        return Conflict("another $out went ahead while this one stalled")
     if code == UpgradeUnfinished.code:
         # It has refused one chunk of a bulk. The results of its lines do not keep the levels.
         unfinished = UpgradeUnfinished(LEVEL_MAX, LEVEL_MIN)

@@ -12,12 +12,12 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
-from raftdoc.database.outcomes import not_applied, result_of
+from raftdoc.database.outcomes import error_of, not_applied, result_of
 from raftdoc.database.places import Places
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.database.together import together
-from raftdoc.errors import Conflict, DeadlineExceeded, RaftdocError
+from raftdoc.errors import DeadlineExceeded, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.pauses import doubled
@@ -140,7 +140,7 @@ class OutputLease:
             self._record.group, commands.renew_lease(*self._holder, lease_ms, self._epoch), deadline_ns
         )
         if outcome.data["epoch"] is None:
-            raise Conflict(PASSED)
+            raise error_of(PASSED, {})
 
     async def _send(self, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
         # Each of these commands may be done twice.

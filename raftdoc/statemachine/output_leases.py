@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 import msgpack
 from xxhash import xxh3_64_intdigest
 
-from raftdoc.errors import Conflict
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command
 from raftdoc.statemachine.outcome import OK, Outcome
@@ -20,7 +19,8 @@ from raftdoc.statemachine.refusal import Undecided
 
 SLOTS: Final = 1024
 """The number of META records for leases. Collections share them by a hash of their names, so they need no cleanup."""
-PASSED: Final = "another $out went ahead while this one stalled"
+PASSED: Final = "passed"
+"""The code for a write whose request has lost its lease. It decides nothing."""
 
 
 class _Lease(NamedTuple):
@@ -76,7 +76,7 @@ def check_epoch(target: DatabaseSlice, collection: str, epoch: int) -> None:
         Undecided: it is of another lease. The key of the write stays free for a retry that has a new one.
     """
     if epoch != _stored(target, collection)[1].epoch:
-        raise Undecided(Outcome(Conflict.code, data={"detail": PASSED}, time_ms=target.staged.time_ms))
+        raise Undecided(Outcome(PASSED, time_ms=target.staged.time_ms))
 
 
 def _stored(target: DatabaseSlice, collection: str) -> tuple[bytes, _Lease]:

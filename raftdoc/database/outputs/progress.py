@@ -214,6 +214,9 @@ class Progress:
             )
         except RaftdocError as error:
             if not error.replayed:
+                if error.code == Conflict.code:
+                    # The fence of a part refuses a step without a look at its key, so `find` has to look.
+                    self._number -= 1
                 raise
             # It may be the refusal of other writes.
         else:

@@ -15,7 +15,7 @@ from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.database.together import check_answers, together
-from raftdoc.errors import Conflict, DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, RaftdocError
+from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import KIB, MIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS
 from raftdoc.pauses import doubled
@@ -23,6 +23,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.commands import Part
 from raftdoc.statemachine.locks import BUSY
 from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.output_leases import PASSED
 from raftdoc.statemachine.prepare_commands import ABORTED, first_refusal
 from raftdoc.statemachine.refusal import LOCKED
 from raftdoc.statemachine.service import MOVED
@@ -36,11 +37,11 @@ Begin: TypeAlias = Callable[[Coroutine[Any, Any, None]], None]
 FINISH_TIMEOUT_MS: Final = 5_000
 FORGET_AFTER_S: Final = 0.1
 UNSETTLED: Final = frozenset(
-    (KeyAhead.code, KeyExpired.code, KeyReused.code, KeysFull.code, Conflict.code, MOVED, LOCKED, ABORTED)
+    (KeyAhead.code, KeyExpired.code, KeyReused.code, KeysFull.code, MOVED, PASSED, LOCKED, ABORTED)
 )
 """The codes with which home refuses a decision without remembering it: another copy of the message may have committed
 the transaction, or may still do it."""
-BEFORE_WRITES: Final = (MOVED, BUSY, CONFLICT, LOCKED, ABORTED)
+BEFORE_WRITES: Final = (MOVED, PASSED, BUSY, CONFLICT, LOCKED, ABORTED)
 """The codes of a group whose checks do not hold, or were not judged, in the order in which they count. They count
 before a write that another group refuses: the sender may have made this write from what is no longer so, and is to read
 again.
@@ -84,7 +85,7 @@ class Work(NamedTuple):
 class Decided(NamedTuple):
     outcome: Outcome
     """The answer to the whole request. Nothing is decided if its code is one of `Work.undecided`, or `moved`: a group
-    does not have a document."""
+    does not have a document, or `passed`: the sender has lost its lease."""
     answers: Mapping[GroupId, Outcome]
     """What each group has answered; first the one that has decided. A later read must have seen its entry."""
 
@@ -151,9 +152,9 @@ class Coordinator:
             refused = min(refusals, key=_rank, default=None)
             if refused is not None:
                 _check_decided(refused)
-                if refused.code != MOVED:
+                if refused.code not in (MOVED, PASSED):
                     refused = first_refusal(refusals)
-                if refused.code == MOVED or refused.code in work.undecided:
+                if refused.code in (MOVED, PASSED, *work.undecided):
                     return Decided(refused, {})
             else:
                 _check_alike(votes.values())
