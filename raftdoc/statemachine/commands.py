@@ -533,7 +533,7 @@ def fenced(command: bytes, attempt: str) -> bytes:
 def leased(command: bytes, collection: str, epoch: int) -> bytes:
     """Return a command that writes documents only while the lease on a collection has this epoch.
 
-    The outcome is that of the command, or conflict.
+    The outcome is that of the command, or passed.
     """
     return _with_token(command, (collection, epoch)) if writes_documents(command) else command
 

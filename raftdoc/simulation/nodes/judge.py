@@ -38,7 +38,7 @@ def judge(world: World) -> None:
     history = operations(events)
     effects = world.watch.effects
     if world.plan.out_client_count:
-        # Nodes make keys of their own for the steps and the lease of an $out.
+        # Nodes make keys of their own for the steps of an $out.
         sent = {operation.id for operation in history}
         effects = {key: places for key, places in effects.items() if key in sent}
     resolution = resolve(history, effects)
