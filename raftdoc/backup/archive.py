@@ -85,6 +85,14 @@ class Listing(NamedTuple):
         found = {each.name: each for each in (*chain.backups, *manual) if each.name not in self.unusable}
         return sorted(found.values(), key=lambda each: (each.progress, each.until_ms))
 
+    def moment_again(self, base: str, positions: dict[str, int], time_ms: int, at_ms: int | None) -> Moment | None:
+        """Return a moment that `Archive.moment_at(at_ms)` had found earlier; None: these backups lack it."""
+        for each in reversed(self.backups):
+            if (each.base_name, each.positions, each.until_ms) == (base, positions, time_ms):
+                return moment_of(self.backups, each)
+        chain = chain_to(self.backups, base, positions)
+        return None if chain is None else Moment(chain, time_ms, positions, None if HOME in positions else at_ms)
+
     def lost_near(self, moment: Moment, time_ms: int) -> str | None:
         """Return why a backup cannot be used, if it may be nearer to a time than the moment that was found."""
         first, last = min(moment.chain.backups[0].name, moment_name(time_ms - NEAR_MS)), moment_name(time_ms + NEAR_MS)
@@ -238,13 +246,15 @@ class Archive:
         for file in backup.files:
             self.target.delete(self._path(backup, file))
 
-    def moment_at(self, time_ms: int | None) -> Moment:
+    def moment_at(self, time_ms: int | None, listing: Listing | None = None) -> Moment:
         """Return what a database was at a time; None: at the last moment that there is.
+
+        A caller that warns of unusable backups passes its `listing`: the next one may read other manifests.
 
         Raises:
             ArchiveFault: no backup has it, or the last one cannot be used; it names the nearest moment.
         """
-        listing = self.listing()
+        listing = listing or self.listing()
         chains = listing.chains
         if not chains and listing.faults:
             raise ArchiveFault(f"none of the backups of {self.database} can be used: {listing.faults[0]}")
@@ -276,15 +286,6 @@ class Archive:
         raise ArchiveFault(
             f"no backup of {self.database} has the moment {shown_time(time_ms)}; the nearest is {shown_time(near)}{end}"
         )
-
-    def moment_again(self, base: str, positions: dict[str, int], time_ms: int, at_ms: int | None) -> Moment | None:
-        """Return a moment that `moment_at(at_ms)` had found, in the backups that are there now; None: they lack it."""
-        backups = self.listing().backups
-        for each in reversed(backups):
-            if (each.base_name, each.positions, each.until_ms) == (base, positions, time_ms):
-                return moment_of(backups, each)
-        chain = chain_to(backups, base, positions)
-        return None if chain is None else Moment(chain, time_ms, positions, None if HOME in positions else at_ms)
 
     def collections_at(self, moment: Moment) -> tuple[StoredCollection, ...]:
         """Return the collections of a moment, with the names that they had.

@@ -32,7 +32,7 @@ from raftdoc.limits import PARTS_MAX
 
 if TYPE_CHECKING:
     from raftdoc.backup.archive import Archive, Listing
-    from raftdoc.backup.chains import Chain, Moment
+    from raftdoc.backup.chains import Chain
     from raftdoc.backup.manifest import Manifest
     from raftdoc.backup.target import Target
     from raftdoc.cli.backup_restoring import Restored
@@ -192,13 +192,13 @@ async def _take(
 
     async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
         try:
-            return await Taking(client, archive.database, show).take(archive.target, follows, manual_beside=others)
+            return await Taking(client, archive.database, show, manual_beside=others).take(archive.target, follows)
         except RaftdocError as error:
             # The rename of a collection can end a backup of all documents as `compacted`.
             if error.code not in ({"compacted"} if follows is None else NEW_BASE):
                 raise
             complain(f"{error.detail}: all documents are read again")
-            return await Taking(client, archive.database, show).take(archive.target, None, manual_beside=others)
+            return await Taking(client, archive.database, show, manual_beside=others).take(archive.target, None)
 
 
 def _restore(arguments: argparse.Namespace) -> int:
@@ -210,7 +210,7 @@ def _restore(arguments: argparse.Namespace) -> int:
         )
     archive = _archive(arguments)
     if arguments.only:
-        return _put_back(arguments, archive, archive.moment_at(arguments.at))
+        return _put_back(arguments, archive)
     name = arguments.name or arguments.database
     with Progress("records") as progress:
         restored = asyncio.run(_bring_back(arguments, archive, name, progress))
@@ -230,12 +230,14 @@ async def _bring_back(arguments: argparse.Namespace, archive: Archive, name: str
         return await restore(archive, arguments.at, NewDatabase(client, name), progress, parts=arguments.parts)
 
 
-def _put_back(arguments: argparse.Namespace, archive: Archive, moment: Moment) -> int:
+def _put_back(arguments: argparse.Namespace, archive: Archive) -> int:
     """Put single documents back into the living database."""
     from raftdoc.cli.backup_restoring import newest_of, put_back, tell_of_doubts
     from raftdoc.client.client import AsyncClient
 
-    tell_of_doubts(archive.listing(), moment, arguments.at)
+    listing = archive.listing()
+    moment = archive.moment_at(arguments.at, listing)
+    tell_of_doubts(listing, moment, arguments.at)
     found = newest_of(archive.records(moment.chain, moment), arguments.only)
     missing = [name for name, record in found.items() if record is None]
     if missing:

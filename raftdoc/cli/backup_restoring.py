@@ -83,17 +83,17 @@ async def restore(
     # Only the note of a copy says this.
     if note is not None and note.get("has_all"):
         new.refuse_to_replace("it may be newer than the backup")
-    goal, moment = _goal_left(archive, at_ms, parts, note)
-    if is_drill and goal is not None and goal.base != archive.moment_at(None).chain.backups[0].name:
+    listing = archive.listing()
+    goal, moment = _goal_left(archive.database, listing, at_ms, parts, note)
+    if is_drill and goal is not None and goal.base != archive.moment_at(None, listing).chain.backups[0].name:
         # That chain may be damaged: each drill would fail at it, until it is too old to be kept.
         goal = moment = None
-    moment = moment or archive.moment_at(at_ms)
+    moment = moment or archive.moment_at(at_ms, listing)
     collections = archive.collections_at(moment)
     if goal is None:
         base = moment.chain.backups[0]
         positions = dict(moment.positions)
         goal = Goal(archive.database, parts, base.name, positions, at_ms, moment.time_ms, dict.fromkeys(positions, END))
-        listing = archive.listing()
         before = listing.fuller_before(moment.chain)
         if at_ms is None and before is not None and not is_drill:
             # A new cluster may have written its own empty database there already.
@@ -108,7 +108,7 @@ async def restore(
         await new.create(highest >> REVISION_ORDINAL_BITS, goal._asdict(), collections, count)
     elif at_ms is not None:
         # The backup that gave the first attempt its options and indexes may be lost by now.
-        tell_of_doubts(archive.listing(), moment, at_ms)
+        tell_of_doubts(listing, moment, at_ms)
     elif not is_drill:
         # That attempt may be long ago, and who asks for the last moment does not expect an earlier one.
         complain(
@@ -168,15 +168,15 @@ def _has_index(backup: Manifest, collection: StoredCollection, index: dict[str, 
 
 
 def _goal_left(
-    archive: Archive, at_ms: int | None, parts: int | None, note: dict[str, Any] | None
+    database: str, listing: Listing, at_ms: int | None, parts: int | None, note: dict[str, Any] | None
 ) -> tuple[Goal | None, Moment | None]:
     """Return what an earlier attempt was after, and where that is; None: this one begins anew."""
-    if note is None or note.keys() != set(Goal._fields) or note["database"] != archive.database:
+    if note is None or note.keys() != set(Goal._fields) or note["database"] != database:
         return None, None
     goal = Goal(**note)
     if (at_ms, parts) != (goal.at_ms, goal.parts):
         return None, None
-    moment = archive.moment_again(goal.base, goal.positions, goal.time_ms, at_ms)
+    moment = listing.moment_again(goal.base, goal.positions, goal.time_ms, at_ms)
     return None if moment is None else goal, moment
 
 

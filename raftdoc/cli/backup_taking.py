@@ -143,6 +143,7 @@ class Taking:
         on_record: Callable[[int], None] = lambda _: None,
         *,
         token: str = "",
+        manual_beside: Sequence[Manifest] | None = None,
     ) -> None:
         """`on_record` is told of the number of records so far. With `token`, the feed goes on behind that."""
         self._client = client
@@ -150,6 +151,8 @@ class Taking:
         self._options_of_end = CallOptions(timeout_s=END_TIMEOUT_S, consistency="snapshot")
         self._database = database
         self._on_record = on_record
+        self._manual_beside = manual_beside
+        """Not None: it writes a manual backup, which gets a time that none of these backups has."""
         self._path = f"/v1/dbs/{database}"
         self._node: str | None = None
         self._is_chosen = False
@@ -163,20 +166,14 @@ class Taking:
         self._changes: dict[str, Any] | None = None
         """The settings of its change log; known with its places."""
 
-    async def take(
-        self, target: Target, follows: Manifest | None, *, manual_beside: Sequence[Manifest] | None = None
-    ) -> Manifest:
+    async def take(self, target: Target, follows: Manifest | None) -> Manifest:
         """Write what changed behind a backup, or all documents; return what was written.
-
-        With `manual_beside` it is a manual backup, and gets a time that none of these backups has.
 
         Raises:
             RaftdocError: of the cluster; `compacted`: what follows the backup is no longer kept.
             OSError: a file cannot be written.
         """
-        backup = await self._take(
-            target, follows, None if follows is None else await self.end(), manual_beside=manual_beside
-        )
+        backup = await self._take(target, follows, None if follows is None else await self.end())
         assert backup is not None
         return backup
 
@@ -198,13 +195,7 @@ class Taking:
         return backup, end.time_ms
 
     async def _take(
-        self,
-        target: Target,
-        follows: Manifest | None,
-        end: End | None,
-        *,
-        is_lazy: bool = False,
-        manual_beside: Sequence[Manifest] | None = None,
+        self, target: Target, follows: Manifest | None, end: End | None, *, is_lazy: bool = False
     ) -> Manifest | None:
         """`is_lazy`: nothing is written if no document has changed."""
         base = None if follows is None else follows.base_name
@@ -214,7 +205,7 @@ class Taking:
         # Before the documents are read: what others write meanwhile may be newer.
         earlier = await asyncio.to_thread(Archive(target, self._database).listing) if follows is None else None
         with writer.or_nothing():
-            terms = await self._read(writer, follows, end, earlier, manual_beside)
+            terms = await self._read(writer, follows, end, earlier)
         settings = terms["collections"], terms["changes"]
         is_news = (
             writer.record_count > 0
@@ -225,15 +216,10 @@ class Taking:
         if is_lazy and not is_news:
             return None
         # Who is cancelled here gives nothing up: the thread goes on, and its manifest needs all files.
-        return await asyncio.to_thread(writer.finish, is_manual=manual_beside is not None, **terms)
+        return await asyncio.to_thread(writer.finish, is_manual=self._manual_beside is not None, **terms)
 
     async def _read(
-        self,
-        writer: BackupWriter,
-        follows: Manifest | None,
-        end: End | None,
-        earlier: Listing | None,
-        manual_beside: Sequence[Manifest] | None,
+        self, writer: BackupWriter, follows: Manifest | None, end: End | None, earlier: Listing | None
     ) -> dict[str, Any]:
         """Add the records up to an end, or all documents; return what the manifest says of them.
 
@@ -259,8 +245,8 @@ class Taking:
             self._on_record(writer.record_count)
         assert end is not None, "a feed ended"
         until_ms = max(last_ms, end.time_ms, 0 if follows is None else earliest_end_behind(follows))
-        if manual_beside is not None:
-            until_ms = manual_end(until_ms, manual_beside)
+        if self._manual_beside is not None:
+            until_ms = manual_end(until_ms, self._manual_beside)
         cuts = (Cut(until_ms, end.positions),) if HOME in end.positions else ()
         cluster = await self.cluster_id()
         if follows is None:

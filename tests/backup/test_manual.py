@@ -46,7 +46,7 @@ def test_each_manual_backup_comes_back_after_merges_and_prunes(steps: list[str])
             moment = archive.moment_at(backup.until_ms)
             assert archive.restored(backup.until_ms) == list(range(1, backup.position + 1))
             assert archive.collections_at(moment) == backup.collections
-            assert archive.moment_again(backup.base_name, backup.positions, backup.until_ms, None) == moment
+            assert archive.listing().moment_again(backup.base_name, backup.positions, backup.until_ms, None) == moment
 
 
 def _passed_by(folder: Path) -> tuple[SmallArchive, Manifest]:

@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from raftdoc.backup.archive import Archive
-from raftdoc.backup.manifest import MANIFEST, ArchiveFault, StoredCollection
+from raftdoc.backup.manifest import MANIFEST, ArchiveFault, StoredCollection, shown_time
 from raftdoc.backup.records import Record, parse_record
 from raftdoc.backup.target import Folder
 from raftdoc.cli import backup_restoring, copy_database
@@ -154,6 +154,37 @@ def test_a_restore_that_goes_on_tells_that_its_manual_backup_is_damaged(
 
     _run(cluster, work)
     assert manual.name in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("name", "how"), [("whole", "--as=warned"), ("single", "--only=orders/a")])
+def test_a_restore_tells_of_a_manual_backup_that_it_could_not_read_once(
+    cluster: LocalCluster,
+    client: Client,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
+    how: str,
+) -> None:
+    orders, archive = _made(client, name)["orders"], Archive(Folder(tmp_path), name)
+    arguments = [f"--url={cluster.urls[0]}", name, str(tmp_path)]
+    for id in "ab":
+        orders.insert_one({"_id": id})
+        assert main(["backup", "create", *arguments]) == 0
+    orders.insert_one({})
+    base, manual = archive.listing().backups
+    _run(cluster, lambda client: Taking(client, name).take(archive.target, base))
+    read, failing = Folder.read, {f"{name}/{manual.name}/{MANIFEST}"}
+
+    def fail_once(folder: Folder, file: str) -> bytes:
+        if file in failing:
+            failing.clear()
+            raise OSError("the share is away")
+        return read(folder, file)
+
+    monkeypatch.setattr(Folder, "read", fail_once)
+    assert main(["backup", "restore", *arguments, how, f"--at={shown_time(manual.until_ms)}"]) == 0
+    assert "the share is away. Other backups are used" in capsys.readouterr().err
 
 
 def test_another_moment_begins_anew(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
