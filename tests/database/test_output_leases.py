@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from functools import partial
 from random import Random
 from typing import Any
 
@@ -15,7 +14,6 @@ from test_build_pace import VirtualWorld
 from world import LateClock, World
 from writing_outputs import Shaky, Stalled, write
 
-from raftdoc.database.outputs.asked import split_output
 from raftdoc.database.outputs.progress import Written
 from raftdoc.database.store import find
 from raftdoc.database.transactions.coordinator import Coordinator
@@ -247,10 +245,9 @@ async def test_an_out_that_was_passed_between_its_steps_tells_what_it_has_writte
     """The other request need not replace these documents. Here, its collection only shares the slot."""
     set_lease(monkeypatch, 20)
     monkeypatch.setattr("raftdoc.statemachine.output_leases.SLOTS", 1)
-    monkeypatch.setattr("writing_outputs.split_output", partial(split_output, collection=source))
     store = Stalled(world.database("n1"), 3, lambda: write(world, {"$out": "other"}, result("x")))
     with pytest.raises(Conflict, match="went ahead") as lost:
-        await write(world, OUT, result("fedcba"), store=store, key=key)
+        await write(world, OUT, result("fedcba"), store=store, key=key, source=source)
     written = sum(each["of"] == "fedcba" for each in await report(world))
     assert f"{written} writes were already done" in lost.value.detail
     assert advice in lost.value.detail

@@ -664,3 +664,14 @@ async def test_an_out_in_steps_tells_that_its_collection_was_dropped(
     assert refused.value.outcome == "unknown"
     await write(world, out, made, key=key)
     assert (await find(database, world.request(), "shop", "report", {}))[0] == made
+
+
+async def test_an_out_that_reads_its_dropped_collection_advises_no_second_run(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 1)
+    database, made = world.database("n1"), [{"_id": id} for id in "abc"]
+    store = Stalled(database, 1, partial(database.drop_collection, world.request(), "shop", "report"))
+    with pytest.raises(Conflict, match=r"A second run would read only that part$"):
+        await write(world, {"$out": "report"}, made, store=store, source="report")

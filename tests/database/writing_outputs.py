@@ -56,9 +56,10 @@ async def write(
     store: Any = None,
     request: Request | None = None,
     numbers: Iterator[int] | None = None,
+    source: str = "",
 ) -> Written:
     outputs = Outputs(store or world.database("n1"))
-    _, output = split_output([stage], "shop")
+    _, output = split_output([stage], "shop", source)
     assert output is not None
     request, numbers = request or world.request(key=key), numbers or count()
     earlier = await outputs.earlier(request, output, bytes_max=MIB)

@@ -209,18 +209,12 @@ class Outputs:
             Conflict: the collection was dropped or renamed on the way.
         """
         home = self._store.home_of(output.database)
-
-        def check_database() -> None:
-            if self._store.home_of(output.database) != home:
-                raise NotFound("database", output.database)
-
         taken, collection_id = list[BulkItem](), await self._collection_id(progress, output)
         if collection_id is None:
             # The first document creates the collection.
             taken = await self._steps(progress, output, put[:1], DuplicateKey.code, bytes_max)
             put, collection_id = put[1:], await self._collection_id(progress, output)
         taken += await self._steps(progress, output, put, DuplicateKey.code, bytes_max)
-        check_database()
         await self._steps(progress, output, gone, MISSING, bytes_max)
         # An old document had the same value under a unique index.
         taken = await self._steps(progress, output, taken, DuplicateKey.code, bytes_max)
@@ -231,11 +225,14 @@ class Outputs:
         if len(steps) > ATOMIC_STEPS_MAX or byte_count > ATOMIC_BATCH_BYTES_MAX:
             await self._steps(progress, output, taken, "", bytes_max)
             steps = []
-        check_database()
+        # Only the writes are bound to the database. The next read may reach another one with its name.
+        if self._store.home_of(output.database) != home:
+            raise NotFound("database", output.database)
         if progress.may_go_on and await self._collection_id(progress, output) != collection_id:
+            advice = "A second run would read only that part" if output.is_fed_back else "Run the pipeline again"
             raise Conflict(
                 f"{output.collection} was dropped or renamed while $out wrote to it, and may have only a part of the "
-                "result. Run the pipeline again",
+                f"result. {advice}",
                 outcome="unknown",
             )
         await progress.end([TransactionWrite(output.collection, item) for item in steps])
