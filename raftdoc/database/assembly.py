@@ -36,6 +36,7 @@ from raftdoc.database.members.rebalancing import Rebalancing
 from raftdoc.database.members.status import Status
 from raftdoc.database.members.steward import Steward
 from raftdoc.database.members.upgrade import Upgrade
+from raftdoc.database.memory_breaker import MemoryBreaker
 from raftdoc.database.parts.home import Home
 from raftdoc.database.places import Places
 from raftdoc.database.road import Road
@@ -81,6 +82,8 @@ class Platform:
     registry: Registry = field(default_factory=Registry)
     reaches: Callable[[str], Awaitable[bool]] = reaches
     """Returns whether something accepts connections at `host:port`."""
+    resident_bytes: Callable[[], int] = lambda: 0
+    """Returns how much memory the process takes."""
     release: Release = THIS_RELEASE
     make_node: Callable[..., Node] = Node
     """Takes the arguments of `Node`. The simulation examines its nodes after every turn."""
@@ -107,6 +110,8 @@ class NodeSettings:
     """The number of replicas of a new database."""
     node_groups_max: int = NODE_GROUPS_MAX
     """The number of groups on one node above which no database with parts is created."""
+    memory_bytes_max: int = 0
+    """See `MemoryBreaker`."""
     secret: bytes = b""
     """The secret of the cluster. A caller who proves to have it may administrate the cluster."""
     access_grace_ms: int = ACCESS_GRACE_MS
@@ -231,6 +236,7 @@ class Assembly:
             backups,
             self.diagnostics,
             keeper,
+            MemoryBreaker(platform.resident_bytes, settings.memory_bytes_max),
             random,
         )
         self.caretakers = (

@@ -33,6 +33,7 @@ from raftdoc.database.members.membership import KINDS, Membership
 from raftdoc.database.members.rebalancing import KIND, Rebalancing
 from raftdoc.database.members.status import Status
 from raftdoc.database.members.upgrade import Upgrade
+from raftdoc.database.memory_breaker import MemoryBreaker
 from raftdoc.database.operations import DatabaseOperations, Operations
 from raftdoc.database.outcomes import applied
 from raftdoc.database.output_lease import OutputLease
@@ -106,6 +107,7 @@ class Database:
         backups: BackupSchedules,
         diagnostics: Diagnostics,
         keeper: TransactionKeeper,
+        breaker: MemoryBreaker,
         random: Random,
     ) -> None:
         self._node = node
@@ -131,7 +133,7 @@ class Database:
         finders |= {"index": own.get, "update": own.get, KIND: rebalancing.operation}
         self._operations = Operations(finders)
         self._changes = ChangeSettings(directory, places, road, self._reads, self._writes)
-        self._queries = Queries(node, self._reads, diagnostics.indexes.uses)
+        self._queries = Queries(node, self._reads, diagnostics.indexes.uses, breaker)
         self._updates = Updates(self._writes, self._reads, self._queries, self._change_at)
         self.patch_document = places.newest(self._updates.patch)
         self._feeds = Feeds(node, directory, self._reads, router, self._queries)

@@ -19,6 +19,7 @@ import msgpack
 from raftdoc.database.access.permits import PermittedDocuments, permitted, sight_of
 from raftdoc.database.cancellation import Cancellation
 from raftdoc.database.index_uses import IndexUses
+from raftdoc.database.memory_breaker import MemoryBreaker, can_hold_much
 from raftdoc.database.outcomes import error_of, refusal_at
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
@@ -49,7 +50,8 @@ THREAD_SLICE_NS: Final = 20 * NS_PER_MS
 
 
 class Queries:
-    def __init__(self, node: Node, reads: Reads, index_uses: IndexUses) -> None:
+    def __init__(self, node: Node, reads: Reads, index_uses: IndexUses, breaker: MemoryBreaker) -> None:
+        self._breaker = breaker
         self._reads = reads
         self.index_uses = index_uses
         self._now_ns = node.clock.now_ns
@@ -98,6 +100,7 @@ class Queries:
             context.reader = reader if caller is None else PermittedDocuments(reader, request, database)
             request.work = context.budget
             context.budget.on_loop = is_brief(work.value.body if isinstance(work, Asked) else asked)
+            context.budget.can_hold_much = isinstance(work, Asked) and can_hold_much(work.value.kind, work.value.body)
             documents = reader.collection(collection, sight)
             with closing(work(documents, context)) as steps:
                 answer = await self.finish(steps, context.budget, deadline_ns, request.group, request.cancellation)
@@ -171,6 +174,7 @@ class Queries:
 
         Raises:
             DeadlineExceeded: the time is over.
+            QueryOverBudget: the node runs out of memory.
             Cancelled: the write is to end.
         """
         try:
@@ -201,9 +205,11 @@ class Queries:
 
         Raises:
             DeadlineExceeded: the time is over.
+            QueryOverBudget: the node runs out of memory.
         """
         begins_on_loop = budget.on_loop
         started_ns = self._now_ns()
+        self._breaker.check(budget, started_ns)
         stop_ns = started_ns + (SLICE_NS if begins_on_loop else THREAD_SLICE_NS)
         try:
             for step in steps:

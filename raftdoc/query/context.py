@@ -103,6 +103,10 @@ class Budget:
     pauses first."""
     spent_ns: int = 0
     """How long the steps have taken, for the load of the node."""
+    can_hold_much: bool = False
+    """Whether the node ends the request if it runs out of memory."""
+    resident_bytes_min: int = 0
+    """The least memory that the process has taken while the request ran; 0: it was not measured."""
 
     costs: Costs | None = None
     """Of the first run of a plan: what the request itself selects. None: nothing was read yet."""

@@ -1,4 +1,4 @@
-"""Returns memory to the system after requests that needed much of it.
+"""Measures the memory of the process, and returns it to the system after requests that needed much of it.
 
 A bulk of 64 MiB is in memory several times over, as lines, as documents, as frames for each peer. Two things keep that
 afterwards: the allocator, in the gaps between what lives on, and errors whose tracebacks hold the request in a circle,
@@ -12,6 +12,7 @@ import asyncio
 import ctypes
 import gc
 import os
+from collections.abc import Iterator
 from pathlib import Path
 from time import monotonic_ns, process_time_ns
 from typing import Final
@@ -42,6 +43,32 @@ def resident_bytes() -> int:
         return int(STATM.read_bytes().split()[1]) * PAGE_BYTES
     except OSError:
         return 0
+
+
+def default_bytes_max(root: Path = Path("/")) -> int:
+    """Return nine tenths of the memory that the process can get. `root` is where /proc and /sys are."""
+    return min([os.sysconf("SC_PHYS_PAGES") * PAGE_BYTES, *_cgroup_limits(root)]) * 9 // 10
+
+
+def _cgroup_limits(root: Path) -> Iterator[int]:
+    """Yield the memory limits of the cgroup of the process and of those above it, in versions 2 and 1."""
+    for line in _text_of(root / "proc/self/cgroup").splitlines():
+        _, controllers, name = line.split(":", 2)
+        if controllers in ("", "memory"):
+            mount, own = root / "sys/fs/cgroup" / controllers, Path(name.lstrip("/"))
+            # A container may have its cgroup at the top of the mount, whatever its name is.
+            for folder in (own, *own.parents):
+                limit = _text_of(mount / folder / ("memory.limit_in_bytes" if controllers else "memory.max"))
+                if limit.isdecimal():
+                    yield int(limit)
+
+
+def _text_of(file: Path) -> str:
+    """Return what a file of the kernel says; nothing if this system lacks or hides it."""
+    try:
+        return os.fsdecode(file.read_bytes()).strip()
+    except OSError:
+        return ""
 
 
 class MemoryKeeper:

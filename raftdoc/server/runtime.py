@@ -33,6 +33,7 @@ from raftdoc.node.node import Node
 from raftdoc.server.backups import ScheduledBackups
 from raftdoc.server.certificates import Certificates
 from raftdoc.server.joining import ask_to_join
+from raftdoc.server.memory import default_bytes_max, resident_bytes
 from raftdoc.server.setting_values import Address
 from raftdoc.server.settings import Settings
 from raftdoc.server.vitals import Process
@@ -110,6 +111,7 @@ class Runtime:
             make_persister=self._make_writer,
             on_fatal=on_fatal,
             registry=self._registry,
+            resident_bytes=resident_bytes,
         )
         # Every node begins elsewhere on the way to its first flush, so that a quorum is always fast.
         # Near 1, the first few writes would be flushed, and gone from the log that `raftdoc inspect` shows.
@@ -441,6 +443,7 @@ def _node_settings(settings: Settings, data: DataDirectory, *, flush_phase: floa
         snapshot_bytes_per_s=settings.snapshot_bytes_per_s,
         replica_count=settings.replicas,
         node_groups_max=settings.node_groups_max,
+        memory_bytes_max=default_bytes_max() if settings.memory_bytes_max is None else settings.memory_bytes_max,
         secret=settings.secret,
         access_grace_ms=settings.access_grace_ms,
         limits_in_force=_limits(settings),

@@ -72,6 +72,8 @@ class Settings:
     log_cache_bytes: int
     disk_reserve_bytes: int
     block_cache_bytes: int
+    memory_bytes_max: int | None
+    """None: it follows from the machine."""
     snapshot_bytes_per_s: int
     document_bytes_max: int
     idempotency_retention_ms: int
@@ -437,6 +439,14 @@ SETTINGS: tuple[Setting, ...] = (
         limits.BLOCK_CACHE_BYTES,
         BYTES,
         "memory for blocks of the state that were read from disk",
+    ),
+    Setting(
+        "memory_bytes_max",
+        values.byte_count(0, 1024 * 1024 * limits.MIB),
+        None,
+        BYTES,
+        "above this much memory, the node ends large pipelines and sorts; 0 means never",
+        "nine tenths of the machine's or container's memory",
     ),
     Setting(
         "snapshot_bytes_per_s",

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
-from itertools import combinations
+from itertools import combinations, repeat
 from pathlib import Path
 from random import Random
 
@@ -41,6 +41,7 @@ DEADLINE_S = 60.0
 """An upper bound for what must happen, on a machine that does much else."""
 ELECTION_TIMEOUT_MS = 150
 STALL_NS_MAX = 50 * NS_PER_MS
+MEMORY_BYTES_MAX = 1024 * MIB
 CACHE_BYTES_MAX = MIB
 OLD, NEW = Release("0.1.0", 1), Release("0.2.0", 2)
 
@@ -126,6 +127,7 @@ class Member:
     """It runs the first release, as far as the others see."""
 
     is_full: bool = False
+    memory_samples: Iterator[int] = field(default_factory=lambda: repeat(MIB))
 
     def raise_format(self, format: int) -> None:
         if self.is_full:
@@ -312,6 +314,7 @@ class Process:
             on_fatal=member.fatal.append,
             on_bug=member.fatal.append,
             reaches=_reachable,
+            resident_bytes=lambda: next(member.memory_samples),
             release=own,
         )
         settings = NodeSettings(
@@ -325,6 +328,7 @@ class Process:
                 cache_bytes_max=CACHE_BYTES_MAX,
             ),
             flush_bytes=flush_bytes,
+            memory_bytes_max=MEMORY_BYTES_MAX,
         )
         self._assembly = Assembly(platform, settings)
         self.node = self._assembly.node

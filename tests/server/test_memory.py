@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from raftdoc.client.blocking import Client
+from raftdoc.client.errors import RaftdocError
 from raftdoc.limits import MIB
-from raftdoc.server.memory import MemoryKeeper, resident_bytes
+from raftdoc.server.memory import MemoryKeeper, default_bytes_max, resident_bytes
+from raftdoc.testing import LocalCluster
 
 BODY_BYTES = 128 * MIB
 
@@ -58,3 +61,39 @@ def test_much_memory_in_old_circles_goes_back_too() -> None:
     bodies = [refuse(is_old=True) for _ in range(3)]
     keeper.give_back()
     assert all(body() is None for body in bodies)
+
+
+@pytest.mark.parametrize(
+    ("own", "limits", "expected"),
+    [
+        ("0::/", {"memory.max": 1000}, 900),
+        ("0::/a/b", {"a/memory.max": 1000, "a/b/memory.max": "max", "c/memory.max": 10}, 900),
+        ("0::/a/b:c", {"a/memory.max": 2000, "a/b:c/memory.max": 1000}, 900),
+        ("5:cpu:/c\n4:memory:/docker/a\n0::/", {"memory/memory.limit_in_bytes": 1000}, 900),
+        ("4:memory:/", {"memory/memory.limit_in_bytes": 2**63 - 4096}, None),
+        ("0::/", {"memory.max": "max"}, None),
+    ],
+)
+def test_the_default_limit_follows_the_tightest_cgroup_or_the_machine(
+    tmp_path: Path, own: str, limits: dict[str, object], expected: int | None
+) -> None:
+    of_machine = default_bytes_max(tmp_path)
+    files = {"proc/self/cgroup": own, **{f"sys/fs/cgroup/{name}": limit for name, limit in limits.items()}}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert of_machine > 100 * MIB
+    assert default_bytes_max(tmp_path) == (expected or of_machine)
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(not resident_bytes(), reason="this system does not tell how much memory a process takes")
+def test_a_node_ends_a_pipeline_that_passes_its_memory_and_goes_on() -> None:
+    with LocalCluster(1, settings={"memory-bytes-max": "1MiB"}) as cluster, Client(cluster.urls) as client:
+        shop = client.create_database("shop")
+        shop["orders"].insert_many([{"_id": id, "lines": [{}] * 1000} for id in range(2000)])
+        with pytest.raises(RaftdocError, match="its memory_bytes_max is 1 MiB") as refused:
+            shop["orders"].aggregate([{"$sort": {"n": 1}}, {"$out": "report"}])
+        assert (refused.value.code, refused.value.outcome) == ("query_over_budget", "not_applied")
+        assert shop.list_collection_names() == ["orders"]
+        assert shop["orders"].aggregate([{"$count": "n"}]) == [{"n": 2000}]

@@ -17,6 +17,7 @@ from raftdoc.database.access.permits import permitted, sight_of
 from raftdoc.database.calls import values as calls
 from raftdoc.database.calls.values import ShareOfPart
 from raftdoc.database.cuts.cuts import Cuts
+from raftdoc.database.memory_breaker import can_hold_much
 from raftdoc.database.parts.home import Home
 from raftdoc.database.parts.pending import PendingShare, PendingWrites
 from raftdoc.database.places import Place, Places
@@ -30,7 +31,7 @@ from raftdoc.document.place import part_of, place_of
 from raftdoc.errors import InvalidRequest, Moved, NotFound, OnePartOnly, RaftdocError
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_MS
-from raftdoc.query.context import Context
+from raftdoc.query.context import Budget, Context
 from raftdoc.query.plans.brevity import is_brief
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.spread.share import Again, Moment, Needed, Parts, ShareAnswer, Terms
@@ -155,8 +156,8 @@ class PartQueries:
         try:
             while True:
                 answers |= await self._ask(request, reading, terms)
-                context = Context(now=moment.now, seed=moment.seed)
-                context.budget.on_loop = is_brief(reading.shared.value.body)
+                budget = _budget(reading.shared, is_on_loop=is_brief(reading.shared.value.body))
+                context = Context(now=moment.now, seed=moment.seed, budget=budget)
                 with closing(plan.merge(answers, context)) as steps:
                     merged = await self._queries.finish(steps, context.budget, request.deadline_ns)
                     while isinstance(merged, Needed):
@@ -342,8 +343,7 @@ class PartQueries:
                 return await work(group, reader, part, terms)
 
         async def work(group: GroupId, reader: DatabaseReader, part: int, terms: Terms) -> ShareAnswer:
-            context = Context()
-            context.budget.on_loop = is_on_loop
+            context = Context(budget=_budget(shared, is_on_loop=is_on_loop))
             documents = reader.collection(collection, sight, taken_for=spread)
             with closing(shared.work(part, terms)(documents, context)) as steps:
                 share = await self._queries.finish(
@@ -366,6 +366,10 @@ class PartQueries:
     def _is_led_here(self, wanted: ShareOfPart) -> bool:
         replica = self._directory.replica_of(wanted[0])
         return replica is not None and replica.is_leader
+
+
+def _budget(shared: Shared, *, is_on_loop: bool) -> Budget:
+    return Budget(on_loop=is_on_loop, can_hold_much=can_hold_much(shared.value.kind, shared.value.body))
 
 
 def numbered(places: Sequence[Place], spread: Spread) -> Parts:

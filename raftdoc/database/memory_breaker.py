@@ -1,0 +1,58 @@
+"""A circuit breaker: it ends the queries that hold documents before the system kills the node for lack of memory.
+
+The limits of single stages do not protect a node, because a pipeline can have many stages, and many queries run at
+once. The breaker measures the process: JSON takes five to thirty times its size in Python, so a count of bytes would
+refuse some queries far too early, and others too late.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from raftdoc.errors import QueryOverBudget
+from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
+from raftdoc.limits import MIB, NS_PER_MS
+from raftdoc.query.context import Budget
+
+SAMPLE_NS: Final = 10 * NS_PER_MS
+"""How long a measurement serves: each takes calls to the system."""
+GROWTH_BYTES_MIN: Final = 16 * MIB
+"""A query ends only if the process has grown by this much while it ran. So small queries still work on a node whose
+memory is taken by something else."""
+
+
+def can_hold_much(kind: str, body: Mapping[str, object]) -> bool:
+    """Return whether a read request may need more memory than its answer does."""
+    return kind == "distinct" or bool(body.get("pipeline") or body.get("sort"))
+
+
+class MemoryBreaker:
+    """The loop and the threads of queries all call it. A race costs only another measurement."""
+
+    def __init__(self, resident_bytes: Callable[[], int], bytes_max: int) -> None:
+        """`bytes_max`: 0 means no limit."""
+        self._resident_bytes = resident_bytes
+        self._bytes_max = bytes_max
+        self._sample_bytes = 0
+        self._sampled_ns: int | None = None
+
+    def check(self, budget: Budget, now_ns: int) -> None:
+        """Call this before each slice of a query.
+
+        Raises:
+            QueryOverBudget: the process is above the limit, and has grown while this query ran.
+        """
+        if not (budget.can_hold_much and self._bytes_max):
+            return
+        if self._sampled_ns is None or now_ns - self._sampled_ns >= SAMPLE_NS:
+            self._sample_bytes, self._sampled_ns = self._resident_bytes(), now_ns
+        resident = self._sample_bytes
+        budget.resident_bytes_min = min(budget.resident_bytes_min or resident, resident)
+        if resident > self._bytes_max and resident - budget.resident_bytes_min >= GROWTH_BYTES_MIN:
+            raise QueryOverBudget(
+                f"the node takes {resident // MIB} MiB of memory, and its memory_bytes_max is {self._bytes_max // MIB} "
+                "MiB: let the query hold fewer documents, or send it again when fewer large queries run",
+                pointer="",
+                mongo_code=EXCEEDED_MEMORY_LIMIT,
+            )

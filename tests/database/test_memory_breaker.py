@@ -1,0 +1,81 @@
+"""A node that runs out of memory ends the queries that hold documents, and no others."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from itertools import count
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+from world import MEMORY_BYTES_MAX, World
+
+from raftdoc.database.memory_breaker import GROWTH_BYTES_MIN, SAMPLE_NS, MemoryBreaker
+from raftdoc.errors import QueryOverBudget
+from raftdoc.limits import MIB
+from raftdoc.query.context import Budget
+from raftdoc.query.reads.asked import KINDS, Asked
+
+
+def check_all(limit_mib: int, samples_mib: list[int]) -> int | None:
+    """Return the sample at which a query ends; None if it does not."""
+    breaker = MemoryBreaker((each * MIB for each in samples_mib).__next__, limit_mib * MIB)
+    budget = Budget(can_hold_much=True)
+    for number, sample in enumerate(samples_mib):
+        try:
+            breaker.check(budget, number * SAMPLE_NS)
+        except QueryOverBudget:
+            return sample
+    return None
+
+
+@pytest.mark.parametrize(
+    ("limit", "samples", "last"),
+    [(100, [10, 100, 101], 101), (100, [200, 215, 216], 216), (100, [500, 50, 101], 101), (0, [10, 9000], None)],
+    ids=["passes the limit", "begins above it", "takes what others have freed", "no limit"],
+)
+def test_a_query_ends_if_the_process_has_grown_and_is_above_the_limit(
+    limit: int, samples: list[int], last: int | None
+) -> None:
+    assert check_all(limit, samples) == last
+
+
+def test_slices_in_quick_succession_share_one_measurement() -> None:
+    samples = count()
+    breaker = MemoryBreaker(samples.__next__, MIB)
+    for now_ns in (0, 1, SAMPLE_NS - 1, SAMPLE_NS):
+        breaker.check(Budget(can_hold_much=True), now_ns)
+    assert next(samples) == 2
+
+
+@pytest_asyncio.fixture(params=[{}, {"parts": 2}], ids=["whole", "parts"])
+async def growing(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    """Nodes that are above their limit, and grow between any two steps of a query."""
+    for name in ("memory_breaker.SAMPLE_NS", "queries.SLICE_NS", "queries.THREAD_SLICE_NS"):
+        monkeypatch.setattr(f"raftdoc.database.{name}", 0)
+    async with World(3) as world:
+        await world.database("n1").create_database(world.request(), "shop", request.param)
+        items = [(n, orjson.dumps({"_id": n, "n": n})) for n in range(1000)]
+        await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=False)
+        for member in world.members.values():
+            member.memory_samples = count(MEMORY_BYTES_MAX, GROWTH_BYTES_MIN)
+        yield world
+
+
+async def ask(world: World, kind: str, body: dict[str, Any]) -> Any:
+    parse, work = KINDS[kind]
+    asked = Asked.of(parse(body), work)
+    return await world.database("n1").run_query(world.request(), "shop", "c", asked, max_time_ms=None)
+
+
+async def test_pipelines_sorts_and_distinct_end_on_a_full_node(growing: World) -> None:
+    sort, pipeline = {"sort": {"n": -1}}, {"pipeline": [{"$group": {"_id": "$n"}}]}
+    for kind, body in {"find": sort, "aggregate": pipeline, "explain": pipeline, "distinct": {"field": "n"}}.items():
+        with pytest.raises(QueryOverBudget, match="its memory_bytes_max is 1024 MiB"):
+            await ask(growing, kind, body)
+
+
+async def test_plain_scans_go_on_on_a_full_node(growing: World) -> None:
+    assert (await ask(growing, "count", {"filter": {"n": {"$gt": 0}}})).members == {"count": 999}
+    assert len((await ask(growing, "find", {"filter": {"n": 999}})).documents) == 1
