@@ -119,3 +119,27 @@ def test_class_has_the_characters_that_it_names(pattern: str, members: str) -> N
 def test_edge_of_a_word_is_not_read_as_a_class(pattern: str) -> None:
     with pytest.raises(InvalidQuery, match=r"use \\b"):
         compile_pattern(pattern, "", "")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "options", "text", "is_found"),
+    [
+        ("((?x)a b) c", "", "ab c", True),
+        ("((?x)a b) c", "", "abc", False),
+        ("(?<n>(?-x)a b) c", "x", "a bc", True),
+        ("(?x)(a)(?#(no group)(?i:b) c", "", "abc", True),
+        ("(?x:a b) c", "", "ab c", True),
+        ("((?m)a)$", "", "a\n", True),
+        ("(?m:a$)", "", "a\nb", True),
+        ("(?m:a)$", "", "a\nb", False),
+        ("(?-m:a$)", "m", "a\n", True),
+    ],
+)
+def test_flag_holds_to_the_end_of_its_group(pattern: str, options: str, text: str, is_found: bool) -> None:
+    compiled = compile_pattern(pattern, options, "")
+    assert compiled.matches(text) is is_found
+    assert any(compiled.find_all(text)) is is_found
+
+
+def test_vertical_tab_is_white_space_in_a_class_too() -> None:
+    assert "".join(filter(compile_pattern(r"[^\S\n]", "", "").matches, "aé \t\v\n")) == " \t\v"

@@ -65,7 +65,7 @@ _ESCAPES: Final = {
     "S": r"[^\s\x0b]",
     "e": r"\x1b",
 }
-_CLASS_SETS: Final = {"h": _HORIZONTAL, "v": _VERTICAL, "s": r"\s\x0b"}
+_CLASS_SETS: Final = {"h": _HORIZONTAL, "v": _VERTICAL, "s": r"\s\x0b", "S": "[:^space:]"}
 _CLASS_ESCAPES: Final = {"e": r"\x1b", "b": r"\x08"}
 _REFUSED_ESCAPES: Final = frozenset("123456789kgGXC")
 _FLAGS: Final = re.compile(r"\(\?([a-zA-Z]*)(?:-([a-zA-Z]+))?([:)])")
@@ -215,6 +215,8 @@ class _Translation:
         self._source = source
         self._is_extended = "x" in options
         self._is_multiline = "m" in options
+        self._outer_flags: list[tuple[bool, bool]] = []
+        """For each open group, `x` and `m` as they were before it: a flag ends with its group."""
         self._is_unicode = False
         self._for_spans = for_spans
         self._place = 0
@@ -236,8 +238,11 @@ class _Translation:
             self._class()
         elif char == "(":
             self._group()
+        elif char == ")" and self._outer_flags:
+            self._is_extended, self._is_multiline = self._outer_flags.pop()
+            self._emit(")", 1)
         elif char == "$":
-            self._emit("$" if self._is_multiline else self._end("$"), 1)
+            self._emit("$" if self._is_multiline else self._end(), 1)
         elif char in "*+?":
             self._quantifier(1)
         elif char == "{":
@@ -257,9 +262,9 @@ class _Translation:
         self._parts.append(text)
         self._place += length
 
-    def _end(self, assertion: str) -> str:
-        """Return what matches where an assertion of RE2 for the end does, and before a last newline."""
-        return rf"(?:{assertion}|(?P<{self._place}>\n)\z)" if self._for_spans else r"(?:\n?\z)"
+    def _end(self) -> str:
+        """Return what matches at the end of the text, and before a last newline."""
+        return rf"(?:\z|(?P<{self._place}>\n)\z)" if self._for_spans else r"(?:\n?\z)"
 
     def _skip_comment(self, end: str) -> None:
         stop = self._source.find(end, self._place)
@@ -280,7 +285,7 @@ class _Translation:
         if char in _REFUSED_ESCAPES and char:
             raise _Refused(f"\\{char}")
         if char == "Z":
-            self._emit(self._end(r"\z"), 2)
+            self._emit(self._end(), 2)
         elif char == "K":
             # It moves the start of the match, which has no effect if only the fact of a match counts.
             if self._for_spans:
@@ -370,25 +375,29 @@ class _Translation:
         if source.startswith("(*", place):
             raise _Refused("a verb (*...)")
         if not source.startswith("(?", place):
+            self._open_group()
             self._emit("(", 1)
         elif source.startswith("(?#", place):
             self._skip_comment(")")
         elif named := _NAMED.match(source, place):
+            self._open_group()
             self._emit(f"(?P<{named[1] or named[2]}>", named.end() - place)
         elif flags := _FLAGS.match(source, place):
             self._flags(flags)
         else:
             raise _Refused(f"the group {source[place : place + 4]!r}")
 
+    def _open_group(self) -> None:
+        self._outer_flags.append((self._is_extended, self._is_multiline))
+
     def _flags(self, flags: re.Match[str]) -> None:
         on, off, end = flags[1], flags[2] or "", flags[3]
-        if not set(on + off) <= set("imsx") or (end == ":" and "x" in on + off):
+        if not set(on + off) <= set("imsx"):
             raise _Refused(f"the flags {flags[0]!r}")
-        # In both engines, a flag inside a group ends with the group. `x` and `m` are only followed to the end of the
-        # pattern.
+        if end == ":":
+            self._open_group()
         self._is_extended = ("x" in on or self._is_extended) and "x" not in off
-        if end == ")":
-            self._is_multiline = ("m" in on or self._is_multiline) and "m" not in off
+        self._is_multiline = ("m" in on or self._is_multiline) and "m" not in off
         on, off = on.replace("x", ""), off.replace("x", "")
         text = f"(?{on}-{off}{end}" if off else f"(?{on}{end}"
         self._emit("" if text in ("(?)", "(?-)") else text, flags.end() - self._place)
