@@ -150,7 +150,9 @@ class _Frames(io.RawIOBase):
 
 
 def _zstandard(raw: io.BufferedReader) -> IO[bytes]:
-    return cast("IO[bytes]", _Frames(raw, zstandard.ZstdDecompressor().decompressobj))
+    # Large dumps are often made with `zstd --long=31`. By default, the library refuses a window above 128 MiB.
+    decompressor = zstandard.ZstdDecompressor(max_window_size=1 << zstandard.WINDOWLOG_MAX)
+    return cast("IO[bytes]", _Frames(raw, decompressor.decompressobj))
 
 
 DECOMPRESSORS: Final[dict[bytes, Callable[[io.BufferedReader], IO[bytes]]]] = {

@@ -200,3 +200,10 @@ def test_an_archive_of_files_is_named_as_the_cause(tmp_path: Path, kind: str) ->
     archive = shutil.make_archive(str(tmp_path / "a.csv"), kind, tmp_path, "a.csv")
     with pytest.raises(BadFile, match="unpack it first"):
         read(Path(archive))
+
+
+def test_a_file_of_zstd_with_a_long_window_is_read(tmp_path: Path) -> None:
+    """`zstd --long=28` writes such a file."""
+    settings = zstandard.ZstdCompressionParameters.from_level(1, window_log=28)
+    stream = zstandard.ZstdCompressor(compression_params=settings).compressobj()
+    assert read(written(tmp_path, "a.csv.zst", stream.compress(TEXT.encode()) + stream.flush())) == CITIES
