@@ -103,11 +103,13 @@ def call(
     sent = {name.replace("_", "-"): value for name, value in headers.items()}
     request = urllib.request.Request(url, data=body, method=method, headers=sent)
     try:
-        with (_DIRECT if tls is None else _opener(tls)).open(request, timeout=timeout_s) as response:
+        try:
+            response = (_DIRECT if tls is None else _opener(tls)).open(request, timeout=timeout_s)
+        except urllib.error.HTTPError as refusal:
+            # It is an answer as well, and its body can break off like any other.
+            response = refusal
+        with response:
             return Answer(response.status, _lower(response.headers.items()), response.read())
-    except urllib.error.HTTPError as error:
-        with error:
-            return Answer(error.code, _lower(error.headers.items()), error.read())
     except (OSError, http.client.HTTPException, ValueError) as error:
         reason = error.reason if isinstance(error, urllib.error.URLError) else error
         if isinstance(reason, ssl.SSLError):

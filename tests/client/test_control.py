@@ -63,3 +63,13 @@ async def test_what_is_about_the_caller_is_raised_and_no_other_node_asked(
         with pytest.raises(kind, match=code):
             await first_answer(urls)
     assert servers[1].credentials == []
+
+
+async def test_the_next_node_is_asked_if_a_refusal_breaks_off() -> None:
+    async def break_off(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(problem(504, "deadline_exceeded")[:-1])
+        writer.close()
+
+    async with await asyncio.start_server(break_off, "127.0.0.1", 0) as dying, running(ScriptedServer(echo)) as urls:
+        assert await first_answer([f"http://127.0.0.1:{dying.sockets[0].getsockname()[1]}", *urls]) == 200
