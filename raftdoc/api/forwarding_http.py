@@ -126,6 +126,9 @@ class HttpForwarding:
             if name.lower() in _ANSWERED
         )
         if response.headers.get("Transfer-Encoding", "").lower() == "chunked":
+            if call.message.method == "HEAD":
+                # Nobody will read the pieces, and aiohttp would keep the connection for them.
+                response.close()
             return Streamed(response.status, fields, _pieces(response))
         async with response:
             return Response(response.status, fields, await response.read())
@@ -172,8 +175,11 @@ def _is_write(call: Call) -> bool:
 
 async def _pieces(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
     async with response:
-        async for piece in response.content.iter_chunked(CHUNK_BYTES):
-            yield piece
+        try:
+            async for piece in response.content.iter_chunked(CHUNK_BYTES):
+                yield piece
+        except (aiohttp.ClientError, OSError) as error:
+            raise OutcomeUnknown(f"{response.url.origin()} did not send the rest of its answer") from error
 
 
 async def _once(request: ClientRequest, send: ClientHandlerType) -> ClientResponse:

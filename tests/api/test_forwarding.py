@@ -8,6 +8,7 @@ import re
 import socket
 import ssl
 from collections.abc import AsyncIterator
+from contextlib import closing
 
 import pytest
 import pytest_asyncio
@@ -24,7 +25,7 @@ from tests.certificates import Certificates
 from .conftest import SMALL, Api
 from .fake_backend import Database, FakeBackend
 from .requests import Connect
-from .wire import Wire, request_bytes
+from .wire import TIMEOUT_S, Wire, request_bytes
 
 DOCS = "/v1/dbs/shop/collections/orders/docs"
 NDJSON = "application/x-ndjson"
@@ -236,3 +237,41 @@ async def test_the_deadline_holds_while_a_node_that_hangs_takes_no_more_of_a_bod
         answer = await wire.answer()
         await sending
     assert (answer.status, answer.code) == (504, "deadline_exceeded")
+
+
+BEGUN = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\n{}\n\r\n"
+Listing = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
+
+
+@pytest_asyncio.fixture
+async def listing(backend: FakeBackend) -> AsyncIterator[Listing]:
+    """Return the connections of a node that has `shop`, and that sends only the first line of each answer."""
+    connections = Listing()
+
+    async def begin(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(BEGUN)
+        connections.put_nowait((reader, writer))
+
+    async with await asyncio.start_server(begin, "127.0.0.1", 0) as node:
+        backend.moved["shop"] = (f"http://127.0.0.1:{node.sockets[0].getsockname()[1]}",)
+        yield connections
+
+
+async def test_a_list_that_breaks_off_there_breaks_off_here_and_is_no_bug(
+    listing: Listing, wire: Wire, caplog: pytest.LogCaptureFixture
+) -> None:
+    await wire.send(request_bytes("GET", DOCS, Accept=NDJSON))
+    await wire.until(b"{}\n\r\n")
+    _, writer = await listing.get()
+    writer.close()
+    assert await wire.rest() == b""
+    assert "answer broke off" in caplog.text
+    assert "Traceback" not in caplog.text
+
+
+async def test_the_head_of_a_list_keeps_no_connection_to_the_other_node(listing: Listing, wire: Wire) -> None:
+    assert (await wire.call("HEAD", DOCS, Accept=NDJSON, Raftdoc_Timeout="600s")).status == 200
+    reader, writer = await listing.get()
+    with closing(writer):
+        assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
