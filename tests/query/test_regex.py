@@ -143,3 +143,9 @@ def test_flag_holds_to_the_end_of_its_group(pattern: str, options: str, text: st
 
 def test_vertical_tab_is_white_space_in_a_class_too() -> None:
     assert "".join(filter(compile_pattern(r"[^\S\n]", "", "").matches, "aé \t\v\n")) == " \t\v"
+
+
+@pytest.mark.parametrize(("count", "lengths"), [("{02}", [2]), ("{00,01}", [0, 1]), ("{010,100}", [10, 11])])
+def test_count_may_have_leading_zeros(count: str, lengths: list[int]) -> None:
+    pattern = compile_pattern(f"^a{count}$", "", "")
+    assert [length for length in range(12) if pattern.matches("a" * length)] == lengths

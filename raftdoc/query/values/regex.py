@@ -71,6 +71,7 @@ _REFUSED_ESCAPES: Final = frozenset("123456789kgGXC")
 _FLAGS: Final = re.compile(r"\(\?([a-zA-Z]*)(?:-([a-zA-Z]+))?([:)])")
 _NAMED: Final = re.compile(r"\(\?(?:P?<([A-Za-z_]\w*)>|'([A-Za-z_]\w*)')")
 _REPEAT: Final = re.compile(r"\{\d+(?:,\d*)?\}")
+_LEADING_ZEROS: Final = re.compile(r"(?<=[{,])0+(?=[0-9])")
 _VERB: Final = re.compile(r"\(\*(UTF8?|UTF16|UTF32|UCP)\)")
 _UNICODE_CLASSES: Final = {"d": r"\p{Nd}", "w": r"\p{L}\p{N}_", "s": r"\s\x0b\p{Z}"}
 _BRACED: Final = re.compile(r"\\[pPx]\{[^{}]{0,64}\}")
@@ -273,7 +274,8 @@ class _Translation:
         self._place = len(self._source) if stop < 0 else stop + 1
 
     def _quantifier(self, length: int) -> None:
-        self._emit(self._source[self._place : self._place + length], length)
+        # RE2 takes a count with a leading zero for plain text.
+        self._emit(_LEADING_ZEROS.sub("", self._source[self._place : self._place + length]), length)
         following = self._source[self._place : self._place + 1]
         if following == "+":
             raise _Refused("a possessive quantifier")
