@@ -101,6 +101,8 @@ class Client:
     database = DATABASE
 
     def __init__(self, world: Service, number: int, random: Random) -> None:
+        self.idempotency_keys: set[str] = set()
+        """All that this client has made."""
         self._world = world
         self._number = number
         self._plan = world.plan
@@ -362,6 +364,7 @@ class Client:
         """Return a UUIDv7 with the current time, and the fingerprint of its request."""
         time_ms = WALL_START_MS + self._world.loop.now_ns // NS_PER_MS
         key = timed_uuid(time_ms, self._random.getrandbits(UUID_REST_BITS))
+        self.idempotency_keys.add(key)
         return Idempotency(key, blake2b(what.encode(), digest_size=16).digest())
 
     def _body(self, key: str, value: int) -> bytes:

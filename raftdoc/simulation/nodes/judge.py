@@ -14,13 +14,14 @@ from raftdoc.simulation.checkers.sessions import check_sessions
 from raftdoc.simulation.checkers.sets import check_counter
 from raftdoc.simulation.checkers.verdict import Verdict
 from raftdoc.simulation.checkers.witness import check_witness
-from raftdoc.simulation.history import Operation, operations
+from raftdoc.simulation.history import Operation, RaftPosition, operations
 from raftdoc.simulation.nodes.clients import COUNTER, session_of_process
 from raftdoc.simulation.nodes.duty import DUTY
 from raftdoc.simulation.nodes.lists import LISTS
-from raftdoc.simulation.nodes.outputs import REPORT
+from raftdoc.simulation.nodes.outputs import REPORT, OutClient
 from raftdoc.simulation.nodes.parts import OWN
 from raftdoc.simulation.nodes.world import World
+from raftdoc.statemachine.requests import PART_MARK
 
 WEAK_READS = frozenset(("stale-get", "min-get"))
 LIMITS = Limits(configurations_max=200_000, steps_max=2_000_000)
@@ -36,12 +37,7 @@ def judge(world: World) -> None:
     if world.readers:
         world.ledger.check()
     history = operations(events)
-    effects = world.watch.effects
-    if world.plan.out_client_count:
-        # Nodes make keys of their own for the steps of an $out.
-        sent = {operation.id for operation in history}
-        effects = {key: places for key, places in effects.items() if key in sent}
-    resolution = resolve(history, effects)
+    resolution = resolve(history, _effects_to_resolve(world))
     registers = [operation for operation in history if operation.key not in {COUNTER, LISTS, DUTY, OWN, REPORT}]
     strong = [operation for operation in registers if operation.f not in WEAK_READS]
     counted = [operation for operation in history if operation.key == COUNTER]
@@ -61,6 +57,24 @@ def judge(world: World) -> None:
     world.counts["unknown_never"] += resolution.never_count
     for report in reports:
         require(report.verdict is Verdict.OK, f"I13: {report.checker}: {report.verdict.value}", *report.details[:3])
+
+
+def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
+    """Return the effects of all keys but those of pipelines and their steps, which the history does not name.
+
+    Raises:
+        InvariantBroken: one of those took effect twice.
+    """
+    sent = {key for client in world.clients if isinstance(client, OutClient) for key in client.idempotency_keys}
+    # No other client sends a write without a key.
+    made = world.watch.node_keys if world.plan.out_client_count else set()
+    effects = {}
+    for key, places in world.watch.effects.items():
+        if key in made or key.partition(PART_MARK)[0] in sent:
+            require(len(places) == 1, "I13: a step of a pipeline took effect twice", key, places)
+        else:
+            effects[key] = places
+    return effects
 
 
 def _session_of(operation: Operation) -> object:

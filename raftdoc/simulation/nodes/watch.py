@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
+from raftdoc.database.fingerprints import NO_FINGERPRINT
 from raftdoc.ids import CATALOG_GROUP, GroupId, Incarnation, Index, NodeId, Term
 from raftdoc.node.replica import Replica, StateMachine
 from raftdoc.raft.invariants import require
@@ -39,6 +40,8 @@ class Watch:
         self.decided: dict[str, RaftPosition] = {}
         self.effects: dict[str, list[RaftPosition]] = {}
         """The places where each idempotency key's write took effect."""
+        self.node_keys: set[str] = set()
+        """The keys that nodes have made for requests without one."""
         self._leaders: dict[tuple[GroupId, Term], NodeId] = {}
         self._entries: dict[tuple[GroupId, Index], tuple[Term, bytes]] = {}
         self._digests: dict[tuple[GroupId, Index], dict[str, str]] = {}
@@ -196,7 +199,9 @@ class Watch:
         for ordinal, (command, outcome) in enumerate(zip(commands, results, strict=True)):
             if command[2] is None or outcome.replayed or outcome.code in UNDECIDED or is_claim(outcome.data):
                 continue
-            key = command[2][0]
+            key, fingerprint, *_ = command[2]
+            if fingerprint == NO_FINGERPRINT:
+                self.node_keys.add(key)
             position = RaftPosition(group, entry.index, entry.term, node, ordinal)
             self.decided.setdefault(key, position)
             if outcome.code == OK:
