@@ -135,3 +135,15 @@ def test_rules_that_are_under_way_cannot_be_saved_again(look: Look, raftdoc_data
     expect(page.get_by_role("button", name="Save the rules")).to_be_disabled()
     request.continue_()
     expect(page.get_by_role("button", name="Save the rules")).to_be_enabled()
+
+
+def test_leaving_a_conflict_tells_that_the_change_is_not_saved(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    expect(look.at("members").get_by_role("heading", name="Members", exact=True)).to_be_visible()
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    press(page, "pen")
+    page.get_by_label("Document as JSON").fill("{stock: 1}")
+    goods.put("pen", {"stock": 2})
+    press(page, "Save")
+    expect(page.get_by_role("dialog")).to_contain_text("Somebody else")
+    page.go_back()
+    assert "is not saved" in page.get_by_role("dialog", name="Leave").inner_text()

@@ -41,6 +41,8 @@ export class DocumentPanel {
     /** The request for the document that was opened last: answers to earlier ones come too late. */
     this.asked = /** @type {object | null} */ (null);
     this.isBusy = false;
+    /** Somebody else was quicker, so nothing is under way until the user has chosen what to save. */
+    this.isRefused = false;
     /** What is being saved; who types on meanwhile loses nothing. */
     this.sent = "";
     /** A new document that may have been created. It keeps its idempotency key, so another try does not double it. */
@@ -72,7 +74,7 @@ export class DocumentPanel {
   }
 
   get warning() {
-    return this.isBusy ? UNDER_WAY : this.isChanged && NOT_SAVED;
+    return this.isBusy && !this.isRefused ? UNDER_WAY : this.isChanged && NOT_SAVED;
   }
 
   /** Ask whether a change that is not saved may be lost. */
@@ -291,7 +293,9 @@ export class DocumentPanel {
       this.status.textContent = "Somebody else has saved the same.";
       return;
     }
+    this.isRefused = true;
     const choice = await askAboutConflict(before, mine, theirs);
+    this.isRefused = false;
     if (!choice) return;
     if (choice === "theirs") {
       if (now) this.take(now);
