@@ -221,10 +221,13 @@ class Import:
 
     async def _drop(self) -> None:
         """Drop the collection. Its successor gets the same placement, because nobody can set that later."""
+        from raftdoc.client.call import new_key
         from raftdoc.query.rules.rules import SPREADING
 
         database = self._client.database(self._database)
         options = next((info.options for info in await database.collections() if info.name == self._collection), {})
+        # Safety: a user may have the right to drop, but not to write. This write finds that out, and changes nothing.
+        await database[self._collection].delete(new_key())
         await database.drop_collection(self._collection)
         if placement := {name: options[name] for name in SPREADING if name in options}:
             await database.create_collection(self._collection, placement)

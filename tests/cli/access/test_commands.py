@@ -85,6 +85,16 @@ def test_import_export_and_their_processes_get_in(ada: Terminal) -> None:
     assert (exported.code, exported.output[:11]) == (0, "2 documents"), exported.errors
 
 
+def test_an_import_drops_nothing_if_its_user_may_not_write(ada: Terminal) -> None:
+    (ada.home / "kept.ndjson").write_text('{"_id": "1"}\n{"_id": "2"}\n')
+    assert ada.run("import", "shop", "kept", "kept.ndjson").code == 0
+    added = ada.run("user", "add", "planner", "--grant", "read,schema@shop", typed=(PASSWORD, PASSWORD))
+    assert added.code == 0, added.errors
+    refused = ada.run("import", "shop", "kept", "kept.ndjson", "--drop", "--user", "planner", typed=(PASSWORD,))
+    assert (refused.code, "access_denied" in refused.errors) == (1, True), refused.errors
+    assert ada.run("export", "shop", "kept", "after.ndjson").output[:11] == "2 documents"
+
+
 def test_a_user_is_asked_for_his_password_and_it_is_no_argument(terminal: Terminal) -> None:
     asked = terminal.run("status", "--user", "ada", typed=(PASSWORD,))
     assert (asked.code, asked.errors.strip()) == (0, "Password of ada:")
