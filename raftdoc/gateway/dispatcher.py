@@ -204,18 +204,13 @@ class Dispatcher:
         """Do a command of a transaction, when the ones before it are done. An error ends the transaction."""
         if command.name not in IN_TRANSACTIONS:
             raise CommandRefused(f"Cannot run '{command.name}' in a multi-document transaction.", NOT_IN_TRANSACTIONS)
-        if is_writing(command.body.get("pipeline")):
-            raise CommandRefused("$out and $merge cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
-        place = _place_of(command)
         # Before any wait: the next command of the transaction may be here already.
-        transaction = self.transactions.of(command, place[0])
+        transaction = self.transactions.of(command, _database_of(command))
         async with self._turn(command, transaction):
             # One of them may have ended it.
             transaction.check_open()
             try:
-                if command.body.get("startTransaction"):
-                    await self._commits.prepare(command, *place)
-                    await self._commits.claim(command, transaction)
+                await self._join(command, transaction)
                 answer = await settled(row.handle(command))
                 # If it has ended meanwhile, the command may not have seen its writes.
                 transaction.check_open()
@@ -229,7 +224,25 @@ class Dispatcher:
                 await self._commits.fail(command, transaction, answer["writeErrors"][0]["errmsg"])
             elif answer.get("nErrors"):
                 await self._commits.fail(command, transaction, "a write of a bulk could not be done")
-        return {**answer, TOKEN: {"database": place[0]}}
+        return {**answer, TOKEN: {"database": transaction.database}}
+
+    async def _join(self, command: Command, transaction: Transaction) -> None:
+        """Check that a command fits its transaction. The first one prepares the database.
+
+        Raises:
+            CommandRefused: it names another database or a collection that cannot exist, or its pipeline writes.
+        """
+        is_first = command.body.get("startTransaction")
+        if command.name == "killCursors" and not is_first:
+            # A driver sends this by itself, for any cursor of the session. That must not end the transaction.
+            return
+        database, collection = _place_of(command)
+        transaction.check_database(database)
+        if is_first:
+            await self._commits.prepare(command, database, collection)
+            await self._commits.claim(command, transaction)
+        if is_writing(command.body.get("pipeline")):
+            raise CommandRefused("$out and $merge cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
 
     async def _do_audited(self, audit: Audit, command: Command, row: Row) -> Body:
         """Do a command that belongs in the audit, whatever becomes of it."""
@@ -300,6 +313,13 @@ def _noted_places(command: Command) -> list[tuple[str, str | None]]:
         with suppress(CommandRefused):
             return [parse_namespace(named)]
     return [(command.database, named if isinstance(named, str) else None)]
+
+
+def _database_of(command: Command) -> str:
+    """Return the database of a command in a transaction, also if the command will be refused for its names."""
+    with suppress(CommandRefused):
+        return _place_of(command)[0]
+    return command.database
 
 
 def _place_of(command: Command) -> tuple[str, str]:

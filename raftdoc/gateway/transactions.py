@@ -144,13 +144,13 @@ class Transactions:
         return len(self._known)
 
     def of(self, command: Command, database: str) -> Transaction:
-        """Return the transaction that a command belongs to; the first one begins it.
+        """Return the transaction that a command belongs to; the first one begins it, in `database`.
 
         Safety: a number is begun only once. Several commands may say that they are the first, if a driver sends them at
         once. To begin anew would lose the writes of the others, which the client takes for done.
 
         Raises:
-            CommandRefused: there is no such transaction any more, or it is of another database.
+            CommandRefused: there is no such transaction any more.
         """
         session, key = _session(command), key_of(command)
         if key is None:
@@ -162,7 +162,6 @@ class Transactions:
         if found is None:
             raise gone(key)
         found.check_open()
-        found.check_database(database)
         return found
 
     def around(self, command: Command) -> Transaction | None:

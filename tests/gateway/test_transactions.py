@@ -166,7 +166,8 @@ async def test_a_bulk_can_be_in_a_transaction(client: Any, shop: Any) -> None:
         await client.bulk_write([InsertOne({"_id": 2}, **orders)], session=session)
         assert await shop.orders.count_documents({}) == 0
     assert await shop.orders.find({}).to_list() == [{"_id": 2}]
-    async with client.start_session() as session, await session.start_transaction():
+    async with client.start_session() as session:
+        await session.start_transaction()
         await shop.orders.insert_one({"_id": 3}, session=session)
         with pytest.raises(ClientBulkWriteException):
             await client.bulk_write([InsertOne({}, namespace="bank.accounts")], session=session)
@@ -617,19 +618,66 @@ async def test_a_snapshot_session_is_refused_with_what_to_use(client: Any, shop:
             await shop.stock.find_one({}, session=session)
 
 
-async def test_what_cannot_be_in_a_transaction_is_refused(client: Any, shop: Any) -> None:
+async def test_a_command_that_no_transaction_can_have_is_refused_and_ends_none(client: Any, shop: Any) -> None:
     async with client.start_session() as session, await session.start_transaction():
         await shop.orders.insert_one({}, session=session)
         with pytest.raises(OperationFailure) as refused:
             await shop.command("listIndexes", "stock", session=session)
         assert refused.value.code == 263
-        with pytest.raises(OperationFailure) as refused:
-            await shop.orders.aggregate([{"$out": "copies"}], session=session)
-        assert refused.value.code == 263
-    async with client.start_session() as session, await session.start_transaction():
+    assert await shop.orders.count_documents({}) == 1
+
+
+def bulk_into(namespace: str) -> dict[str, Any]:
+    return {"bulkWrite": 1, "ops": [{"insert": 0, "document": {}}], "nsInfo": [{"ns": namespace}]}
+
+
+@pytest.mark.parametrize(
+    ("database", "command", "code", "reason"),
+    [
+        ("shop", {"aggregate": "stock", "pipeline": [{"$out": "copies"}], "cursor": {}}, 263, "out"),
+        ("shop", {"aggregate": "stock", "pipeline": [{"$merge": "copies"}], "cursor": {}}, 263, "merge"),
+        ("bank", {"insert": "accounts", "documents": [{}]}, 20, "one database"),
+        ("admin", bulk_into("bank.accounts"), 20, "one database"),
+        ("shop", {"insert": "a b", "documents": [{}]}, 73, "Invalid namespace"),
+        ("admin", bulk_into("shop.a b"), 73, "Invalid namespace"),
+    ],
+)
+async def test_a_transaction_is_not_committed_without_a_write_that_it_cannot_have(
+    client: Any, shop: Any, database: str, command: dict[str, Any], code: int, reason: str
+) -> None:
+    async with client.start_session() as session:
+        await session.start_transaction()
         await shop.orders.insert_one({}, session=session)
-        with pytest.raises(OperationFailure, match="one database"):
-            await client.bank.accounts.insert_one({}, session=session)
+        with pytest.raises(OperationFailure, match=reason) as refused:
+            await client[database].command(command, session=session)
+        assert refused.value.code == code
+        with pytest.raises(OperationFailure, match=f"ended the transaction: .*{reason}"):
+            await session.commit_transaction()
+    assert await shop.list_collection_names() == ["stock"]
+    assert "bank" not in await client.list_database_names()
+
+
+async def test_a_transaction_that_begins_with_an_out_is_not_tried_again(client: Any, shop: Any) -> None:
+    async with client.start_session() as session:
+        await session.start_transaction()
+        with pytest.raises(OperationFailure):
+            await shop.stock.aggregate([{"$out": "copies"}], session=session)
+        with pytest.raises(OperationFailure) as ended:
+            await session.commit_transaction()
+    assert not ended.value.has_error_label(TRANSIENT)
+
+
+async def test_a_transaction_goes_on_when_its_session_closes_a_cursor_of_another_database(
+    client: Any, shop: Any
+) -> None:
+    await client.bank.accounts.insert_many([{}, {}, {}])
+    async with client.start_session() as session:
+        cursor = client.bank.accounts.find({}, batch_size=2, session=session)
+        await cursor.next()
+        async with await session.start_transaction():
+            await shop.orders.insert_one({}, session=session)
+            await cursor.close()
+    assert await shop.orders.count_documents({}) == 1
 
 
 @pytest_asyncio.fixture
