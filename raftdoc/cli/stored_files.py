@@ -229,6 +229,8 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
         if arguments.target == STANDARD:
             raise CannotRun("a folder cannot be written to the standard output")
         return _get_folder(database, name, Path(arguments.target or own_name))
+    if not name:
+        raise CannotRun("/ stands for all files of the database: use --recursive")
     if arguments.target == STANDARD:
         from raftdoc.cli.files.outputs import open_output
 
@@ -258,7 +260,7 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
 def _get_folder(database: Database, name: str, target: Path) -> int:
     infos = list(database.files(f"{name}/" if name else ""))
     if not infos:
-        complain(f"there are no files in {name}")
+        complain(f"there are no files in {name or 'the database'}")
         return EXIT_BAD_NEWS
     _check_letters(infos, target)
     folders = {info.name[:at] for info in infos for at, letter in enumerate(info.name) if letter == "/"}

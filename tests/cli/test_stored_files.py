@@ -242,3 +242,13 @@ def test_a_stored_file_with_the_name_of_a_part_stays(tmp_path: Path) -> None:
     names = ["a", f"a.{'0' * 32}.raftdoc.part"]
     assert _get_folder(fake(*names), "", tmp_path) == 0
     assert sorted(os.listdir(tmp_path)) == names
+
+
+def test_a_database_without_files_is_told_in_a_whole_sentence(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_get(fake(), argparse.Namespace(name="/", target=None, recursive=True)) == 1
+    assert capsys.readouterr().err == "raftdoc: there are no files in the database\n"
+
+
+def test_a_slash_alone_is_not_fetched_as_a_file() -> None:
+    with pytest.raises(CannotRun, match="use --recursive"):
+        run_get(fake("a"), argparse.Namespace(name="/", target=None, recursive=False))
