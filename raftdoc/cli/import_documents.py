@@ -278,6 +278,7 @@ def _read_options(arguments: argparse.Namespace) -> ReadOptions:
         id=arguments.id,
         table=table,
         checks_all_first=arguments.drop,
+        unique_ids_start=None if arguments.upsert else arguments.skip,
     )
 
 

@@ -566,3 +566,32 @@ def test_a_document_that_is_too_large_drops_nothing(
     code, said = imported(raftdoc_cluster, docs.name, path, *options)
     assert docs.get("old") == {"_id": "old"}
     assert (code, "line 3: " in said, "limited was not dropped" in said) == (2, True, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "options"),
+    [
+        ("a.ndjson", '{}\n{"_id":1}\n{"_id":1.0}\n', []),
+        ("a.ndjson", '{"_id":1}\n{"_id":1}\n{"_id":1}\n', ["--skip", "1"]),
+        ("a.csv", "n,a\n1,x\n1,y\n", ["--id", "n"]),
+    ],
+)
+def test_a_repeated_id_drops_nothing(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path, name: str, text: str, options: list[str]
+) -> None:
+    docs = client.database(DATABASE)["repeated"]
+    docs.put("old", {})
+    (tmp_path / name).write_text(text)
+    code, said = imported(raftdoc_cluster, docs.name, tmp_path / name, "--drop", *options)
+    assert docs.find({}).to_list() == [{"_id": "old"}]
+    assert (code, "line 3 has the same _id as line 2" in said) == (2, True)
+
+
+@pytest.mark.parametrize("options", [["--upsert"], ["--skip", "1"]])
+def test_ids_that_the_nodes_take_do_not_stop_a_drop(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path, options: list[str]
+) -> None:
+    path = tmp_path / "a.ndjson"
+    path.write_text('{"_id":1}\n{"_id":1}\n{"_id":"1"}\n{"_id":true}\n{}\n{}\n')
+    code, _ = imported(raftdoc_cluster, "taken", path, "--drop", *options)
+    assert (code, count(client, "taken")) == (0, 5)

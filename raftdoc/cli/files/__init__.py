@@ -12,6 +12,7 @@
     shapes          what a cell looks like; `written_numbers` and `written_dates` know how people write these
     columns         how a column is written, as all its cells tell
     column_readers  what makes values of its cells; `cells` makes one
+    repeated_ids    finds an `_id` that two documents have
     notes           what there is to tell and to ask
     names           of formats and types, for the command line
     outputs         writing: a file appears under its name when it is whole

@@ -64,6 +64,8 @@ class ReadOptions:
     table: TableOptions = field(default_factory=TableOptions)
     checks_all_first: bool = False
     """Read all documents once before the first is returned: the caller deletes what they replace."""
+    unique_ids_start: int | None = None
+    """With `checks_all_first`: the ids must differ from the document at this offset on. None: they may repeat."""
 
 
 class Reading(NamedTuple):
@@ -197,11 +199,17 @@ class _Files:
         """Make every document, and return the largest.
 
         Raises:
-            BadFile: one cannot be made.
+            BadFile: one cannot be made, or repeats an `_id` that must be unique.
         """
         largest, largest_bytes = None, 0
         with closing(self.records()) as records:
-            for count, record in enumerate(with_ids_of(records, self._options.id), 1):
+            checked = with_ids_of(records, self._options.id)
+            if self._options.unique_ids_start is not None:
+                # Python can be built without SQLite, and other imports do not need it.
+                from raftdoc.cli.files.repeated_ids import with_unique_ids
+
+                checked = with_unique_ids(checked, start=self._options.unique_ids_start)
+            for count, record in enumerate(checked, 1):
                 if record.byte_count > largest_bytes:
                     largest, largest_bytes = record, record.byte_count
                 if count % CHECKED_PER_LOOK == 0:
