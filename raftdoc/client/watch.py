@@ -44,7 +44,7 @@ class Change(Generic[DocumentT]):
     time_ms: int
     """The leader's time of the write."""
     together: int
-    """How many documents the same write changed."""
+    """How many documents the same write changed in this part, also those that this watch does not show."""
     to: str = ""
     """The new name of a collection that was renamed."""
 
