@@ -59,6 +59,8 @@ class BulkWrite:
         self._goes_past_missing: bool | None = None
         """None: no document was missing yet. False: the cluster does not know how."""
         self._last: Answer | None = None
+        self._key: str | None = None
+        """Of the first request: the keys of the others follow from it."""
 
     async def run(self, *, ordered: bool) -> BulkWriteResult:
         """Do the operations: in order up to the first that fails, or all that are possible.
@@ -120,14 +122,19 @@ class BulkWrite:
         self._count(answer)
 
     def _count(self, answer: Answer) -> None:
-        self._request_count += 1
+        self._count_request(answer.idempotency_key)
         self._last = answer
+
+    def _count_request(self, key: str | None) -> None:
+        if self._request_count == 0:
+            self._key = key
+        self._request_count += 1
 
     def _fail(self, places: Sequence[int], error: RaftdocError) -> None:
         """Note a request that ended in an error; if it is the only one, its error is raised as it is."""
         if self._request_count == 0 and len(places) == len(self._requests):
             raise error
-        self._request_count += 1
+        self._count_request(error.idempotency_key)
         # The problem is that of the last attempt, and the error says what follows from all of them.
         problem = {
             **(error.problem or {}),
@@ -147,7 +154,9 @@ class BulkWrite:
         if any(result.error is not None for result in results):
             well = sum(result.error is None for result in results)
             detail = f"{well} of {len(self._requests)} operations were done"
-            raise bulk_error(detail, results, self._last, has_own_key=self._has_own_key)
+            error = bulk_error(detail, results, self._last, has_own_key=self._has_own_key)
+            error.idempotency_key = self._key
+            raise error
         changed = [one for one, kind in zip(done, kinds, strict=True) if kind in ("replace", "update")]
         return BulkWriteResult(
             results=results,

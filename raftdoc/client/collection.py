@@ -32,7 +32,7 @@ from raftdoc.client.exchange import (
     violation_of,
     written,
 )
-from raftdoc.client.generated_ids import DocumentIds
+from raftdoc.client.generated_ids import DocumentIds, derived_uuid7
 from raftdoc.client.index_build import wait_until_built
 from raftdoc.client.operations import Operation, Request, Update, check_replacement, check_update, request_of
 from raftdoc.client.options import CallOptions
@@ -318,11 +318,15 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         an atomic bulk. An update or a deletion that means no document is done, but an atomic bulk fails with it.
 
         Raises:
-            BulkWriteError: some failed; `results` has one entry for each that was tried.
+            BulkWriteError: some failed; `results` has one entry for each that was tried. The same call with the error's
+                `idempotency_key` does nothing twice. `request_outcome` of that key tells only of the first request.
         """
         requests = [request_of(each) for each in list_of(operations, "bulk_write takes a list of operations")]
+        # Safety: all keys and ids follow from this key, so the same call under it does nothing twice.
+        call_key = self._key_of(self._options)
+        ids = DocumentIds(call_key)
         # Some are encoded only when others have been answered.
-        requests = [Request(each.kind, copied(each.members), each.is_line, each.may_miss) for each in requests]
+        requests = [_as_sent(request, ids, position) for position, request in enumerate(requests)]
         if not requests:
             raise InvalidUse("bulk_write needs at least one operation")
         if atomic and not all(request.is_line for request in requests):
@@ -335,14 +339,14 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
             flags = {"ordered": False if is_free else None, "atomic": atomic or None}
             query = query_of({**flags, "past_missing": (goes_past_missing and not is_free) or None})
             options = self._options_of_part(number, deadline_s)
-            key = self._key_of(options)
-            ids = DocumentIds(key)
-            body = b"\n".join([self._encode(_line_of(line, ids, position)) for position, line in enumerate(lines)])
+            key = _key_of_request(call_key, number)
+            body = b"\n".join([self._encode({line.kind: line.members}) for line in lines])
             return await self._post(f"bulk{query}", body, options, media=NDJSON, accept=NDJSON, key=key)
 
         async def send_alone(request: Request, number: int) -> Answer:
             verb = "delete" if request.kind == "delete" else "update"
-            return await self._post(verb, self._encode(request.members), self._options_of_part(number, deadline_s))
+            options = self._options_of_part(number, deadline_s)
+            return await self._post(verb, self._encode(request.members), options, key=_key_of_request(call_key, number))
 
         bulk = BulkWrite(requests, send_lines, send_alone, self._read, has_own_key=self._has_own_key)
         return await bulk.run(ordered=ordered)
@@ -555,14 +559,11 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         return options.idempotency_key or self._caller.keys.next_key()
 
     def _options_of_part(self, number: int, deadline_s: float) -> CallOptions:
-        """Return the options for one of several requests of a call: they share its time, and the caller's own key."""
+        """Return the options for one of several requests of a call: they share its time."""
         options = self._options
         if number == 0:
             return options
-        changes: dict[str, Any] = {"timeout_s": max(0.001, deadline_s - asyncio.get_running_loop().time())}
-        if options.idempotency_key is not None:
-            changes["idempotency_key"] = key_of_part(options.idempotency_key, number)
-        return options.changed(changes)
+        return options.changed({"timeout_s": max(0.001, deadline_s - asyncio.get_running_loop().time())})
 
     async def _post(self, name: str, body: bytes, options: CallOptions, **details: Any) -> Answer:
         """Send a write to a command of the collection."""
@@ -627,6 +628,16 @@ def _with_id(document: object, ids: DocumentIds, position: int) -> dict[str, Any
     return {"_id": id, **members}
 
 
-def _line_of(line: Request, ids: DocumentIds, position: int) -> dict[str, Any]:
-    """Return a line of a bulk."""
-    return {line.kind: _with_id(line.members, ids, position) if line.kind == "insert" else line.members}
+def _as_sent(request: Request, ids: DocumentIds, position: int) -> Request:
+    """Return a copy of an operation of a bulk, in which a new document has its id."""
+    members = copied(request.members)
+    if request.kind == "insert":
+        members = _with_id(members, ids, position)
+    return Request(request.kind, members, request.is_line, request.may_miss)
+
+
+def _key_of_request(call_key: str, number: int) -> str:
+    """Return the key of a request of a bulk, from 0 on. A UUIDv7 gives others, which a cluster may forget early."""
+    if number == 0:
+        return call_key
+    return derived_uuid7(call_key, number) or key_of_part(call_key, number)

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from hashlib import blake2b
 from os import urandom
 from typing import Final
 from uuid import UUID
 
 from raftdoc.ids import timed_uuid, uuid_text
 
+_BITS_BEHIND_TIME: Final = 80
 _COUNTER_BITS: Final = 12
 _RANDOM_BITS: Final = 62
 _POSITION_BITS: Final = 20
@@ -59,19 +61,34 @@ class DocumentIds:
 
     def __init__(self, key: str) -> None:
         """A key that is no UUIDv7 has none: there the cluster makes the ids."""
-        try:
-            value = UUID(key)
-        except ValueError:
-            value = UUID(int=0)
-        self._is_known = value.version == 7 and str(value) == key
+        bits = _bits_of(key)
+        self._is_known = bits != 0
         rest_bits = _RANDOM_BITS - _POSITION_BITS
-        self._first = value.int >> _RANDOM_BITS << _RANDOM_BITS | value.int & (1 << rest_bits) - 1
+        self._first = bits >> _RANDOM_BITS << _RANDOM_BITS | bits & (1 << rest_bits) - 1
 
     def at(self, position: int) -> str | None:
         """Return the id of the document at a position of the call; None: the cluster makes it."""
-        if not self._is_known:
+        if not self._is_known or position >> _POSITION_BITS:
             return None
         return uuid_text(self._first | position << _RANDOM_BITS - _POSITION_BITS)
+
+
+def derived_uuid7(key: str, number: int) -> str | None:
+    """Return a UUIDv7 that follows from a key and a number, with the key's time; None if the key is not a UUIDv7."""
+    bits = _bits_of(key)
+    if not bits:
+        return None
+    rest = blake2b(f"{key}/{number}".encode(), digest_size=10).digest()
+    return timed_uuid(bits >> _BITS_BEHIND_TIME, int.from_bytes(rest))
+
+
+def _bits_of(key: str) -> int:
+    """Return a UUIDv7 as a number, and 0 for any other key."""
+    try:
+        value = UUID(key)
+    except ValueError:
+        return 0
+    return value.int if value.version == 7 and str(value) == key else 0
 
 
 def uuid7(time_ms: int, low: int) -> str:

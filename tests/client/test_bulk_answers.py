@@ -7,12 +7,14 @@ import json
 import re
 from collections.abc import Awaitable, Callable
 from typing import Any
+from uuid import UUID
 
 import pytest
 
 from raftdoc.client import errors
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.collection import AsyncCollection
+from raftdoc.client.generated_ids import DocumentIds, uuid7
 from raftdoc.client.operations import DeleteOne, InsertOne, ReplaceOne, UpdateOne
 from raftdoc.client.options import CallOptions
 from raftdoc.client.values import Document
@@ -199,3 +201,42 @@ async def test_documents_that_are_not_there_cost_an_ordered_bulk_one_more_reques
         result = await client.database("d").collection("c").bulk_write(operations)
     assert (result.matched_count, [each.id for each in result.results]) == (5, [*range(10)])
     assert len(server.received) == (7 if is_old else 2)
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+@pytest.mark.parametrize("ordered", [True, False])
+@pytest.mark.parametrize("failing", [0, 1, 2])
+async def test_a_bulk_of_several_requests_sends_the_same_ones_under_the_key_of_its_error(
+    key: str | None, ordered: bool, failing: int
+) -> None:
+    """Else the cluster would do again what the first call has done."""
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        if len(server.received) == failing + 1:
+            writer.write(problem(409, "cancelled", retryable=False))
+        else:
+            line = json.dumps({**DONE, "matched": 1, "modified": 1}).encode()
+            writer.write(answer(200, b"\n".join([line for _ in request.body.splitlines()])))
+
+    server = ScriptedServer(act)
+    operations = [InsertOne({}), UpdateOne({"x": 1}, {"$inc": {"n": 1}})] * 2
+    async with running(server) as urls, AsyncClient(urls) as client:
+        docs = client.database("d").collection("c")
+        with pytest.raises(errors.BulkWriteError) as caught:
+            await docs.with_options(idempotency_key=key).bulk_write(operations, ordered=ordered)
+        count = len(server.received)
+        await docs.with_options(idempotency_key=caught.value.idempotency_key).bulk_write(operations, ordered=ordered)
+    sent = [(request.fields["idempotency-key"], request.path, request.body) for request in server.received]
+    assert sent[:count] == sent[count : 2 * count]
+    keys = [each for each, _, _ in sent[count:]]
+    assert len(set(keys)) == len(keys)
+    if key is None:
+        assert {UUID(each).version for each in keys} == {7}
+        first, second = re.findall(rb'"_id":"(.*?)"', b"".join([body for _, _, body in sent[count:]]))
+        assert first < second
+
+
+def test_the_cluster_makes_the_ids_for_which_a_key_has_no_room() -> None:
+    ids = DocumentIds(uuid7(1, 0))
+    assert ids.at(2**20 - 1) is not None
+    assert ids.at(2**20) is None
