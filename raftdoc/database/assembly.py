@@ -30,6 +30,7 @@ from raftdoc.database.database import Database
 from raftdoc.database.diagnostics.diagnostics import Diagnostics
 from raftdoc.database.files.keeper import FileKeeper
 from raftdoc.database.indexes.driver import IndexDriver
+from raftdoc.database.indexes.readiness import Readiness
 from raftdoc.database.members.conductor import Conductor
 from raftdoc.database.members.membership import Membership
 from raftdoc.database.members.rebalancing import Rebalancing
@@ -239,12 +240,13 @@ class Assembly:
             MemoryBreaker(platform.resident_bytes, settings.memory_bytes_max),
             random,
         )
+        readiness = Readiness(directory, node.clock.now_ns, road.own_request, self.database.list_indexes)
         self.caretakers = (
             Steward(
                 node, directory, router, catalog, home, settings.me, settings.cluster_id, surroundings, random, chores
             ),
             Conductor(node, directory, router, views, group_calls, chores),
-            IndexDriver(node, directory, chores),
+            IndexDriver(node, directory, chores, readiness),
             keeper,
             FileKeeper(node, directory, callers, self.database, chores),
         )

@@ -13,13 +13,15 @@ from world import World
 
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.indexes.driver import IndexDriver
+from raftdoc.database.indexes.readiness import Readiness
 from raftdoc.database.requests import OperationInfo
 from raftdoc.document import id_key
-from raftdoc.errors import Conflict, DuplicateKey, InvalidQuery, NotFound, NotIndexable
-from raftdoc.limits import INDEX_STEPS_IN_FLIGHT_MAX
+from raftdoc.errors import Conflict, DuplicateKey, InvalidQuery, NoLeader, NotFound, NotIndexable
+from raftdoc.limits import INDEX_STEPS_IN_FLIGHT_MAX, NS_PER_S
 from raftdoc.node.proposals import Proposal
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.index_reads import IndexRef
 
 DB, C = "shop", "orders"
 
@@ -227,3 +229,52 @@ async def test_documents_that_expire_without_a_pause_hold_up_no_other_index(monk
         await world.until("it is built", lambda: states(world) == ["ready"])
         await world.until("the session is gone", lambda: not machine.collection("sessions").document_count)
         assert machine.collection("events").document_count
+
+
+async def test_an_index_that_has_failed_in_one_part_deletes_nothing_in_the_others() -> None:
+    async with World(1) as world:
+        database, expiring = world.database("n1"), {"name": "i", "fields": {"t": 1}, "expire_after_s": 0}
+        await database.create_database(world.request(), DB, {"parts": 3})
+        old = [(id, orjson.dumps({"_id": id, "t": {"$date": {"$numberLong": "1"}}})) for id in range(30)]
+
+        def count(name: str) -> int:
+            directory = world.processes["n1"].directory
+            parts = directory.owner_of(database.home_of(DB)).parts
+            return sum(database_machine(directory.replica_of(part)).collection(name).document_count for part in parts)
+
+        await put(world, "long", {"t": "x" * 3000})
+        # When the later collections are empty, each part has had a whole round with the failed index.
+        for name in (C, "second", "third"):
+            await database.create_documents(world.request(), DB, name, old, atomic=False)
+            await database.create_index(world.request(), DB, name, expiring)
+            await world.until("they expire", lambda name=name: name == C or not count(name))
+        assert (await database.get_index(world.request(), DB, C, "i")).info.definition.state == "failed"
+        assert count(C) == len(old) + 1
+        await put(world, "long", {})
+        await database.create_index(world.request(), DB, C, expiring)
+        await world.until("they expire by the mended index", lambda: count(C) == 1)
+
+
+async def test_a_part_asks_ever_more_rarely_whether_an_index_is_ready_and_never_once_it_is() -> None:
+    async with World(1) as world:
+        database, directory = world.database("n1"), world.processes["n1"].directory
+        await database.create_database(world.request(), DB, {"parts": 2})
+        await make_index(world, fields={"t": 1}, expire_after_s=0)
+        group = directory.owner_of(database.home_of(DB)).parts[0]
+        machine = database_machine(directory.replica_of(group))
+        ref = IndexRef(C, machine.collection(C).id, machine.indexes(C)[0].id)
+        now_s, asked_s, ready_s = 0, [], []
+
+        async def list_indexes(*arguments: Any) -> Any:
+            asked_s.append(now_s)
+            if now_s < 100:
+                raise NoLeader("a part is down")
+            return await database.list_indexes(*arguments)
+
+        readiness = Readiness(directory, lambda: now_s * NS_PER_S, lambda _: world.request(), list_indexes)
+        for now_s in range(200):
+            with suppress(NoLeader):
+                if await readiness.is_ready_everywhere(group, machine, ref):
+                    ready_s.append(now_s)
+        assert asked_s == [0, 1, 2, 3, 4, 6, 10, 17, 30, 56, 86, 116]
+        assert ready_s == list(range(116, 200))

@@ -1,6 +1,6 @@
 """Continues the work on indexes that the state asks for: builds, and documents that have expired.
 
-Runs on every node and acts for the groups that this node leads. It keeps nothing: where a build stands and what has
+Runs on every node and acts for the groups that this node leads. Where a build stands and what has
 expired is in the state, so after a change of leader the next one's driver goes on from there.
 """
 
@@ -14,6 +14,7 @@ from typing import Final
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.chores import Chores
 from raftdoc.database.indexes.build_pace import Pace, haste
+from raftdoc.database.indexes.readiness import Readiness
 from raftdoc.errors import UpgradeUnfinished
 from raftdoc.ids import GroupId
 from raftdoc.limits import (
@@ -38,10 +39,11 @@ EXPIRING_FROM_LEVEL: Final = 2
 
 
 class IndexDriver:
-    def __init__(self, node: Node, directory: Directory, chores: Chores) -> None:
+    def __init__(self, node: Node, directory: Directory, chores: Chores, readiness: Readiness) -> None:
         self._node = node
         self._directory = directory
         self._chores = chores
+        self._readiness = readiness
         self._busy: set[GroupId] = set()
 
     async def run(self) -> None:
@@ -83,7 +85,8 @@ class IndexDriver:
             await self._build(replica, machine, done)
         try:
             for ref in self._expired(replica, machine):
-                await self._expire(replica, machine, ref)
+                if await self._readiness.is_ready_everywhere(replica.group, machine, ref):
+                    await self._expire(replica, machine, ref)
         except UpgradeUnfinished:
             # The group has the new level already, and the catalog on this node is behind.
             log.debug("expiry waits until this node knows the level of the cluster group=%d", replica.group)

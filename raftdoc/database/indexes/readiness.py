@@ -1,0 +1,79 @@
+"""Tells a part whether all other parts have built an index too.
+
+Each part builds by itself. Until all have succeeded, the user sees the index as building or failed, so it must not
+delete documents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raftdoc.cluster.directory import Directory
+from raftdoc.database.indexes.indexes import IndexStatus
+from raftdoc.database.requests import Request
+from raftdoc.ids import GroupId
+from raftdoc.limits import NS_PER_S
+from raftdoc.pauses import doubled
+from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.index_reads import IndexRef
+
+TIMEOUT_NS: Final = 5 * NS_PER_S
+PAUSE_S_MIN: Final = 0.1
+PAUSE_S_MAX: Final = 30.0
+"""A failed index may stay for months, and each question goes to all parts."""
+KNOWN_MAX: Final = 65_536
+"""Above this, the oldest answers are forgotten. Most of those are of indexes that were dropped."""
+
+
+@dataclass(slots=True)
+class _Known:
+    is_ready: bool = False
+    """An index that is ready stays so."""
+    question_count: int = 0
+    next_ns: int = 0
+
+
+class Readiness:
+    def __init__(
+        self,
+        directory: Directory,
+        now_ns: Callable[[], int],
+        own_request: Callable[[int], Request],
+        list_indexes: Callable[[Request, str, str], Awaitable[list[IndexStatus]]],
+    ) -> None:
+        self._directory = directory
+        self._now_ns = now_ns
+        self._own_request = own_request
+        self._list_indexes = list_indexes
+        self._known: dict[tuple[GroupId, IndexRef], _Known] = {}
+
+    async def is_ready_everywhere(self, group: GroupId, machine: DatabaseMachine, ref: IndexRef) -> bool:
+        """Return whether an index that is ready in a group is known to be ready in its whole database.
+
+        Raises:
+            RaftdocError: a group does not answer, or the collection is gone.
+        """
+        record = self._directory.owner_of(group)
+        if record is None or group not in record.parts:
+            return True
+        known = self._known.setdefault((group, ref), _Known())
+        if len(self._known) > KNOWN_MAX:
+            del self._known[next(iter(self._known))]
+        if not known.is_ready and self._now_ns() >= known.next_ns:
+            try:
+                known.is_ready = await self._ask(record.name, machine, ref)
+            finally:
+                # Also after an error: the other indexes of the group wait for each question.
+                pause_s = doubled(PAUSE_S_MIN, known.question_count, bound=PAUSE_S_MAX)
+                known.next_ns = self._now_ns() + int(pause_s * NS_PER_S)
+                known.question_count += 1
+        return known.is_ready
+
+    async def _ask(self, database: str, machine: DatabaseMachine, ref: IndexRef) -> bool:
+        statuses = await self._list_indexes(self._own_request(self._now_ns() + TIMEOUT_NS), database, ref.collection)
+        ready = [status.info.definition for status in statuses if status.info.definition.state == "ready"]
+        # Each group has its own ids for indexes.
+        own = next((each for each in machine.indexes(ref.collection) if each.id == ref.index_id), None)
+        return own is not None and any(own.is_same_index(each) for each in ready)
