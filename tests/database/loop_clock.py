@@ -1,8 +1,11 @@
-"""A clock for nodes that follows the virtual time of the running loop."""
+"""A clock and a world of nodes that follow the virtual time of the running loop."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+
+from world import World
 
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 
@@ -15,3 +18,12 @@ class LoopClock:
 
     def wall_ms(self) -> int:
         return 1_800_000_000_000 + self.now_ns() // NS_PER_MS
+
+
+class VirtualWorld(World):
+    async def until(self, what: str, condition: Callable[[], object], timeout_s: float = 60) -> None:
+        for _ in range(int(timeout_s * 10)):
+            if condition():
+                return
+            await asyncio.sleep(0.1)
+        raise AssertionError(what)

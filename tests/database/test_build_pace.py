@@ -3,29 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from itertools import count, islice
 from random import Random
 from typing import Any
 
 import orjson
 import pytest
-from loop_clock import LoopClock
-from world import World
+from loop_clock import LoopClock, VirtualWorld
 
 from raftdoc.database.indexes.build_pace import HASTE_MAX, haste
 from raftdoc.limits import INDEX_STEP_BYTES_MAX, KIB
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.statemachine import index_commands
-
-
-class VirtualWorld(World):
-    async def until(self, what: str, condition: Callable[[], object], timeout_s: float = 60) -> None:
-        for _ in range(int(timeout_s * 10)):
-            if condition():
-                return
-            await asyncio.sleep(0.1)
-        raise AssertionError(what)
 
 
 def test_a_build_ends_beside_inserts_that_are_faster_than_its_usual_pace() -> None:

@@ -40,6 +40,8 @@ PAUSE_S_MAX: Final = 1.0
 SHARED_MAX: Final = 32
 """The number of requests that share a cut: each has a state of its own in every group."""
 LET_GO_MS: Final = 1000
+TRY_MS_MAX: Final = round(PAUSE_S_MAX * 1000) + 2 * HOLD_MS_MAX
+"""A try has a pause, a look for the leaders, and a hold."""
 
 
 class _Unsettled(Exception):
@@ -60,7 +62,8 @@ class _Line:
     """Those who wait for a cut of one database, the first one first."""
 
     def __init__(self) -> None:
-        self.turn = asyncio.Lock()
+        self.trying: asyncio.Task[RaftdocError | None] | None = None
+        """The newest try. It is cancelled when no request waits."""
         self.waiting: list[_Waiter] = []
         self.free_ns = 0
         """When the next cut may begin."""
@@ -178,17 +181,37 @@ class Cuts:
         line.waiting.append(waiter)
         try:
             async with asyncio.timeout(max(0, request.deadline_ns - self._now_ns()) / NS_PER_S):
-                async with line.turn:
-                    while waiter.cut is None:
-                        await self._try(request, database, home, line)
+                while waiter.cut is None:
+                    if line.trying is not None and not line.trying.done():
+                        await asyncio.wait([line.trying])
+                        continue
+                    own = line.trying = asyncio.create_task(self._try_for_all(request, database, home, line))
+                    await asyncio.wait([own])
+                    if (error := own.result()) is not None:
+                        raise error
         except TimeoutError:
             detail = f"the deadline passed before there was one moment for all parts of {database}: {line.reason}"
             raise DeadlineExceeded(detail) from None
         finally:
             if waiter in line.waiting:
                 line.waiting.remove(waiter)
+            if not line.waiting and line.trying is not None:
+                line.trying.cancel()
         assert waiter.cut is not None
         return waiter.cut
+
+    async def _try_for_all(self, request: Request, database: str, home: GroupId, line: _Line) -> RaftdocError | None:
+        """Do a try in the name of a request, also beyond the end of this request. Return the error that it gets.
+
+        After an outage, the first request in the line is always about to expire. If each try ended with it, steady
+        readers would never get a cut again.
+        """
+        asked = replace(request, deadline_ns=request.deadline_ns + TRY_MS_MAX * NS_PER_MS, cancellation=None)
+        try:
+            await self._try(asked, database, home, line)
+        except RaftdocError as error:
+            return error
+        return None
 
     async def _try(self, request: Request, database: str, home: GroupId, line: _Line) -> None:
         """Take a cut for all who wait now, unless something is in the way."""
