@@ -118,7 +118,14 @@ class Outputs:
         places = [each.place for each in made]
         count, count_max, refused = MERGED_AT_ONCE, MERGED_AT_ONCE, b""
         while (start := bisect_right(places, progress.place)) < len(made):
-            step, writes = await merging.step(_step(made[start : start + count]))
+            try:
+                step, writes = await merging.step(_step(made[start : start + count]))
+            except (DuplicateKey, InvalidRequest):
+                # Safety: the stage may have met what another attempt has just written for these documents.
+                await progress.find()
+                if progress.place < places[start]:
+                    raise
+                continue
             if not writes:
                 progress.place = step[-1].place
                 continue
@@ -126,11 +133,12 @@ class Outputs:
                 await progress.commit(writes, ALL if step[-1] is made[-1] else step[-1].place)
             except TooLarge:
                 # The documents that are there count too, and so do the entries of indexes.
-                if len(step) == 1:
-                    raise
                 # Safety: not every refusal uses up its key, and other attempts look no further than a free one.
                 await progress.find_again()
-                count = count_max = len(step) // 2
+                if progress.place < places[start]:
+                    if len(step) == 1:
+                        raise
+                    count = count_max = len(step) // 2
             except (PreconditionFailed, NotFound, DuplicateKey) as error:
                 if not _is_overtaken(error, merging.index):
                     raise
