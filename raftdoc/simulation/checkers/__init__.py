@@ -11,7 +11,7 @@ sets, sessions    sets and counters; and what one client may expect after its ow
 list_append       transactions, by the lists that they append to and read; cycles finds contradictions in their
                   order
 feeds             checks readers of changes, by the list of all changes
-outputs           collections whose documents `$out` replaces
+outputs, merges   collections whose documents `$out` replaces, or to which `$merge` adds
 sanity            whether enough happened for the other verdicts to mean something
 load              and whether it happened during faults
 """

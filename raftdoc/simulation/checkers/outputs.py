@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from raftdoc.simulation.checkers.merges import precedes, wrong_marks
 from raftdoc.simulation.checkers.verdict import Report, report
 from raftdoc.simulation.history import Operation
 
@@ -49,7 +50,7 @@ def shares_of(groups: Sequence[Mapping[str, int]]) -> list[list[int]]:
 
 
 def check_outputs(history: Sequence[Operation]) -> Report:
-    """Return whether the requests of each collection explain its surveys."""
+    """Return whether the requests of each collection explain its surveys, or its marks (`merges`)."""
     by_key: dict[str | None, list[Operation]] = defaultdict(list)
     for one in history:
         by_key[one.key].append(one)
@@ -59,17 +60,18 @@ def check_outputs(history: Sequence[Operation]) -> Report:
         surveys = [one for one in own if one.f == SURVEY and one.type == "ok"]
         has_steps = any(Result(*one.value).last >= ONE_STEP_MAX for one in outs.values())
         for survey in surveys:
-            begun = {generation: one for generation, one in outs.items() if not _precedes(survey, one)}
+            begun = {generation: one for generation, one in outs.items() if not precedes(survey, one)}
             if why := _misplaced(survey, begun) or _incomplete(survey, begun, has_steps=has_steps):
                 illegal.append(f"{why}: {survey}")
         if not has_steps:
             illegal += _repeated(surveys)
+        illegal += wrong_marks(own)
     return report("outputs", illegal)
 
 
 def _misplaced(survey: Operation, outs: Mapping[int, Operation]) -> str | None:
     """Return why some documents cannot be there, whatever runs meanwhile."""
-    done = [one for one in outs.values() if _precedes(one, survey)]
+    done = [one for one in outs.values() if precedes(one, survey)]
     for share in map(Share._make, survey.result):
         out = outs.get(share.generation)
         if out is None:
@@ -77,7 +79,7 @@ def _misplaced(survey: Operation, outs: Mapping[int, Operation]) -> str | None:
         _, first, last = out.value
         if share.first < first or share.last > last or share.size > share.last - share.first + 1:
             return f"documents that {out} has not written"
-        if done and _precedes(out, done[-1]):
+        if done and precedes(out, done[-1]):
             return f"documents of {out} have outlasted {done[-1]}"
     return None
 
@@ -85,7 +87,7 @@ def _misplaced(survey: Operation, outs: Mapping[int, Operation]) -> str | None:
 def _incomplete(survey: Operation, outs: Mapping[int, Operation], *, has_steps: bool) -> str | None:
     """Return why the documents are not the result of one request, if they have to be."""
     acknowledged = {generation: one for generation, one in outs.items() if one.type == "ok"}
-    if has_steps and not all(_precedes(one, survey) for one in acknowledged.values()):
+    if has_steps and not all(precedes(one, survey) for one in acknowledged.values()):
         return None
     sizes = {share.generation: share.size for share in map(Share._make, survey.result)}
     if len(sizes.keys() & acknowledged.keys() if has_steps else sizes) > 1:
@@ -94,7 +96,7 @@ def _incomplete(survey: Operation, outs: Mapping[int, Operation], *, has_steps: 
     if has_steps and sizes.keys() - acknowledged.keys():
         return None
     if not sizes:
-        return "all documents are lost" if any(_precedes(one, survey) for one in outs.values()) else None
+        return "all documents are lost" if any(precedes(one, survey) for one in outs.values()) else None
     results = [Result(*outs[generation].value) for generation in sizes]
     return None if any(sizes[one.generation] == one.last - one.first + 1 for one in results) else "no result is whole"
 
@@ -105,15 +107,11 @@ def _repeated(surveys: Sequence[Operation]) -> Iterator[str]:
     gone: dict[int, Operation] = {}
     for survey in surveys:
         generations = [Share(*share).generation for share in survey.result]
-        for generation in [at for at, one in seen.items() if at not in generations and _precedes(one, survey)]:
+        for generation in [at for at, one in seen.items() if at not in generations and precedes(one, survey)]:
             gone[generation] = survey
             del seen[generation]
         for generation in generations:
             if generation not in gone:
                 seen.setdefault(generation, survey)
-            elif _precedes(gone[generation], survey):
+            elif precedes(gone[generation], survey):
                 yield f"generation {generation} was gone at {gone[generation]}, and came back: {survey}"
-
-
-def _precedes(one: Operation, other: Operation) -> bool:
-    return one.stop is not None and one.stop < other.start

@@ -16,6 +16,7 @@
     lists        clients that append to lists and read them by transactions
     duty         clients that keep a rule over many documents, by checks of what a filter finds
     outputs      clients that replace the documents of one collection by `$out`
+    merges       clients that add to the same documents by `$merge` and by updates
     readers      readers of feeds, and the operator who decides how long changes are kept
     part_readers readers who follow a database with parts
     probes       clients that show whether a node serves while faults last

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 import orjson
 
@@ -28,13 +29,14 @@ REPORT: Final = "report"
 ID_COUNT: Final = 12
 DEADLINE_MS: Final = 15_000
 """Longer than a lease: a request outlasts a dead one, and goes on after a long pause."""
-PATIENCES_S: Final = (0.05, 1.0, 10.0)
-"""How long a client waits for an attempt before it sends the next one."""
 ATTEMPTS_MAX: Final = 4
 KEYED_SHARE: Final = 0.8
 
 
 class OutClient(InParts):
+    patiences_s: tuple[float, ...] = (0.05, 1.0, 10.0)
+    """How long a client waits for an attempt before it sends the next one."""
+
     def __init__(self, world: Service, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self.database = WIDE if world.plan.has_outs_in_parts else DATABASE
@@ -45,63 +47,75 @@ class OutClient(InParts):
     async def run(self) -> None:
         await super().run()
         await asyncio.gather(*self._attempts)
-        if self._has_database:
-            await self._survey()
+        while self._has_database and not await self._survey():
+            self._world.count("retries")
+            await asyncio.sleep(0.1)
 
     async def _act(self) -> None:
         if await self._is_created():
-            await self._out()
+            await self._write_once()
             await self._survey()
 
-    async def _out(self) -> None:
+    def _new_number(self) -> int:
+        """Return a number that no client has used."""
+        self._made += 1
+        return self._made * PROCESS_STEP + self._number
+
+    async def _write_once(self) -> None:
+        result = Result(self._new_number(), *sorted(self._random.sample(range(ID_COUNT), 2)))
+        documents = [{"_id": id, "generation": result.generation} for id in range(result.first, result.last + 1)]
+        await self._repeat(OUT, list(result), partial(self._write_result, {"$out": REPORT}, documents))
+
+    async def _repeat(self, f: str, value: Any, ask: Callable[[Idempotency | None, Process], Awaitable[None]]) -> None:
         """Send a request. As over HTTP, an attempt goes on when its client no longer waits for it."""
         random = self._random
-        self._made += 1
-        result = Result(self._made * PROCESS_STEP + self._number, *sorted(random.sample(range(ID_COUNT), 2)))
-        key = self._idempotency(str(result)) if random.random() < KEYED_SHARE else None
-        invoked = self._invoke(OUT, REPORT, list(result))
+        key = self._idempotency(str(value)) if random.random() < KEYED_SHARE else None
+        invoked = self._invoke(f, REPORT, value)
         may_have_happened, error = False, "no_answer"
         for _ in range(ATTEMPTS_MAX if key else 1):
-            attempt = asyncio.create_task(self._attempt(partial(self._replace, result, key)))
+            attempt = asyncio.create_task(self._attempt(partial(ask, key)))
             self._attempts.append(attempt)
-            await asyncio.wait([attempt], timeout=random.choice(PATIENCES_S) if key else None)
+            await asyncio.wait([attempt], timeout=random.choice(self.patiences_s) if key else None)
             if not attempt.done():
                 may_have_happened = True
                 continue
             answer = attempt.result()
             if answer.is_decided:
-                assert answer.error is None, ("I13: $out was refused", result, answer)
+                assert answer.error is None, (f"I13: {f} was refused", value, answer)
                 self._complete(invoked, "ok", None)
                 return
             may_have_happened, error = may_have_happened or answer.may_have_happened, code_of(answer)
         self._complete(invoked, "info" if may_have_happened else "fail", None, error=error)
 
-    async def _replace(self, result: Result, key: Idempotency | None, process: Process) -> None:
+    async def _write_result(self, stage: Any, documents: list[Any], key: Idempotency | None, process: Process) -> None:
         """The server's side of an attempt."""
         outputs, request = process.database.outputs, self._request(process, key)
-        _, output = split_output([{"$out": REPORT}], self.database)
+        _, output = split_output([stage], self.database)
         assert output is not None
-        ids = range(result.first, result.last + 1)
-        documents = [orjson.dumps({"_id": id, "generation": result.generation}) for id in ids]
         if await outputs.earlier(request, output, bytes_max=MIB) is None:
-            await outputs.write(request, output, documents, new_id=str, bytes_max=MIB)
+            await outputs.write(request, output, list(map(orjson.dumps, documents)), new_id=str, bytes_max=MIB)
 
-    async def _survey(self) -> None:
-        invoked = self._invoke(SURVEY, REPORT, None)
-        answer = await self._attempt(self._shares)
-        if answer.is_decided and answer.error is None:
-            self._complete(invoked, "ok", answer.value)
-        else:
+    async def _survey(self) -> bool:
+        """Read the collection. Return whether there was an answer."""
+        return await self._look(SURVEY, [SURVEY_STAGE], shares_of)
+
+    async def _look(self, f: str, pipeline: list[Any], result_of: Callable[[list[Any]], Any]) -> bool:
+        invoked = self._invoke(f, REPORT, None)
+        answer = await self._attempt(partial(self._aggregate, pipeline))
+        if not answer.is_decided or answer.error is not None:
             self._complete(invoked, "fail", None, error=code_of(answer))
+            return False
+        self._complete(invoked, "ok", result_of(answer.value))
+        return True
 
-    async def _shares(self, process: Process) -> list[list[int]]:
+    async def _aggregate(self, pipeline: list[Any], process: Process) -> list[Any]:
         request = self._request(process, None)
         request.consistency = "snapshot"
-        asked = Asked.of(parse_aggregate({"pipeline": [SURVEY_STAGE]}), aggregate_work)
+        asked = Asked.of(parse_aggregate({"pipeline": pipeline}), aggregate_work)
         try:
             found = await process.database.run_query(request, self.database, REPORT, asked, max_time_ms=None)
         except NotFound as error:
             if error.what != "collection":
                 raise WrongAnswer(f"I13: {process.id} says: {error.detail}") from error
             return []
-        return shares_of([orjson.loads(one) for one in found.documents])
+        return [orjson.loads(one) for one in found.documents]

@@ -101,6 +101,8 @@ class Plan:
     out_client_count: int = 0
     """The number of additional clients that replace the documents of one collection by `$out`."""
     has_outs_in_parts: bool = False
+    has_merges: bool = False
+    """Whether these clients add to the documents by `$merge` instead."""
     key_count: int = 4
     padding_bytes: int = 0
     """The size of the padding in every document."""
@@ -166,6 +168,7 @@ LARGE_EVERY: Final = 24
 LARGE_FIRST: Final = 22
 OUTS_EVERY: Final = 24
 OUTS_FIRST: Final = 19
+MERGES_FIRST: Final = 21
 
 
 def plan_of(seed: int, random: Random) -> Plan:
@@ -174,6 +177,8 @@ def plan_of(seed: int, random: Random) -> Plan:
         return draw_large(random)
     if seed % OUTS_EVERY == OUTS_FIRST:
         return draw_outs(random)
+    if seed % OUTS_EVERY == MERGES_FIRST:
+        return draw_merges(random)
     if seed % LASTING_EVERY == 0:
         return replace(draw(random), lasting_faults=LASTING_FAULTS)
     number, rest = divmod(seed, SITUATION_EVERY)
@@ -217,6 +222,20 @@ def draw_outs(random: Random) -> Plan:
         faults=("long_pause", *random.sample(FAULTS, 4)),
         has_index=False,
         has_collections=False,
+    )
+
+
+def draw_merges(random: Random) -> Plan:
+    """Return a plan with clients of `$merge`. They have no lease to outlast, but have to meet each other often."""
+    return replace(
+        draw_outs(random),
+        has_merges=True,
+        duration_ns=6_000 * MS,
+        election_timeout_ms=500,
+        heartbeat_interval_ms=100,
+        think_ns=50 * MS,
+        fault_interval_ns=random.choice((400, 1_000)) * MS,
+        faults=("break_link", *random.sample(FAULTS, 5)),
     )
 
 

@@ -33,6 +33,7 @@ from raftdoc.simulation.nodes.gateway import Ask, Gateway, Lost, Refused
 from raftdoc.simulation.nodes.ledger import Ledger
 from raftdoc.simulation.nodes.lists import ListClient
 from raftdoc.simulation.nodes.members import Members
+from raftdoc.simulation.nodes.merges import MergeClient
 from raftdoc.simulation.nodes.nemesis import Nemesis
 from raftdoc.simulation.nodes.network import Network
 from raftdoc.simulation.nodes.operator import Operator
@@ -117,8 +118,10 @@ class World:
         for number in range(first, first + plan.part_list_client_count):
             self.clients.append(PartListClient(self, number, Random(random.getrandbits(62))))
         first = len(self.clients)
-        for number in range(first, first + plan.out_client_count):
-            self.clients.append(OutClient(self, number, Random(random.getrandbits(62))))
+        self.clients += [
+            (MergeClient if plan.has_merges else OutClient)(self, number, Random(random.getrandbits(62)))
+            for number in range(first, first + plan.out_client_count)
+        ]
         self.part_readers = [
             PartFeedReader(self, number, Random(random.getrandbits(62))) for number in range(plan.part_reader_count)
         ]

@@ -1,0 +1,86 @@
+"""What the checker of `$merge` says of histories that were written by hand, and of simulated ones."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from raftdoc.simulation.checkers.merges import MARKS, MERGE, PUSH, wrong_marks
+from raftdoc.simulation.history import EventType, Operation
+from raftdoc.simulation.nodes.plan import MS, Plan, draw_merges
+from raftdoc.simulation.nodes.run import run_seed
+
+from .planting import Fault, first_caught
+from .test_outputs import operation
+
+
+def merge(type: EventType) -> Operation:
+    return operation(MERGE, [[0, 1], [0, 2]], type, None, 10, 20)
+
+
+def read(start: int, *marks: int) -> Operation:
+    return operation(MARKS, None, "ok", [[0, mark] for mark in marks], start, start + 1)
+
+
+def plan(*, has_parts: bool) -> Plan:
+    brief = replace(draw_merges(Random(0)), duration_ns=3_000 * MS, faults=("break_link", "crash", "pause"))
+    return replace(brief, has_outs_in_parts=has_parts)
+
+
+PUSHED = operation(PUSH, [[0, 3]], "ok", None, 11, 12)
+FAULTS = {
+    "is there 2 times": Fault(
+        "the steps of a $merge have no keys",
+        "raftdoc.database.outputs.progress",
+        "None if key is None else key._replace(key=_step_key(key.key, number))",
+        "None",
+        level="nodes",
+    ),
+    "has lost": Fault(
+        "a $merge overwrites what it has not read",
+        "raftdoc.database.outputs.merging",
+        ", expected=stored.revision",
+        "",
+        level="nodes",
+    ),
+}
+
+
+def test_a_merge_may_be_seen_between_its_steps_and_an_unknown_one_may_stay_there() -> None:
+    assert not list(wrong_marks([merge("ok"), PUSHED, read(0), read(13, 1, 3), read(30, 1, 3, 2)]))
+    assert not list(wrong_marks([merge("info"), read(30), read(40, 1)]))
+
+
+@pytest.mark.parametrize(
+    ("why", "history"),
+    [
+        ("2 times", [merge("info"), read(30, 1, 1)]),
+        ("refused", [merge("fail"), read(30, 1)]),
+        ("not sent yet", [read(0, 1), merge("ok")]),
+        ("lost marks", [merge("ok"), read(30, 1)]),
+        ("lost marks", [merge("info"), read(30, 2)]),
+        ("lost marks", [merge("ok"), PUSHED, read(30, 1, 2)]),
+        ("their order", [merge("ok"), read(30, 2, 1)]),
+        ("an earlier read", [merge("info"), read(30, 1), read(40)]),
+    ],
+)
+def test_a_broken_promise_is_illegal(why: str, history: list[Operation]) -> None:
+    (detail,) = wrong_marks(history)
+    assert why in detail
+
+
+@pytest.mark.parametrize("has_parts", [False, True])
+def test_merges_keep_their_promises_under_faults(has_parts: bool) -> None:
+    result = run_seed(1, plan=plan(has_parts=has_parts))
+    assert result.is_ok, result.verdict
+    assert all(result.counters[f"ok_{f}"] for f in (MERGE, PUSH, MARKS))
+
+
+@pytest.mark.parametrize("has_parts", [False, True])
+@pytest.mark.parametrize("why", FAULTS)
+def test_the_judge_finds_a_planted_fault(why: str, has_parts: bool) -> None:
+    # A seed may end at another symptom, before the judge has its turn.
+    caught = (first_caught(FAULTS[why], [seed], plan=plan(has_parts=has_parts)) for seed in range(30))
+    assert any(one and "I13: outputs: illegal" in one.verdict and why in one.verdict for one in caught)
