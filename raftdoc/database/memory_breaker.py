@@ -24,7 +24,13 @@ memory is taken by something else."""
 
 def can_hold_much(kind: str, body: Mapping[str, object]) -> bool:
     """Return whether a read request may need more memory than its answer does."""
-    return kind == "distinct" or bool(body.get("pipeline") or body.get("sort"))
+    if kind == "distinct" or body.get("pipeline"):
+        return True
+    # Safety: writes find their document in this way, and their idempotency key would remember a refusal.
+    if body.get("limit") == 1 and not body.get("skip"):
+        return False
+    sort = body.get("sort")
+    return bool(sort) and sort not in ({"_id": 1}, {"_id": -1})
 
 
 class MemoryBreaker:

@@ -12,6 +12,7 @@ import pytest_asyncio
 from world import MEMORY_BYTES_MAX, World
 
 from raftdoc.database.memory_breaker import GROWTH_BYTES_MIN, SAMPLE_NS, MemoryBreaker
+from raftdoc.database.updates.plan import Wanted
 from raftdoc.errors import QueryOverBudget
 from raftdoc.limits import MIB
 from raftdoc.query.context import Budget
@@ -79,3 +80,21 @@ async def test_pipelines_sorts_and_distinct_end_on_a_full_node(growing: World) -
 async def test_plain_scans_go_on_on_a_full_node(growing: World) -> None:
     assert (await ask(growing, "count", {"filter": {"n": {"$gt": 0}}})).members == {"count": 999}
     assert len((await ask(growing, "find", {"filter": {"n": 999}})).documents) == 1
+
+
+async def test_a_write_with_a_sort_goes_on_on_a_full_node(growing: World) -> None:
+    """Its key would remember a refusal, so no retry could succeed."""
+    wanted = Wanted(filter={}, sort={"n": -1}, update={"$set": {"is_taken": True}})
+    await growing.database("n1").change_documents(growing.request(key="take"), "shop", "c", wanted)
+    assert (await ask(growing, "count", {"filter": {"n": 999, "is_taken": True}})).members == {"count": 1}
+
+
+@pytest.mark.parametrize("direction", [1, -1])
+async def test_a_scan_in_the_order_of_ids_goes_on_on_a_full_node(growing: World, direction: int) -> None:
+    """Exports and restores read in this way."""
+    assert len((await ask(growing, "find", {"sort": {"_id": direction}, "skip": 990})).documents) == 10
+
+
+async def test_a_sort_that_skips_to_one_document_ends_on_a_full_node(growing: World) -> None:
+    with pytest.raises(QueryOverBudget):
+        await ask(growing, "find", {"sort": {"n": 1}, "skip": 990, "limit": 1})
