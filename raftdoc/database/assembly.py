@@ -85,6 +85,8 @@ class Platform:
     """Returns whether something accepts connections at `host:port`."""
     resident_bytes: Callable[[], int] = lambda: 0
     """Returns how much memory the process takes."""
+    object_count: Callable[[], int] = lambda: 0
+    """Returns about how many objects the process has."""
     release: Release = THIS_RELEASE
     make_node: Callable[..., Node] = Node
     """Takes the arguments of `Node`. The simulation examines its nodes after every turn."""
@@ -237,7 +239,7 @@ class Assembly:
             backups,
             self.diagnostics,
             keeper,
-            MemoryBreaker(platform.resident_bytes, settings.memory_bytes_max),
+            MemoryBreaker(platform.resident_bytes, platform.object_count, settings.memory_bytes_max),
             random,
         )
         readiness = Readiness(directory, node.clock.now_ns, road.own_request, self.database.list_indexes)

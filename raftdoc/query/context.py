@@ -107,6 +107,8 @@ class Budget:
     """Whether the node ends the request if it runs out of memory."""
     resident_bytes_min: int = 0
     """The least memory that the process has taken while the request ran; 0: it was not measured."""
+    object_count_min: int = 0
+    """The same for the number of its objects."""
 
     costs: Costs | None = None
     """Of the first run of a plan: what the request itself selects. None: nothing was read yet."""

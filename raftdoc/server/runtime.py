@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from random import SystemRandom
@@ -112,6 +113,7 @@ class Runtime:
             on_fatal=on_fatal,
             registry=self._registry,
             resident_bytes=resident_bytes,
+            object_count=sys.getallocatedblocks,
         )
         # Every node begins elsewhere on the way to its first flush, so that a quorum is always fast.
         # Near 1, the first few writes would be flushed, and gone from the log that `raftdoc inspect` shows.

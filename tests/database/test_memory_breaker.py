@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 from world import MEMORY_BYTES_MAX, World
 
-from raftdoc.database.memory_breaker import GROWTH_BYTES_MIN, SAMPLE_NS, MemoryBreaker
+from raftdoc.database.memory_breaker import GROWTH_BYTES_MIN, GROWTH_OBJECTS_MIN, SAMPLE_NS, MemoryBreaker
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.errors import QueryOverBudget
 from raftdoc.limits import MIB
@@ -21,7 +21,7 @@ from raftdoc.query.reads.asked import KINDS, Asked
 
 def check_all(limit_mib: int, samples_mib: list[int]) -> int | None:
     """Return the sample at which a query ends; None if it does not."""
-    breaker = MemoryBreaker((each * MIB for each in samples_mib).__next__, limit_mib * MIB)
+    breaker = MemoryBreaker((each * MIB for each in samples_mib).__next__, lambda: 0, limit_mib * MIB)
     budget = Budget(can_hold_much=True)
     for number, sample in enumerate(samples_mib):
         try:
@@ -44,10 +44,40 @@ def test_a_query_ends_if_the_process_has_grown_and_is_above_the_limit(
 
 def test_slices_in_quick_succession_share_one_measurement() -> None:
     samples = count()
-    breaker = MemoryBreaker(samples.__next__, MIB)
+    breaker = MemoryBreaker(samples.__next__, lambda: 0, MIB)
     for now_ns in (0, 1, SAMPLE_NS - 1, SAMPLE_NS):
         breaker.check(Budget(can_hold_much=True), now_ns)
     assert next(samples) == 2
+
+
+class Heap:
+    """A process with a limit of 300 MiB whose allocator returns nothing to the system."""
+
+    def __init__(self, idle_mib: int) -> None:
+        self._idle_mib = self._used_mib = self.resident_mib = idle_mib
+        self._times_ns = count(0, SAMPLE_NS)
+        per_mib = GROWTH_OBJECTS_MIN * MIB // GROWTH_BYTES_MIN
+        self._breaker = MemoryBreaker(lambda: self.resident_mib * MIB, lambda: self._used_mib * per_mib, 300 * MIB)
+
+    def answers(self, needed_mib: int) -> bool:
+        budget = Budget(can_hold_much=True)
+        for held_mib in range(needed_mib):
+            self._used_mib = self._idle_mib + held_mib
+            self.resident_mib = max(self.resident_mib, self._used_mib)
+            try:
+                self._breaker.check(budget, next(self._times_ns))
+            except QueryOverBudget:
+                return False
+            budget.spent_ns += SAMPLE_NS
+        return True
+
+
+@pytest.mark.parametrize(("idle_mib", "fitting_mib"), [(100, 150), (400, 10)])
+def test_repeated_refusals_take_no_more_memory_and_smaller_queries_go_on(idle_mib: int, fitting_mib: int) -> None:
+    heap = Heap(idle_mib)
+    assert not any(heap.answers(1000) for _ in range(30))
+    assert heap.resident_mib <= max(300, idle_mib) + 20
+    assert heap.answers(fitting_mib)
 
 
 @pytest_asyncio.fixture(params=[{}, {"parts": 2}], ids=["whole", "parts"])
