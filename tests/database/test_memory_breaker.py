@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from itertools import count
+from traceback import walk_tb
 from typing import Any
 
 import orjson
@@ -128,3 +129,10 @@ async def test_a_scan_in_the_order_of_ids_goes_on_on_a_full_node(growing: World,
 async def test_a_sort_that_skips_to_one_document_ends_on_a_full_node(growing: World) -> None:
     with pytest.raises(QueryOverBudget):
         await ask(growing, "find", {"sort": {"n": 1}, "skip": 990, "limit": 1})
+
+
+async def test_the_error_of_an_ended_query_keeps_nothing_of_its_work(growing: World) -> None:
+    """An error from a thread is in a circle with its future, and a busy node rarely collects old circles."""
+    with pytest.raises(QueryOverBudget) as ended:
+        await ask(growing, "aggregate", {"pipeline": [{"$sort": {"n": 1}}]})
+    assert not any("answers" in frame.f_locals for frame, _ in walk_tb(ended.tb))

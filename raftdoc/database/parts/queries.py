@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
+from traceback import clear_frames
 from typing import Any, TypeVar
 
 from raftdoc.cluster.directory import Directory, database_machine
@@ -28,7 +29,7 @@ from raftdoc.database.road import Road
 from raftdoc.database.router import Router
 from raftdoc.database.together import together
 from raftdoc.document.place import part_of, place_of
-from raftdoc.errors import InvalidRequest, Moved, NotFound, OnePartOnly, RaftdocError
+from raftdoc.errors import InvalidRequest, Moved, NotFound, OnePartOnly, QueryOverBudget, RaftdocError
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_MS
 from raftdoc.query.context import Budget, Context
@@ -109,6 +110,10 @@ class PartQueries:
             return await self._home.follow(
                 asked, database, collection, lambda: self._run(asked, database, collection, shared)
             )
+        except QueryOverBudget as error:
+            # The frames would keep the answers of the parts until the collector finds the error.
+            clear_frames(error.__traceback__)
+            raise
         finally:
             if asked is not request:
                 request.take_in(asked)
