@@ -8,7 +8,7 @@ import hashlib
 import os
 import stat
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
-from contextlib import closing
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from io import FileIO
@@ -114,6 +114,7 @@ class Body:
         """That of a path."""
         self._start = 0
         self._is_read = False
+        self._is_rewound = False
         self._lock = Lock()
         """Held for a moment by the thread that reads a file."""
         self.length: int | None = None
@@ -139,6 +140,22 @@ class Body:
         else:
             self.is_repeatable = False
 
+    @property
+    def is_spent(self) -> bool:
+        """Whether bytes were read that cannot be read again."""
+        return self._is_read and not self.is_repeatable
+
+    async def rewind(self) -> None:
+        """Put an open file of the caller back to where it was, and read no more of it."""
+        if self._is_read and self.is_repeatable and self._file is None and isinstance(self._content, Readable):
+            await asyncio.to_thread(self._rewind, self._content)
+
+    def _rewind(self, file: Readable) -> None:
+        # A file that is closed or broken must not hide the error of the upload.
+        with self._lock, suppress(OSError, ValueError):
+            self._is_rewound = True
+            file.seek(self._start)
+
     def close(self) -> None:
         if self._file is not None:
             self._file.close()
@@ -149,7 +166,7 @@ class Body:
         Raises:
             InvalidUse: they were sent before, and cannot be read again.
         """
-        if self._is_read and not self.is_repeatable:
+        if self.is_spent:
             raise InvalidUse("the upload broke off, and its content can be read only once")
         self._is_read = True
         content = self._content
@@ -192,6 +209,8 @@ class Body:
     def _read_at(self, position: int, file: Readable, size: int) -> bytes:
         """Return a piece of a file. An attempt that broke off may still be reading the same one, and move its place."""
         with self._lock:
+            if self._is_rewound:
+                raise InvalidUse("the upload has ended")
             if self.is_repeatable:
                 file.seek(position)
             piece = file.read(size)
@@ -213,6 +232,22 @@ def _next(pieces: Iterator[bytes]) -> bytes:
     return next(pieces, b"")
 
 
+@asynccontextmanager
+async def _body_of(content: Content) -> AsyncIterator[Body]:
+    """Yield what an upload sends.
+
+    Safety: if the caller repeats a call that has failed, the unread rest must not be stored as the whole file.
+    """
+    with closing(Body(content)) as body:
+        try:
+            yield body
+        except (RaftdocError, OSError, asyncio.CancelledError) as error:
+            if isinstance(error, RaftdocError) and body.is_spent:
+                error.retryable = False
+            await body.rewind()
+            raise
+
+
 async def upload(
     caller: Caller,
     database: str,
@@ -230,7 +265,7 @@ async def upload(
         conditions.append(("If-None-Match", "*"))
     key, random = options.idempotency_key or caller.keys.next_lasting_key(), Random()
     was_unknown = False
-    with closing(Body(content)) as body:
+    async with _body_of(content) as body:
         for attempt in range(ATTEMPTS_MAX):
             try:
                 answer = await caller.call(

@@ -427,3 +427,50 @@ async def test_a_download_that_the_collector_ends_in_the_thread_of_the_client_en
 
     async with running(ScriptedServer(act)) as urls:
         await asyncio.to_thread(use, urls)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_an_upload_that_is_repeated_after_a_failure_sends_all_of_an_open_file(is_cancelled: bool) -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        if first.done():
+            writer.write(STORED)
+        elif is_cancelled:
+            first.cancel()
+        else:
+            writer.write(problem(404, "database_not_found"))
+
+    server, file = ScriptedServer(act), io.BytesIO(CONTENT)
+    file.seek(5)
+    async with running(server) as urls, AsyncClient(urls) as client:
+        first = asyncio.create_task(client["d"].upload("a", file))
+        with pytest.raises(asyncio.CancelledError if is_cancelled else errors.NotFound):
+            await first
+        await client["d"].upload("a", file)
+    assert [len(request.body) for request in server.received] == [len(CONTENT) - 5] * 2
+
+
+async def test_a_late_read_of_a_failed_upload_does_not_move_the_file() -> None:
+    file = io.BytesIO(CONTENT)
+    body = Body(file)
+    late = body.open()
+    await anext(late)
+    await body.rewind()
+    with pytest.raises(errors.InvalidUse, match="has ended"):
+        await anext(late)
+    assert file.tell() == 0
+
+
+@pytest.mark.parametrize("outcome", ["not_applied", "unknown"])
+async def test_an_upload_that_has_used_up_its_pieces_is_not_retryable(outcome: str) -> None:
+    """The same call would store the rest of the pieces as the whole file."""
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        if outcome == "unknown":
+            writer.transport.abort()
+        else:
+            writer.write(problem(504, "deadline_exceeded", retryable=True))
+
+    async with running(ScriptedServer(act)) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.RaftdocError) as caught:
+            await client["d"].with_options(idempotency_key="k").upload("a", blocking_pieces())
+    assert (caught.value.outcome, caught.value.retryable) == (outcome, False)
