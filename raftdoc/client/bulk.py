@@ -46,6 +46,7 @@ class BulkWrite:
         send_alone: SendAlone,
         read: Read,
         *,
+        key: str,
         has_own_key: bool,
     ) -> None:
         self._requests = requests
@@ -59,8 +60,10 @@ class BulkWrite:
         self._goes_past_missing: bool | None = None
         """None: no document was missing yet. False: the cluster does not know how."""
         self._last: Answer | None = None
-        self._key: str | None = None
+        self._key = key
         """Of the first request: the keys of the others follow from it."""
+        self._has_sent_key = False
+        """A client may have switched keys off."""
 
     async def run(self, *, ordered: bool) -> BulkWriteResult:
         """Do the operations: in order up to the first that fails, or all that are possible.
@@ -126,8 +129,7 @@ class BulkWrite:
         self._last = answer
 
     def _count_request(self, key: str | None) -> None:
-        if self._request_count == 0:
-            self._key = key
+        self._has_sent_key = self._has_sent_key or key is not None
         self._request_count += 1
 
     def _fail(self, places: Sequence[int], error: RaftdocError) -> None:
@@ -155,7 +157,7 @@ class BulkWrite:
             well = sum(result.error is None for result in results)
             detail = f"{well} of {len(self._requests)} operations were done"
             error = bulk_error(detail, results, self._last, has_own_key=self._has_own_key)
-            error.idempotency_key = self._key
+            error.idempotency_key = self._key if self._has_sent_key else None
             raise error
         changed = [one for one, kind in zip(done, kinds, strict=True) if kind in ("replace", "update")]
         return BulkWriteResult(

@@ -348,7 +348,7 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
             options = self._options_of_part(number, deadline_s)
             return await self._post(verb, self._encode(request.members), options, key=_key_of_request(call_key, number))
 
-        bulk = BulkWrite(requests, send_lines, send_alone, self._read, has_own_key=self._has_own_key)
+        bulk = BulkWrite(requests, send_lines, send_alone, self._read, key=call_key, has_own_key=self._has_own_key)
         return await bulk.run(ordered=ordered)
 
     # Indexes --------------------------------------------------------------------------------------

@@ -240,3 +240,18 @@ def test_the_cluster_makes_the_ids_for_which_a_key_has_no_room() -> None:
     ids = DocumentIds(uuid7(1, 0))
     assert ids.at(2**20 - 1) is not None
     assert ids.at(2**20) is None
+
+
+async def test_the_error_of_a_bulk_has_its_key_although_the_first_request_was_not_sent() -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(answer(200, b'{"matched":1,"modified":1}'))
+
+    server, key = ScriptedServer(act), None
+    operations = [UpdateOne({"x": 1}, {"$inc": {"n": step}}) for step in (float("nan"), 1)]
+    async with running(server) as urls, AsyncClient(urls) as client:
+        for _ in range(2):
+            with pytest.raises(errors.BulkWriteError) as caught:
+                await client["d"]["c"].with_options(idempotency_key=key).bulk_write(operations, ordered=False)
+            key = caught.value.idempotency_key
+    first, again = server.received
+    assert first.fields["idempotency-key"] == again.fields["idempotency-key"]
