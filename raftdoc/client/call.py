@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from hashlib import blake2b
@@ -26,6 +27,7 @@ JSON_PATCH: Final = "application/json-patch+json"
 ACCEPT_ENCODING: Final = f"Accept-Encoding: {', '.join(CODINGS)}\r\n"
 SAFE_METHODS: Final = frozenset({"GET", "HEAD"})
 T = TypeVar("T")
+_KEY_OF_RUN: Final = re.compile(r"(raftdoc-run-[0-9a-f]{32})-([0-9]{1,18})")
 
 
 class Source(Protocol):
@@ -271,6 +273,19 @@ def key_of_part(key: str, number: int) -> str:
     if not number:
         return key
     return f"{blake2b(key.encode(errors='surrogatepass'), digest_size=16).hexdigest()}-{number}"
+
+
+def key_of_run(key: str, number: int) -> str:
+    """Return the key of the run of a transaction that comes `number` runs after the one with `key`.
+
+    Safety: an error names the key of its run. A call under that key must use the same keys as a call under the name
+    of the transaction, or each could commit once.
+    """
+    if not number:
+        return key
+    if later := _KEY_OF_RUN.fullmatch(key):
+        return f"{later[1]}-{int(later[2]) + number}"
+    return f"raftdoc-run-{key_of_part(key, number)}"
 
 
 def new_key() -> str:

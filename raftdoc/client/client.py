@@ -31,7 +31,7 @@ from raftdoc.client.access import (
 )
 from raftdoc.client.backoff import RetryBudget
 from raftdoc.client.batches import FIRST_LEVEL, Lane, Lanes, Line
-from raftdoc.client.call import Answer, Call, make_call, outcome_path, packed, path_of
+from raftdoc.client.call import Answer, Call, key_of_run, make_call, outcome_path, packed, path_of
 from raftdoc.client.connection import Head
 from raftdoc.client.credentials import credentials_of
 from raftdoc.client.database import AsyncDatabase
@@ -165,11 +165,24 @@ class AsyncClient(NamesElsewhere):
         """Return the outcome of the write with this idempotency key, or None if no such write has been decided yet.
 
         `state` is done, or unfinished where a part of a large write was done. Without a database it is the creation or
-        deletion of one.
+        deletion of one. For the name of a transaction, it is the outcome of the last run that has been decided.
         """
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + self._options.timeout_s
+        record = await self._record_of(key, database, self._options)
+        # A refusal does not tell whether it was that of a transaction, whose next run has another key.
+        while database is not None and record is not None and record.get("outcome") == "not_applied":
+            key = key_of_run(key, 1)
+            options = self._options.changed({"timeout_s": max(0.001, deadline_s - loop.time())})
+            if (later := await self._record_of(key, database, options)) is None:
+                break
+            record = later
+        return record
+
+    async def _record_of(self, key: str, database: str | None, options: CallOptions) -> dict[str, Any] | None:
         path = outcome_path(key, database)
         with missing_is_answer("request_not_found"):
-            return (await self.call("GET", path, self._options, database=database)).object()
+            return (await self.call("GET", path, options, database=database)).object()
         return None
 
     # Backups --------------------------------------------------------------------------------------

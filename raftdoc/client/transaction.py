@@ -25,7 +25,7 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.client.backoff import wait_s
-from raftdoc.client.call import Answer, key_of_part, outcome_path, path_of
+from raftdoc.client.call import Answer, key_of_run, outcome_path, path_of
 from raftdoc.client.caller import Caller
 from raftdoc.client.collection import AsyncCollection, Filter
 from raftdoc.client.cursor import AsyncCursor, separate_reads
@@ -456,7 +456,7 @@ class Attempts:
         """Return the key of the next run."""
         key = self._options.idempotency_key
         assert key is not None
-        return key_of_part(key, self._run_count)
+        return key_of_run(key, self._run_count)
 
     async def _is_done(self, run: Run) -> bool:
         """Find out what became of earlier runs: whether one was done, and else how many were refused.
@@ -476,7 +476,8 @@ class Attempts:
                 if not isinstance(kept, dict) or RETURNED not in kept:
                     raise InvalidRequest(
                         f"the idempotency key {self._key()!r} was used before, for another request: "
-                        "a transaction needs one of its own",
+                        "that one was done. If the key is from an error of this transaction, do not repeat it; "
+                        "else give the transaction a key of its own",
                         code=KEY_REUSED,
                         idempotency_key=self._key(),
                     )

@@ -168,6 +168,31 @@ async def test_a_key_is_looked_up_as_the_node_has_read_it_from_the_header(key: s
     assert not shop.sent
 
 
+@pytest.mark.parametrize("outcome", ["applied", "not_applied"])
+async def test_the_outcome_of_a_named_transaction_is_that_of_its_last_run(outcome: str) -> None:
+    conflict = problem(409, "transaction_conflict")
+    shop = Remembering({}, conflict, conflict, DONE)
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        await client["shop"].with_options(idempotency_key="k").transaction(take)
+        *refused, last = [request.fields["idempotency-key"] for request in shop.sent]
+        shop.decided.update({key: {"key": key, "outcome": "not_applied"} for key in refused})
+        shop.decided[last] = {"key": last, "outcome": outcome}
+        for key in (*refused, last):
+            assert await client.request_outcome(key, database="shop") == shop.decided[last]
+
+
+async def test_a_named_transaction_that_went_on_under_the_key_of_its_error_is_not_done_again() -> None:
+    shop = Remembering({}, problem(409, "transaction_conflict"), problem(409, "duplicate_key"), DONE, DONE)
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        named = client["shop"].with_options(idempotency_key="k")
+        with pytest.raises(errors.DuplicateKey) as caught:
+            await named.transaction(take)
+        shop.decided.update({request.fields["idempotency-key"]: {"outcome": "not_applied"} for request in shop.sent})
+        await named.with_options(idempotency_key=caught.value.idempotency_key).transaction(take)
+        shop.decided[shop.sent[-1].fields["idempotency-key"]] = {"outcome": "applied", "answer": {"returned": 8}}
+        assert await named.transaction(take) == 8
+
+
 async def test_another_transaction_whose_key_goes_on_with_a_number_is_not_taken_for_a_later_run() -> None:
     done = {"outcome": "applied", "answer": {"returned": "theirs"}}
     shop = Remembering({"cart%2F1": done}, problem(409, "transaction_conflict"), DONE)
