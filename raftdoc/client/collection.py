@@ -16,7 +16,7 @@ from raftdoc.client.caller import Caller
 from raftdoc.client.copies import copied
 from raftdoc.client.cursor import AsyncCursor, QueryOptions, Sort, check_count, optional_sort, sort_document
 from raftdoc.client.elsewhere import NamesElsewhere
-from raftdoc.client.errors import BulkWriteError, InvalidUse, NotFound, missing_is_answer
+from raftdoc.client.errors import BulkWriteError, InvalidUse, NotFound, RaftdocError, missing_is_answer
 from raftdoc.client.exchange import (
     Projection,
     bulk_error,
@@ -512,7 +512,13 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         body = {"pipeline": stages, **options}
         if stages and isinstance(stages[-1], Mapping) and stages[-1].keys() & WRITING_STAGES:
             key = self._options.idempotency_key or self._caller.keys.next_lasting_key()
-            answer = await self._post("aggregate", self._encode(body), self._options, key=key)
+            try:
+                answer = await self._post("aggregate", self._encode(body), self._options, key=key)
+            except RaftdocError as error:
+                if error.outcome == "applied" and not self._has_own_key:
+                    # Another call has another key, so it would write the result again.
+                    error.retryable = False
+                raise
         else:
             answer = await self._query("aggregate", body)
         return cast("list[Document]", self._read(answer.member("documents", list)))

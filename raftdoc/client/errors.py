@@ -8,7 +8,7 @@
     │   └── Lost · TimedOut             the connection ended, or no answer came in the time of one attempt
     ├── WrongCluster                    the addresses belong to more than one cluster
     ├── OutcomeUnknown                  the write may or may not have happened: look up `idempotency_key`
-    ├── DeadlineExceeded                the call's deadline passed; a write certainly did not happen
+    ├── DeadlineExceeded                the call's deadline passed; a write did not happen, unless `outcome` says so
     ├── BulkWriteError                  some operations of many failed: `results` has one entry each
     ├── IndexNotReady                   an index was created, and does not count: `index` says why
     └── Refused                         a node answered with a problem

@@ -255,3 +255,14 @@ async def test_the_error_of_a_bulk_has_its_key_although_the_first_request_was_no
             key = caught.value.idempotency_key
     first, again = server.received
     assert first.fields["idempotency-key"] == again.fields["idempotency-key"]
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_a_pipeline_that_has_written_is_retryable_only_under_an_own_key(key: str | None) -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(problem(504, "deadline_exceeded", retryable=True, outcome="applied"))
+
+    async with running(ScriptedServer(act)) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.DeadlineExceeded) as caught:
+            await client["d"]["c"].with_options(idempotency_key=key).aggregate([{"$merge": "e"}])
+    assert (caught.value.outcome, caught.value.retryable) == ("applied", key is not None)
