@@ -21,7 +21,7 @@ class Outputs:
         self._database = database
         self._bytes_max = settings.document_bytes_max
 
-    def split(self, command: Command, pipeline: list[Any]) -> tuple[list[Any], Output | None]:
+    def split(self, command: Command, collection: str | None, pipeline: list[Any]) -> tuple[list[Any], Output | None]:
         """Return a pipeline without its last stage, and what that says; if it does not write: all of it, and None.
 
         Raises:
@@ -29,7 +29,7 @@ class Outputs:
             CommandRefused: the command asks for what only reads can have.
             AccessDenied: the caller may not write there.
         """
-        rest, output = split_output(pipeline, command.database)
+        rest, output = split_output(pipeline, command.database, collection or "")
         if output is not None:
             concern = command.body.get("readConcern")
             if isinstance(concern, dict) and concern.get("level") == "linearizable":

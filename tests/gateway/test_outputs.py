@@ -116,3 +116,15 @@ async def test_a_pipeline_that_has_written_needs_no_cursor(client: Any, monkeypa
     answer = await client.shop.command("aggregate", "sales", pipeline=pipeline, cursor={"batchSize": 0})
     assert answer["cursor"]["id"] == 0
     assert await client.shop.archive.count_documents({}) == 1
+
+
+async def test_an_out_that_has_changed_its_own_input_does_not_advise_a_second_run(
+    client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.outputs.ATOMIC_STEPS_MAX", 2)
+    prices = await client.shop.create_collection(
+        "prices", validator={"$jsonSchema": {"properties": {"n": {"maximum": 3}}}}
+    )
+    await prices.insert_many([{"n": n} for n in range(4)])
+    with pytest.raises(OperationFailure, match="the pipeline reads prices: it cannot be continued"):
+        await prices.aggregate([{"$set": {"n": {"$add": ["$n", 1]}}}, {"$out": "prices"}])

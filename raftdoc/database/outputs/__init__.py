@@ -2,6 +2,7 @@
 
     asked       what such a stage says              progress    its steps, and how far an earlier attempt came
     merging     $merge: the writes of one step      outputs     does it all
+    unique_values   $out: which new document has which value of a unique index
 
 1. **The pipeline is done before anything is written**, so it may write to the collection that it reads.
 2. **A step is a transaction**: everything in it, or nothing. `$out` is one step if a transaction can hold it.

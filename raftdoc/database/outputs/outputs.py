@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from hashlib import blake2b
 from typing import Final, TypeVar
@@ -20,6 +21,7 @@ from raftdoc.database.outcomes import error_of
 from raftdoc.database.outputs.asked import Output
 from raftdoc.database.outputs.merging import Made, Merging, key_of, verbs_of
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress, Written
+from raftdoc.database.outputs.unique_values import UniqueValues
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, ensure_collection
 from raftdoc.database.transactions.asked import TransactionWrite
@@ -176,9 +178,10 @@ class Outputs:
                 continue
             steps = [*gone, *(again if clears else ()), *put]
             if len(steps) > ATOMIC_STEPS_MAX or is_too_large:
+                unique = await self._unique_values(progress, output, made) if old else UniqueValues([])
                 if output.is_fed_back:
                     await progress.note(BEGUN)
-                await self._replace_slowly(progress, output, put, gone, again, bytes_max)
+                await self._replace_slowly(progress, output, put, gone, again, unique, bytes_max)
                 continue
             try:
                 await progress.commit([TransactionWrite(output.collection, item) for item in steps], ALL)
@@ -207,6 +210,7 @@ class Outputs:
         put: list[BulkItem],
         gone: list[BulkItem],
         again: list[BulkItem],
+        unique: UniqueValues,
         bytes_max: int,
     ) -> None:
         """Write the new documents before the others are deleted. To do it again does no harm, except where the pipeline
@@ -223,6 +227,10 @@ class Outputs:
             taken = await self._steps(progress, output, put[:1], DuplicateKey.code, bytes_max)
             put, collection_id = put[1:], await self._collection_id(progress, output)
         taken += await self._steps(progress, output, put, DuplicateKey.code, bytes_max)
+        if taken and gone and progress.may_go_on:
+            done = await self._hand_over(progress, output, await self._handovers(progress, output, unique, gone, taken))
+            gone = [item async for item in _paced(gone) if id_key(item.id) not in done]
+            taken = [item async for item in _paced(taken) if id_key(item.id) not in done]
         await self._steps(progress, output, gone, MISSING, bytes_max)
         # An old document had the same value under a unique index.
         taken = await self._steps(progress, output, taken, DuplicateKey.code, bytes_max)
@@ -244,6 +252,56 @@ class Outputs:
                 outcome="unknown",
             )
         await progress.end([TransactionWrite(output.collection, item) for item in steps])
+
+    async def _unique_values(self, progress: Progress, output: Output, made: list[Made]) -> UniqueValues:
+        """Return the unique values of the new documents. Raises as `UniqueValues.add` does."""
+        request, indexes = self._store.own_request(progress.step().deadline_ns), []
+        with _unless_missing():
+            indexes = await self._store.list_indexes(request, output.database, output.collection)
+        unique = UniqueValues(status.info.definition for status in indexes)
+        if unique.has_index:
+            async for each in _parsed_in_slices(progress, made, lambda each: len(each.text)):
+                unique.add(each)
+        return unique
+
+    async def _handovers(
+        self, progress: Progress, output: Output, unique: UniqueValues, gone: list[BulkItem], taken: list[BulkItem]
+    ) -> list[list[BulkItem]]:
+        """Return lists of writes: each deletes old documents, and then writes the new one that takes their values."""
+        deletions = {id_key(item.id): item async for item in _paced(gone)}
+        puts = {id_key(item.id): item async for item in _paced(taken)}
+        before: dict[bytes, list[BulkItem]] = {}
+        with _unless_missing():
+            async for page in self._pages(progress, output, {}):
+                async for text in _parsed_in_slices(progress, page, len):
+                    old = orjson.loads(text)
+                    if (deletion := deletions.get(id_key(old["_id"]))) is None:
+                        continue
+                    successors = [before.setdefault(key, []) for key in sorted(unique.successors(old)) if key in puts]
+                    if successors:
+                        successors[0].append(deletion)
+        return [[*before[key], puts[key]] for key in sorted(before)]
+
+    async def _hand_over(self, progress: Progress, output: Output, handovers: list[list[BulkItem]]) -> set[bytes]:
+        """Do each list of writes within one step, unless it is refused. Return the id keys of the writes that are done.
+
+        Safety: a request that broke off between a deletion and the write of the successor would leave neither document.
+        """
+        done, start = set[bytes](), 0
+        count = max(1, MERGED_AT_ONCE // 2)
+        while progress.may_go_on and (some := handovers[start : start + count]):
+            items = [item for handover in some for item in handover]
+            try:
+                if not await progress.commit([TransactionWrite(output.collection, item) for item in items], BEGUN):
+                    continue
+                done.update(id_key(item.id) for item in items)
+            except (DuplicateKey, NotFound, TooLarge) as error:
+                await progress.find_again()
+                if isinstance(error, TooLarge) and len(some) > 1:
+                    count = len(some) // 2
+                    continue
+            start += len(some)
+        return done
 
     async def _collection_id(self, progress: Progress, output: Output) -> int | None:
         """Return the id of the collection that has the name now; None: there is no such collection."""
@@ -304,29 +362,31 @@ class Outputs:
 
     async def _ids(self, progress: Progress, output: Output) -> list[DocumentId] | None:
         """Return the ids of all documents that are to be replaced; None: there is no collection."""
-        ids: list[DocumentId] = []
+        try:
+            pages = self._pages(progress, output, {"projection": {"_id": 1}})
+            return [orjson.loads(document)["_id"] async for page in pages for document in page]
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            return None
+
+    async def _pages(
+        self, progress: Progress, output: Output, options: dict[str, object]
+    ) -> AsyncIterator[list[bytes]]:
+        """Yield all documents that are to be replaced, as a query with these options returns them."""
         writable = filter_of(progress.step(), Verb.WRITE, output.database, output.collection)
-        read = requests.parse_find({"filter": writable, "projection": {"_id": 1}, "limit": LIST_LIMIT_MAX})
+        read = requests.parse_find({"filter": writable, "limit": LIST_LIMIT_MAX, **options})
         while True:
             await progress.keep_lease()
             # Those that the caller may write, though he may not read them: as in a merge, he is shown nothing.
             request = progress.step()
             request.caller = self._store.own_request(request.deadline_ns).caller
-            try:
-                page = await self._store.run_query(
-                    request,
-                    output.database,
-                    output.collection,
-                    Asked.of(read, answers.find_work),
-                    max_time_ms=None,
-                )
-            except NotFound as error:
-                if error.what != "collection":
-                    raise
-                return None
-            ids += [orjson.loads(document)["_id"] for document in page.documents]
+            page = await self._store.run_query(
+                request, output.database, output.collection, Asked.of(read, answers.find_work), max_time_ms=None
+            )
+            yield page.documents
             if page.after is None:
-                return ids
+                return
             read = replace(read, query=requests.go_on(read.query, page.after))
 
 
@@ -384,6 +444,28 @@ async def _paced(items: Iterable[T]) -> AsyncIterator[T]:
         yield item
         if not place % SLICE_COUNT:
             await asyncio.sleep(0)
+
+
+async def _parsed_in_slices(progress: Progress, items: Iterable[T], size: Callable[[T], int]) -> AsyncIterator[T]:
+    """Yield documents that the caller parses, with pauses for others and for the lease."""
+    byte_count = 0
+    async for item in _paced(items):
+        yield item
+        byte_count += size(item)
+        if byte_count >= SLICE_BYTES:
+            byte_count = 0
+            await progress.keep_lease()
+            await asyncio.sleep(0)
+
+
+@contextmanager
+def _unless_missing() -> Iterator[None]:
+    """Leave the block if the collection does not exist."""
+    try:
+        yield
+    except NotFound as error:
+        if error.what != "collection":
+            raise
 
 
 def _step(made: Sequence[Made]) -> Sequence[Made]:

@@ -212,7 +212,7 @@ class Reads:
         collection = None if command.body[command.name] == 1 else command.collection()
         if pipeline and STAGE in pipeline[0]:
             return await self._watch(command, collection, pipeline)
-        pipeline, output = self._outputs.split(command, pipeline)
+        pipeline, output = self._outputs.split(command, collection, pipeline)
         size = _size(command.cursor_options())
         found = await self._aggregated(command, collection, pipeline)
         if output is not None:

@@ -1,0 +1,59 @@
+"""$out in several steps: the values that its documents have in the unique indexes of the collection.
+
+An old document must go before a new one can have its value. If the pipeline has read that document, nothing brings it
+back. So the node first makes sure that the indexes take the whole result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import orjson
+
+from raftdoc.database.outputs.merging import Made
+from raftdoc.document import encode_json, id_key
+from raftdoc.document.path import MISSING
+from raftdoc.errors import DuplicateKey
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.keys import IndexKeyMaker, decode_values
+from raftdoc.query.indexes.work import DocumentWork
+
+
+class UniqueValues:
+    def __init__(self, indexes: Iterable[IndexDefinition]) -> None:
+        self._indexes = [
+            (index, IndexKeyMaker(index), dict[bytes, bytes]()) for index in indexes if index.state == "ready"
+        ]
+        """Each with the id keys of the new documents, by the keys of their unique values."""
+        self.has_index = any(index.unique for index, _, _ in self._indexes)
+
+    def add(self, made: Made) -> None:
+        """Note the values of a new document.
+
+        Raises:
+            DuplicateKey: another new document has one of them.
+            NotIndexable: the document does not fit into an index.
+        """
+        document, work, owner = orjson.loads(made.text), DocumentWork(len(made.text)), id_key(made.id)
+        for index, maker, owners in self._indexes:
+            for key, exact in maker.entries(document, work).entries.items():
+                if index.unique and owners.setdefault(key, owner) != owner:
+                    raise _duplicate(index, decode_values(key, exact))
+
+    def successors(self, old: dict[str, Any]) -> set[bytes]:
+        """Return the id keys of the new documents that have a value of an old one."""
+        return {
+            owners[key]
+            for index, maker, owners in self._indexes
+            if index.unique
+            for key in maker.entries(old).entries
+            if key in owners
+        }
+
+
+def _duplicate(index: IndexDefinition, values: list[Any]) -> DuplicateKey:
+    fields = {path: None if value is MISSING else value for (path, _), value in zip(index.fields, values, strict=True)}
+    key = encode_json(fields).decode()
+    detail = f"the pipeline has returned two documents with the key {key} of the unique index {index.name}"
+    return DuplicateKey(detail, index=index.name, key=key)

@@ -1,0 +1,115 @@
+"""An `$out` in several steps deletes no document for a successor that it then cannot write."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from world import World
+from writing_outputs import Shaky, write
+
+from raftdoc.database.store import find
+from raftdoc.database.updates.plan import Wanted
+from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotIndexable, RaftdocError
+
+OUT = {"$out": "stock"}
+OLD = [{"_id": number, "sku": sku} for number, sku in enumerate("abcdef")]
+NEW = [{"_id": sku, "sku": sku} for sku in "abcdef"]
+
+pytestmark = pytest.mark.parametrize("key", [None, "k"], ids=["without a key", "with a key"])
+
+
+@pytest_asyncio.fixture(params=[{}, {"parts": 2}], ids=["whole", "parts"])
+async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", request.param)
+        await database.create_collection(world.request(), "shop", "stock", {"whole": True})
+        indexes: list[dict[str, object]] = [
+            {"fields": {"sku": 1}, "unique": True},
+            {"fields": {"code": 1}, "unique": True, "sparse": True},
+            {"fields": {"sizes": 1, "colours": 1}},
+        ]
+        for index in indexes:
+            await database.create_index(world.request(), "shop", "stock", index)
+        await write(world, OUT, OLD)
+        monkeypatch.setattr("raftdoc.database.outputs.outputs.ATOMIC_STEPS_MAX", 4)
+        monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGED_AT_ONCE", 4)
+        yield world
+
+
+async def stock(world: World) -> list[dict[str, Any]]:
+    found, _ = await find(world.database("n1"), world.request(), "shop", "stock", {})
+    return found
+
+
+class Watched:
+    """A store that notes the values of `sku` after each write."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.states: set[str] = set()
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self._world.database("n1"), name)
+
+        async def watched(*arguments: Any, **options: Any) -> Any:
+            result = await method(*arguments, **options)
+            self.states.add("".join(sorted(each["sku"] for each in await stock(self._world))))
+            return result
+
+        return watched if name in ("write_bulk", "commit_transaction") else method
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [({"sku": None}, DuplicateKey), ({"code": [1]}, DuplicateKey), ({"sizes": [1], "colours": [2]}, NotIndexable)],
+)
+async def test_a_result_that_breaks_an_index_changes_nothing(
+    world: World, key: str | None, change: dict[str, Any], error: type[RaftdocError]
+) -> None:
+    with pytest.raises(error) as refused:
+        await write(world, OUT, [each | change for each in NEW], key=key)
+    assert await stock(world) == OLD
+    assert refused.value.outcome == "not_applied"
+
+
+async def test_no_step_leaves_a_unique_value_without_its_document(world: World, key: str | None) -> None:
+    store = Watched(world)
+    await write(world, OUT, NEW, key=key, store=store)
+    assert store.states == {"abcdef"}
+    assert await stock(world) == NEW
+
+
+async def test_a_document_can_take_the_values_of_two_others(world: World, key: str | None) -> None:
+    await write(world, OUT, [each | {"code": number} for number, each in enumerate(OLD)])
+    new = [each | {"code": (number + 1) % len(NEW)} for number, each in enumerate(NEW)]
+    await write(world, OUT, new, key=key)
+    assert await stock(world) == new
+
+
+@pytest.mark.parametrize("at", range(8))
+async def test_an_old_document_may_be_deleted_meanwhile(world: World, key: str | None, at: int) -> None:
+    async def delete() -> None:
+        await world.database("n1").change_documents(
+            world.request(), "shop", "stock", Wanted(filter={"_id": 3}, is_delete=True)
+        )
+
+    await write(world, OUT, NEW, key=key, store=Shaky(world.database("n1"), at, delete))
+    assert await stock(world) == NEW
+
+
+@pytest.mark.parametrize("at", range(3))
+async def test_a_retry_completes_an_out_that_broke_off(world: World, key: str | None, at: int) -> None:
+    async def lose() -> None:
+        raise DeadlineExceeded("the answer was lost", outcome="unknown")
+
+    # With a key, the first four transactions only try the new documents.
+    store = Shaky(world.database("n1"), at + 4 * bool(key), lose, is_done=True)
+    with pytest.raises(DeadlineExceeded):
+        await write(world, OUT, NEW, key=key, store=store)
+    assert len(await stock(world)) == len(OLD)
+    await write(world, OUT, NEW, key=key)
+    assert await stock(world) == NEW
