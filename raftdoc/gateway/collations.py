@@ -94,7 +94,7 @@ class Collation:
         return made
 
     def _operator(self, name: str, operand: JsonValue) -> tuple[str, JsonValue]:
-        if name in ("$eq", "$ne"):
+        if name in ("$eq", "$ne") and self._ignores_case:
             return "$in" if name == "$eq" else "$nin", [self._equal(operand)]
         if name in _LISTS and isinstance(operand, list):
             return name, [self._equal(each) for each in operand]

@@ -17,8 +17,10 @@ from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.failures import CommandRefused
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import check_bindable
-from raftdoc.query.expressions.expression import evaluate, parse_expression
+from raftdoc.query.expressions.expression import compile_in, evaluate, new_scope
 
+READS_FIELD: Final = 4890500
+"""The dialect's number for a variable that needs a document."""
 _PIPELINES: Final = {"$lookup": "pipeline", "$unionWith": "pipeline", "$merge": "whenMatched"}
 """Stages with a pipeline inside, and the member that has it."""
 _LOGIC: Final = frozenset({"$and", "$or", "$nor"})
@@ -36,7 +38,12 @@ class Variables:
         self._values: dict[str, Any] = {}
         for name, spec in let.items():
             place = f"/let/{escaped(name)}"
-            self._values[check_bindable(name, place)] = evaluate(parse_expression(spec, place), {}, context)
+            scope = new_scope()
+            expression = compile_in(scope, spec, place)
+            if scope.size.reads_root:
+                detail = f"the variable {name} of let cannot read a field: put a text that begins with $ into $literal"
+                raise CommandRefused(detail, READS_FIELD)
+            self._values[check_bindable(name, place)] = evaluate(expression, {}, context)
 
     def in_filter(self, filter: Any) -> Any:
         """Return a filter without references to the variables."""
@@ -100,7 +107,7 @@ def _in_expression(spec: Any, values: Mapping[str, Any]) -> Any:
 
 def _in_operator(name: str, argument: Any, values: Mapping[str, Any]) -> Any:
     """Return the argument of an operator; what it binds is its own."""
-    if name in ("$literal", "$elemMatch"):
+    if name in ("$literal", "$const", "$elemMatch"):
         return argument
     if not isinstance(argument, dict):
         return _in_expression(argument, values)

@@ -118,3 +118,8 @@ async def test_an_update_does_not_order_texts_by_their_code_points(orders: Any) 
             await orders.update_one({}, update, collation=WITHOUT_CASE)
     await orders.update_one({}, {"$max": {"n": 2}, "$push": {"l": "a"}}, collation=WITHOUT_CASE)
     assert await orders.find_one({}) == {"_id": 1, "sku": "apple", "n": 2, "l": ["a"]}
+
+
+def test_eq_finds_nothing_with_a_pattern() -> None:
+    pattern = {"$regularExpression": {"pattern": "^x", "options": ""}}
+    assert not found({"a": {"$eq": pattern}}, {"a": "xy"}, ENGLISH)

@@ -89,3 +89,19 @@ async def test_the_variables_of_a_merge_hide_them(orders: Any) -> None:
     merge = {"into": "orders", "let": {"x": {"$add": ["$qty", "$$x"]}}, "whenMatched": update}
     await orders.aggregate([{"$merge": merge}], let=LET)
     assert await orders.find_one({}) == {"_id": 1, "qty": 2, "own": 5, "outer": 1}
+
+
+@pytest.mark.parametrize("value", ["$5", "$$ROOT", "$$CURRENT.a", {"a": ["$b.c"]}, {"$getField": "a"}])
+def test_a_variable_cannot_read_a_field(value: Any) -> None:
+    """It would have no value, so a `$set` would remove its field."""
+    with pytest.raises(RaftdocError, match="cannot read a field"):
+        Variables({"x": value}, Context(now=EPOCH))
+
+
+@pytest.mark.parametrize("value", [literal("$5"), {"$let": {"vars": {"v": {"a": literal("$5")}}, "in": "$$v.a"}}])
+def test_a_variable_can_be_a_text_with_a_dollar(value: Any) -> None:
+    assert Variables({"x": value}, Context(now=EPOCH)).in_projection({"a": "$$x"}) == {"a": literal("$5")}
+
+
+def test_a_constant_does_not_refer_to_them(variables: Variables) -> None:
+    assert variables.in_projection({"a": {"$const": "$$x"}}) == {"a": {"$const": "$$x"}}

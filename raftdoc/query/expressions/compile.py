@@ -109,6 +109,7 @@ def _compile_text(text: str, scope: Scope, pointer: str) -> Code:
 
 
 def _path_from_root(path: tuple[str, ...], scope: Scope) -> Code:
+    scope.size.reads_root = True
     first, rest, follow = path[0], path[1:], _follow(scope)
     if not rest:
         return Code(lambda frame: frame[0].get(first, MISSING))
@@ -156,6 +157,7 @@ def _compile_variable(text: str, scope: Scope, pointer: str) -> Code:
     if name in scope.slots:
         return _path_from_slot(scope.slots[name], path, scope)
     if name in ("ROOT", "CURRENT"):
+        scope.size.reads_root = True
         return _path_from_root(path, scope) if path else _path_from_slot(ROOT_SLOT, path, scope)
     if name in scope.outer:
         return _path_from_context(name, path, scope)

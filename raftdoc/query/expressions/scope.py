@@ -67,6 +67,8 @@ class FrameSize:
     """Whether the size of operands is counted."""
     builds: bool = False
     """Whether the expression makes arrays or objects. Then its value may be larger than its parts."""
+    reads_root: bool = False
+    """Whether the expression reads the document."""
 
 
 class Reading:
