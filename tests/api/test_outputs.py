@@ -9,7 +9,7 @@ import orjson
 import pytest
 import pytest_asyncio
 
-from raftdoc.database.outputs.outputs import Outputs
+from raftdoc.database.outputs.replacing import Replacing
 
 from .conftest import Api
 from .wire import Answer, Wire
@@ -110,14 +110,14 @@ async def test_retry_of_an_out_in_several_steps_doubles_no_document_while_the_fi
     sales: Api, wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both attempts have seen the old documents before one of them writes, and the new ones have no ids."""
-    replace_slowly, both = Outputs._replace_slowly, asyncio.Barrier(2)
+    replace_slowly, both = Replacing._replace_slowly, asyncio.Barrier(2)
 
     async def together(*arguments: Any) -> None:
         await both.wait()
         await replace_slowly(*arguments)
 
-    monkeypatch.setattr("raftdoc.database.outputs.outputs.ATOMIC_STEPS_MAX", 1)
-    monkeypatch.setattr(Outputs, "_replace_slowly", together)
+    monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 1)
+    monkeypatch.setattr(Replacing, "_replace_slowly", together)
     stages = {"$sort": {"qty": 1}}, {"$project": {"_id": 0}}, {"$out": "report"}
     body, headers = orjson.dumps({"pipeline": stages}), {"Idempotency_Key": "k", "Content_Type": "application/json"}
     attempts = [call("POST", f"{SALES}/aggregate", body, **headers) for call in (sales, wire.call)]

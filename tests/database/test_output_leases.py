@@ -36,8 +36,8 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
 
 @pytest.fixture(params=[100, 1], ids=["at once", "in steps"])
 def steps(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "MERGED_AT_ONCE"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", request.param)
+    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "STEP_WRITES"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", request.param)
 
 
 def result(ids: str) -> list[dict[str, Any]]:

@@ -145,8 +145,9 @@ async def test_a_pipeline_that_writes_to_what_it_reads_changes_no_document_twice
     world: World, monkeypatch: pytest.MonkeyPatch, stage: str, at: int, is_refused: bool
 ) -> None:
     """The retry read what the first attempt had written, and added again."""
-    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "MERGED_AT_ONCE"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 2)
+    monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGED_AT_ONCE", 2)
+    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "STEP_WRITES"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 2)
     for id in "bcde":
         await put(world, {"_id": id, "n": 0})
     _, output = split_output([{"$set": {"n": {"$add": ["$n", 1]}}}, {stage: "report"}], "shop", "report")
@@ -174,7 +175,7 @@ async def test_a_pipeline_that_writes_to_what_it_reads_changes_no_document_twice
 async def test_a_step_that_its_own_node_sends_again_is_not_taken_for_that_of_another_attempt(
     world: World, monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
-    monkeypatch.setattr("raftdoc.database.outputs.outputs.ATOMIC_STEPS_MAX", 2)
+    monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 2)
 
     async def send_again() -> None: ...
 
@@ -191,8 +192,8 @@ async def test_a_slow_out_does_not_end_in_another_database_than_it_began_in(
     world: World, options: dict[str, object], monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
     """It said that it was done, but its first documents had gone with the old database."""
-    for name in ("ATOMIC_STEPS_MAX", "MERGED_AT_ONCE"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 2)
+    for name in ("ATOMIC_STEPS_MAX", "STEP_WRITES"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 2)
     database, made = world.database("n1"), [{"_id": id} for id in "wxyz"]
 
     async def create_again() -> None:
@@ -251,8 +252,9 @@ async def test_an_error_between_steps_says_what_a_retry_does(
     async def be_late() -> None:
         raise DeadlineExceeded("the deadline has passed", outcome="not_applied")
 
-    for limit in ("ATOMIC_STEPS_MAX", "MERGED_AT_ONCE"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{limit}", 1)
+    monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGED_AT_ONCE", 1)
+    for limit in ("ATOMIC_STEPS_MAX", "STEP_WRITES"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{limit}", 1)
     with pytest.raises(DeadlineExceeded) as late:
         await write(world, {name: "report"}, MADE[:2], key="k", store=Shaky(world.database("n1"), 1, be_late))
     assert advice in late.value.detail
@@ -330,7 +332,7 @@ async def test_a_unique_value_may_go_from_one_document_to_another(
     await database.create_index(world.request(), "shop", "ranks", index)
     old = [{"_id": id, "sku": number} for number, id in enumerate("abcxyz")]
     await write(world, {"$out": "ranks"}, old)
-    monkeypatch.setattr("raftdoc.database.outputs.outputs.ATOMIC_STEPS_MAX", steps_max)
+    monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", steps_max)
     new = [{"_id": "a", "sku": 1}, {"_id": "b", "sku": 0}, {"_id": "c", "sku": 3}]
     await write(world, {"$out": "ranks"}, new, key="k")
     found, _ = await find(database, world.request(), "shop", "ranks", {})
@@ -398,7 +400,7 @@ async def test_an_out_under_an_expired_key_exchanges_unique_values_although_olde
     database = world.database("n1")
     await database.create_collection(world.request(key="older"), "shop", "ranks", {"whole": True})
     await database.create_index(world.request(), "shop", "ranks", {"fields": {"sku": 1}, "unique": True})
-    monkeypatch.setattr("raftdoc.database.outputs.outputs.ATOMIC_STEPS_MAX", 4)
+    monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 4)
     for skus in ("xyz12", "yxz12", "xyz12"):
         request, documents = world.request(), [{"_id": id, "sku": sku} for id, sku in enumerate(skus)]
         request.idempotency = Idempotency("nightly", bytes(16), retention_ms=0)
@@ -426,8 +428,8 @@ async def test_a_key_that_expires_while_it_is_looked_up_is_not_answered_as_a_new
 async def test_an_out_in_several_steps_writes_nothing_after_its_retry_was_answered(
     world: World, monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
-    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "MERGED_AT_ONCE"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 1)
+    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "STEP_WRITES"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 1)
     stage, made = {"$out": "report"}, [{"_id": "b"}, {"_id": "c"}]
     later = [{"_id": id, "is_later": True} for id in "abc"]
 
@@ -458,7 +460,7 @@ async def test_a_refused_step_of_an_out_is_not_written_in_another_way_after_the_
     await database.create_collection(world.request(), "shop", "ranks", {"whole": True})
     await database.create_index(world.request(), "shop", "ranks", {"fields": {"sku": 1}, "unique": True})
     await write(world, stage, [{"_id": "a", "sku": 1}])
-    monkeypatch.setattr("raftdoc.database.outputs.outputs.ATOMIC_STEPS_MAX", 1)
+    monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 1)
 
     async def be_overtaken() -> None:
         await write(world, stage, [{"_id": "b", "sku": 1}], key="k")
@@ -481,7 +483,7 @@ async def test_an_out_goes_on_if_another_attempt_was_refused_under_the_key_of_it
 
 
 async def test_a_step_of_an_out_that_is_too_large_is_divided(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("outputs.outputs", "writes.bulk"):
+    for module in ("outputs.replacing", "writes.bulk"):
         monkeypatch.setattr(f"raftdoc.database.{module}.ATOMIC_BATCH_BYTES_MAX", 20)
     made = [{"_id": id} for id in "abc"]
 
@@ -518,8 +520,8 @@ async def test_two_attempts_at_an_out_with_other_results_leave_one_of_them(
     world: World, monkeypatch: pytest.MonkeyPatch, second: str, at: int
 ) -> None:
     """The retry is under way when the first attempt goes on, and the source has changed between them."""
-    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "MERGED_AT_ONCE"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 1)
+    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "STEP_WRITES"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 1)
     database, stage = world.database("n1"), {"$out": "runs"}
     results = [[{"_id": id, "run": run} for id in ids] for run, ids in enumerate(("abcd", second))]
     has_stopped, may_go_on = asyncio.Event(), asyncio.Event()
@@ -653,8 +655,8 @@ async def test_a_merge_is_unfinished_from_its_first_step_that_was_not_refused(wo
 async def test_an_out_in_steps_tells_that_its_collection_was_dropped(
     world: World, monkeypatch: pytest.MonkeyPatch, key: str | None, is_new: bool, at: int
 ) -> None:
-    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "MERGED_AT_ONCE"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 1)
+    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "STEP_WRITES"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 1)
     database, out, made = world.database("n1"), {"$out": "report"}, [{"_id": id} for id in "abc"]
     if not is_new:
         await write(world, out, made)
@@ -670,7 +672,7 @@ async def test_an_out_that_reads_its_dropped_collection_advises_no_second_run(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 1)
+        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 1)
     database, made = world.database("n1"), [{"_id": id} for id in "abc"]
     store = Stalled(database, 1, partial(database.drop_collection, world.request(), "shop", "report"))
     with pytest.raises(Conflict, match=r"A second run would read only that part$"):

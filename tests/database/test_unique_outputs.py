@@ -35,8 +35,8 @@ async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
         for index in indexes:
             await database.create_index(world.request(), "shop", "stock", index)
         await write(world, OUT, OLD)
-        monkeypatch.setattr("raftdoc.database.outputs.outputs.ATOMIC_STEPS_MAX", 4)
-        monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGED_AT_ONCE", 4)
+        monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 4)
+        monkeypatch.setattr("raftdoc.database.outputs.replacing.STEP_WRITES", 4)
         yield world
 
 

@@ -121,7 +121,7 @@ async def test_a_pipeline_that_has_written_needs_no_cursor(client: Any, monkeypa
 async def test_an_out_that_has_changed_its_own_input_does_not_advise_a_second_run(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftdoc.database.outputs.outputs.ATOMIC_STEPS_MAX", 2)
+    monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 2)
     prices = await client.shop.create_collection(
         "prices", validator={"$jsonSchema": {"properties": {"n": {"maximum": 3}}}}
     )

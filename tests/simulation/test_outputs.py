@@ -77,8 +77,8 @@ def test_a_broken_promise_is_illegal(why: str, history: list[Operation]) -> None
 @pytest.mark.parametrize("has_parts", [False, True])
 def test_outs_in_several_steps_keep_their_promises(monkeypatch: pytest.MonkeyPatch, has_parts: bool) -> None:
     # Results of the true size would take minutes.
-    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "MERGED_AT_ONCE"):
-        monkeypatch.setattr(f"raftdoc.database.outputs.outputs.{name}", 3)
+    for name in ("ATOMIC_STEPS_MAX", "BULK_COUNT", "STEP_WRITES"):
+        monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 3)
     monkeypatch.setattr("raftdoc.simulation.checkers.outputs.ONE_STEP_MAX", 3)
     plan = Plan(
         client_count=1,

@@ -1,8 +1,12 @@
 """$out and $merge: the last stage of a pipeline, which writes its documents to a collection.
 
-    asked       what such a stage says              progress    its steps, and how far an earlier attempt came
-    merging     $merge: the writes of one step      outputs     does it all
+    asked           what such a stage says
+    outputs         does it all
+    progress        its steps, and how far an earlier attempt came
+    merging         $merge: the writes of one step
+    replacing       $out: the order of its writes and deletions
     unique_values   $out: which new document has which value of a unique index
+    pacing          pauses for other requests
 
 1. **The pipeline is done before anything is written**, so it may write to the collection that it reads.
 2. **A step is a transaction**: everything in it, or nothing. `$out` is one step if a transaction can hold it.

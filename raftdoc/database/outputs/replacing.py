@@ -1,0 +1,303 @@
+"""$out: replaces all documents of a collection, in one step if a transaction can hold that."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Final, TypeVar
+
+import orjson
+
+from raftdoc.access.grants import Verb
+from raftdoc.database.access.permits import filter_of
+from raftdoc.database.outcomes import error_of
+from raftdoc.database.outputs.asked import Output
+from raftdoc.database.outputs.merging import Made
+from raftdoc.database.outputs.pacing import SLICE_BYTES, paced
+from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
+from raftdoc.database.outputs.unique_values import UniqueValues
+from raftdoc.database.store import Store, ensure_collection
+from raftdoc.database.transactions.asked import TransactionWrite
+from raftdoc.database.writes.bulk_writes import BulkItem
+from raftdoc.document import DocumentId, id_key, id_text
+from raftdoc.errors import Conflict, DuplicateKey, InvalidRequest, NotFound, TooLarge
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_LIMIT_MAX
+from raftdoc.query.reads import answers, requests
+from raftdoc.query.reads.asked import Asked
+from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, MISSING, Mode
+
+T = TypeVar("T")
+
+STEP_WRITES: Final = 1000
+"""In one of several steps: with more, other writes of the database would wait."""
+BULK_COUNT: Final = 4000
+"""Writes that are handed on at once."""
+
+
+class Replacing:
+    """One attempt at an `$out`."""
+
+    def __init__(self, store: Store, progress: Progress, output: Output, bytes_max: int) -> None:
+        self._store = store
+        self._progress = progress
+        self._output = output
+        self._bytes_max = bytes_max
+
+    async def run(self, made: list[Made]) -> None:
+        """Replace the documents of the collection by these. The caller has the lease."""
+        put, kept, byte_count = list[BulkItem](), set[bytes](), 0
+        async for each in paced(made):
+            key = id_key(each.id)
+            put.append(BulkItem(each.id, update_steps.replace(key, each.text, upsert=True), None, len(each.text)))
+            kept.add(key)
+            byte_count += len(each.text)
+        clears = False
+        """Whether the old documents go first, also those that are written again."""
+        is_too_large = byte_count > ATOMIC_BATCH_BYTES_MAX
+        # Safety: another attempt may have another result. So this one begins again if the other has done a step.
+        while await self._progress.begin():
+            gone, again, old = list[BulkItem](), list[BulkItem](), await self._ids()
+            async for id in paced(old or []):
+                key = id_key(id)
+                (again if key in kept else gone).append(BulkItem(id, update_steps.delete(key), None, 0))
+            if not put and not gone:
+                if old is not None or await self._create():
+                    await self._progress.end()
+                continue
+            steps = [*gone, *(again if clears else ()), *put]
+            if len(steps) > ATOMIC_STEPS_MAX or is_too_large:
+                unique = await self._unique_values(made) if old else UniqueValues([])
+                if self._output.is_fed_back:
+                    await self._progress.note(BEGUN)
+                await self._replace_slowly(put, gone, again, unique)
+                continue
+            try:
+                await self._progress.commit([TransactionWrite(self._output.collection, item) for item in steps], ALL)
+            except TooLarge:
+                # Only apply knows the sizes of the old documents, and the entries of indexes.
+                await self._progress.find_again()
+                is_too_large = True
+            except NotFound as error:
+                if error.what != "document":
+                    raise
+            except DuplicateKey as error:
+                if clears or error.index is None:
+                    raise
+                # A unique value may go from one document to another, and both are there before and after.
+                clears = True
+
+    async def _create(self) -> bool:
+        """Create the collection. Return False if another client has created it meanwhile, with other options."""
+        with self._progress.writing() as asked:
+            return await ensure_collection(self._store, asked, self._output.database, self._output.collection, {})
+
+    async def _replace_slowly(
+        self, put: list[BulkItem], gone: list[BulkItem], again: list[BulkItem], unique: UniqueValues
+    ) -> None:
+        """Write the new documents before the others are deleted. To do it again does no harm, except where the pipeline
+        reads them.
+
+        Raises:
+            NotFound: the database was deleted on the way, with what was written until then.
+            Conflict: the collection was dropped or renamed on the way.
+        """
+        home = self._store.home_of(self._output.database)
+        taken, collection_id = list[BulkItem](), await self._collection_id()
+        if collection_id is None:
+            # The first document creates the collection.
+            taken = await self._steps(put[:1], DuplicateKey.code)
+            put, collection_id = put[1:], await self._collection_id()
+        taken += await self._steps(put, DuplicateKey.code)
+        if taken and gone and self._progress.may_go_on:
+            done = await self._hand_over(await self._handovers(unique, gone, taken))
+            gone = [item async for item in paced(gone) if id_key(item.id) not in done]
+            taken = [item async for item in paced(taken) if id_key(item.id) not in done]
+        await self._steps(gone, MISSING)
+        # An old document had the same value under a unique index.
+        taken = await self._steps(taken, DuplicateKey.code)
+        # These have values of each other: they are written at once, when their old ones are gone.
+        keys = {id_key(item.id) for item in taken}
+        steps = [*[item for item in again if id_key(item.id) in keys], *taken] if taken else []
+        byte_count = sum(item.byte_count for item in taken)
+        if len(steps) > ATOMIC_STEPS_MAX or byte_count > ATOMIC_BATCH_BYTES_MAX:
+            await self._steps(taken, "")
+            steps = []
+        # Only the writes are bound to the database. The next read may reach another one with its name.
+        if self._store.home_of(self._output.database) != home:
+            raise NotFound("database", self._output.database)
+        if self._progress.may_go_on and await self._collection_id() != collection_id:
+            advice = "A second run would read only that part" if self._output.is_fed_back else "Run the pipeline again"
+            raise Conflict(
+                f"{self._output.collection} was dropped or renamed while $out wrote to it, and may have only a part "
+                f"of the result. {advice}",
+                outcome="unknown",
+            )
+        await self._progress.end([TransactionWrite(self._output.collection, item) for item in steps])
+
+    async def _unique_values(self, made: list[Made]) -> UniqueValues:
+        """Return the unique values of the new documents. Raises as `UniqueValues.add` does."""
+        request, indexes = self._store.own_request(self._progress.step().deadline_ns), []
+        with _unless_missing():
+            indexes = await self._store.list_indexes(request, self._output.database, self._output.collection)
+        unique = UniqueValues(status.info.definition for status in indexes)
+        if unique.has_index:
+            async for each in _parsed_in_slices(self._progress, made, lambda each: len(each.text)):
+                unique.add(each)
+        return unique
+
+    async def _handovers(
+        self, unique: UniqueValues, gone: list[BulkItem], taken: list[BulkItem]
+    ) -> list[list[BulkItem]]:
+        """Return lists of writes: each deletes old documents, and then writes the new one that takes their values."""
+        deletions = {id_key(item.id): item async for item in paced(gone)}
+        puts = {id_key(item.id): item async for item in paced(taken)}
+        before: dict[bytes, list[BulkItem]] = {}
+        with _unless_missing():
+            async for page in self._pages({}):
+                async for text in _parsed_in_slices(self._progress, page, len):
+                    old = orjson.loads(text)
+                    if (deletion := deletions.get(id_key(old["_id"]))) is None:
+                        continue
+                    successors = [before.setdefault(key, []) for key in sorted(unique.successors(old)) if key in puts]
+                    if successors:
+                        successors[0].append(deletion)
+        return [[*before[key], puts[key]] for key in sorted(before)]
+
+    async def _hand_over(self, handovers: list[list[BulkItem]]) -> set[bytes]:
+        """Do each list of writes within one step, unless it is refused. Return the id keys of the writes that are done.
+
+        Safety: a request that broke off between a deletion and the write of the successor would leave neither document.
+        """
+        done, start = set[bytes](), 0
+        count = max(1, STEP_WRITES // 2)
+        while self._progress.may_go_on and (some := handovers[start : start + count]):
+            items = [item for handover in some for item in handover]
+            try:
+                if not await self._progress.commit(
+                    [TransactionWrite(self._output.collection, item) for item in items], BEGUN
+                ):
+                    continue
+                done.update(id_key(item.id) for item in items)
+            except (DuplicateKey, NotFound, TooLarge) as error:
+                await self._progress.find_again()
+                if isinstance(error, TooLarge) and len(some) > 1:
+                    count = len(some) // 2
+                    continue
+            start += len(some)
+        return done
+
+    async def _collection_id(self) -> int | None:
+        """Return the id of the collection that has the name now; None: there is no such collection."""
+        request = self._store.own_request(self._progress.step().deadline_ns)
+        try:
+            return (await self._store.collection_info(request, self._output.database, self._output.collection)).id
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            return None
+
+    async def _steps(self, items: list[BulkItem], passed: str) -> list[BulkItem]:
+        """Do the writes of `_bulk` in steps, so that none of them comes after another attempt was answered."""
+        if not self._progress.has_key:
+            return await self._bulk(items, passed)
+        left, start, count = list[BulkItem](), 0, STEP_WRITES
+        while self._progress.may_go_on and (some := items[start : start + count]):
+            try:
+                if not await self._progress.commit(
+                    [TransactionWrite(self._output.collection, item) for item in some], BEGUN
+                ):
+                    continue
+            except (DuplicateKey, InvalidRequest, NotFound) as error:
+                # Safety: not every refusal uses up its key, and other attempts look no further than a free one.
+                await self._progress.find_again()
+                if isinstance(error, TooLarge) and len(some) > 1:
+                    count = len(some) // 2
+                    continue
+                while self._progress.may_go_on and not await self._progress.commit([], BEGUN):
+                    # Only a step tells other attempts that this one writes.
+                    pass
+                if self._progress.may_go_on:
+                    # A transaction names only the first write that is refused.
+                    left += await self._bulk(some, passed)
+            start += len(some)
+        return left
+
+    async def _bulk(self, items: list[BulkItem], passed: str) -> list[BulkItem]:
+        """Do writes that stand for themselves. Return those that were refused with the code `passed`."""
+        left = []
+        for start in range(0, len(items), BULK_COUNT):
+            some = items[start : start + BULK_COUNT]
+            await self._progress.keep_lease()
+            with self._progress.writing() as asked:
+                bulk = await self._store.write_bulk(
+                    asked,
+                    self._output.database,
+                    self._output.collection,
+                    some,
+                    mode=Mode.UNORDERED,
+                    bytes_max=self._bytes_max,
+                )
+            self._progress.written += sum(result.code == "ok" for result in bulk.results)
+            for item, result in zip(some, bulk.results, strict=True):
+                if result.code == passed:
+                    left.append(item)
+                elif result.code != "ok":
+                    names = {"collection": self._output.collection, "document": id_text(item.id)}
+                    raise error_of(result.code, names, result.reason)
+        return left
+
+    async def _ids(self) -> list[DocumentId] | None:
+        """Return the ids of all documents that are to be replaced; None: there is no collection."""
+        try:
+            pages = self._pages({"projection": {"_id": 1}})
+            return [orjson.loads(document)["_id"] async for page in pages for document in page]
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            return None
+
+    async def _pages(self, options: dict[str, object]) -> AsyncIterator[list[bytes]]:
+        """Yield all documents that are to be replaced, as a query with these options returns them."""
+        writable = filter_of(self._progress.step(), Verb.WRITE, self._output.database, self._output.collection)
+        read = requests.parse_find({"filter": writable, "limit": LIST_LIMIT_MAX, **options})
+        while True:
+            await self._progress.keep_lease()
+            # Those that the caller may write, though he may not read them: as in a merge, he is shown nothing.
+            request = self._progress.step()
+            request.caller = self._store.own_request(request.deadline_ns).caller
+            page = await self._store.run_query(
+                request,
+                self._output.database,
+                self._output.collection,
+                Asked.of(read, answers.find_work),
+                max_time_ms=None,
+            )
+            yield page.documents
+            if page.after is None:
+                return
+            read = replace(read, query=requests.go_on(read.query, page.after))
+
+
+async def _parsed_in_slices(progress: Progress, items: Iterable[T], size: Callable[[T], int]) -> AsyncIterator[T]:
+    """Yield documents that the caller parses, with pauses for others and for the lease."""
+    byte_count = 0
+    async for item in paced(items):
+        yield item
+        byte_count += size(item)
+        if byte_count >= SLICE_BYTES:
+            byte_count = 0
+            await progress.keep_lease()
+            await asyncio.sleep(0)
+
+
+@contextmanager
+def _unless_missing() -> Iterator[None]:
+    """Leave the block if the collection does not exist."""
+    try:
+        yield
+    except NotFound as error:
+        if error.what != "collection":
+            raise
