@@ -90,6 +90,8 @@ def definition_of(index: dict[str, Any]) -> dict[str, Any]:
 
 def _stored_collection(info: dict[str, Any], indexes: list[dict[str, Any]]) -> StoredCollection:
     """Return what a backup keeps of a collection, from what the cluster tells of it and of its indexes."""
+    # Safety: its build may succeed in a restore or a copy. It would then delete documents that the database has kept.
+    indexes = [index for index in indexes if "expire_after_s" not in index or index.get("state") != "failed"]
     return StoredCollection(
         info["name"],
         info["id"],

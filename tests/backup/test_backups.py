@@ -489,3 +489,19 @@ def test_a_restore_refuses_an_empty_name(tmp_path: Path, capsys: pytest.CaptureF
     with pytest.raises(SystemExit, match="2"):
         main(["backup", "restore", "shop", str(tmp_path), "--as", "", *more])
     assert "--as: it is empty" in capsys.readouterr().err
+
+
+def test_an_index_that_has_failed_deletes_nothing_in_a_restore_or_a_copy(
+    run: Run, raftdoc_cluster: LocalCluster, raftdoc_database: Database, copies: Client, tmp_path: Path
+) -> None:
+    shop, orders = raftdoc_database, raftdoc_database["orders"]
+    orders.insert_many([{"_id": 1, "at": {"$date": "2020-01-01T00:00:00Z"}}, {"_id": 2, "at": "x" * 3000}])
+    orders.create_index({"at": 1}, expire_after_s=60, wait=False)
+    wait_until(lambda: orders.index("at_1")["state"] == "failed", "the build fails")
+    orders.delete_one({"_id": 2})
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    assert run("restore", shop.name, str(tmp_path), "--as", f"{shop.name}-restored")[0] == 0
+    assert main(["copy", "--url", raftdoc_cluster.urls[0], shop.name, f"{shop.name}-copied"]) == 0
+    for name in (f"{shop.name}-restored", f"{shop.name}-copied"):
+        assert not copies[name]["orders"].indexes()
+        assert contents(copies[name]) == contents(shop)
