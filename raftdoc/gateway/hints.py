@@ -84,7 +84,7 @@ class Hints:
             found = await self._database.list_indexes(command.step(), command.database, collection)
         except NotFound:
             return None
-        for definition in [status.info.definition for status in found]:
+        for definition in [status.info.definition for status in found if status.info.definition.state != "failed"]:
             if wanted == definition.name or (isinstance(wanted, dict) and definition.fields == tuple(wanted.items())):
                 return definition
         raise CommandRefused("hint provided does not correspond to an existing index", BAD_VALUE)

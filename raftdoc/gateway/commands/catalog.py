@@ -346,7 +346,12 @@ class Catalog:
         except Conflict as error:
             if error.code != Conflict.code:
                 raise
-            raise _other_options(specification.get("name")) from None
+        wanted = parse_index_definition(specification)
+        for other in [status.info.definition for status in await self._indexes(command, collection)]:
+            if other.state == "failed" and (other.name == wanted.name or other.is_same_index(wanted)):
+                detail = f"an index is in the way that is not listed, as its build failed: drop the index {other.name}"
+                raise CommandRefused(detail, INDEX_OPTIONS_CONFLICT)
+        raise _other_options(specification.get("name"))
 
     async def _check_empty(self, command: Command, collection: str) -> None:
         """Refuse to index documents in a transaction, which has no time for that.

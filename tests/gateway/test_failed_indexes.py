@@ -1,0 +1,34 @@
+"""An index whose build has failed is not listed, so it must not stand for one that is."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pymongo.errors import OperationFailure
+from world import World
+
+from raftdoc.cluster.directory import database_machine
+
+
+@pytest.fixture(autouse=True)
+async def failed_index(world: World, orders: Any) -> None:
+    await orders.insert_many([{"n": 1}, {"n": 1}])
+    specification = {"name": "broken", "fields": {"n": 1}, "unique": True}
+    await world.database("n1").create_index(world.request(), "shop", "orders", specification)
+    machine = database_machine(world.processes["n1"].directory.replica("shop"))
+    await world.until("the build fails", lambda: [each.state for each in machine.indexes("orders")] == ["failed"])
+
+
+async def test_the_fields_in_a_hint_mean_the_index_that_is_listed(orders: Any) -> None:
+    await orders.create_index("n")
+    assert len(await orders.find({"n": 1}).hint([("n", 1)]).to_list()) == 2
+
+
+async def test_a_refusal_names_the_failed_index_that_is_in_the_way(orders: Any) -> None:
+    await orders.delete_one({})
+    with pytest.raises(OperationFailure, match="drop the index broken") as refusal:
+        await orders.create_index("n", unique=True)
+    assert refusal.value.code == 85
+    await orders.drop_index("broken")
+    await orders.create_index("n", unique=True)
