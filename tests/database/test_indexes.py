@@ -16,7 +16,8 @@ from raftdoc.database.indexes.driver import IndexDriver
 from raftdoc.database.indexes.readiness import Readiness
 from raftdoc.database.requests import OperationInfo
 from raftdoc.document import id_key
-from raftdoc.errors import Conflict, DuplicateKey, InvalidQuery, NoLeader, NotFound, NotIndexable
+from raftdoc.errors import Conflict, DeadlineExceeded, DuplicateKey, InvalidQuery, NoLeader, NotFound, NotIndexable
+from raftdoc.ids import GroupId, Term
 from raftdoc.limits import INDEX_STEPS_IN_FLIGHT_MAX, NS_PER_S
 from raftdoc.node.proposals import Proposal
 from raftdoc.statemachine import commands
@@ -274,7 +275,52 @@ async def test_a_part_asks_ever_more_rarely_whether_an_index_is_ready_and_never_
         readiness = Readiness(directory, lambda: now_s * NS_PER_S, lambda _: world.request(), list_indexes)
         for now_s in range(200):
             with suppress(NoLeader):
-                if await readiness.is_ready_everywhere(group, machine, ref):
+                if await readiness.is_ready_everywhere(group, Term(1), machine, ref):
                     ready_s.append(now_s)
         assert asked_s == [0, 1, 2, 3, 4, 6, 10, 17, 30, 56, 86, 116]
         assert ready_s == list(range(116, 200))
+
+
+async def test_the_parts_of_a_node_share_their_questions_and_ask_again_in_a_new_term() -> None:
+    async with World(1) as world:
+        database, directory = world.database("n1"), world.processes["n1"].directory
+        await database.create_database(world.request(), DB, {"parts": 8})
+        await make_index(world, fields={"t": 1}, expire_after_s=0)
+        statuses, question_count = await database.list_indexes(world.request(), DB, C), 0
+
+        async def list_indexes(*_: Any) -> Any:
+            nonlocal question_count
+            question_count += 1
+            await asyncio.sleep(0)
+            return statuses
+
+        readiness = Readiness(directory, lambda: 0, lambda _: world.request(), list_indexes)
+
+        async def is_ready(group: GroupId, term: int) -> bool:
+            machine = database_machine(directory.replica_of(group))
+            ref = IndexRef(C, machine.collection(C).id, machine.indexes(C)[0].id)
+            return await readiness.is_ready_everywhere(group, Term(term), machine, ref)
+
+        parts = directory.owner_of(database.home_of(DB)).parts
+        assert all(await asyncio.gather(*(is_ready(part, 1) for part in parts)))
+        assert question_count == 2, "the first one began before the other parts wanted to know"
+        # Home has dropped the index while the parts had no leader.
+        statuses = []
+        assert not any(await asyncio.gather(*(is_ready(part, 2) for part in parts)))
+
+
+async def test_a_drop_finds_no_index_only_when_no_part_has_it() -> None:
+    async with World(5) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), DB, {"parts": 4})
+        await make_index(world, fields={"t": 1}, expire_after_s=0)
+        _, lost = await world.lose_parts(DB)
+        # An earlier request has come only as far as home.
+        drop = commands.drop_index(C, "i")
+        await world.router("n1").write(database.home_of(DB), drop, world.request().deadline_ns, has_key=True)
+        with pytest.raises((NoLeader, DeadlineExceeded)):
+            await database.drop_index(world.request(timeout_ms=500), DB, C, "i")
+        for id in lost:
+            await world.start(id)
+        with pytest.raises(NotFound):
+            await database.drop_index(world.request(timeout_ms=60_000), DB, C, "i")

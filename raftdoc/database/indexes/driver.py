@@ -85,7 +85,7 @@ class IndexDriver:
             await self._build(replica, machine, done)
         try:
             for ref in self._expired(replica, machine):
-                if await self._readiness.is_ready_everywhere(replica.group, machine, ref):
+                if await self._readiness.is_ready_everywhere(replica.group, replica.core.term, machine, ref):
                     await self._expire(replica, machine, ref)
         except UpgradeUnfinished:
             # The group has the new level already, and the catalog on this node is behind.

@@ -6,14 +6,16 @@ delete documents.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Final
+from weakref import WeakValueDictionary
 
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.indexes.indexes import IndexStatus
 from raftdoc.database.requests import Request
-from raftdoc.ids import GroupId
+from raftdoc.ids import GroupId, Term
 from raftdoc.limits import NS_PER_S
 from raftdoc.pauses import doubled
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -24,15 +26,25 @@ PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 30.0
 """A failed index may stay for months, and each question goes to all parts."""
 KNOWN_MAX: Final = 65_536
-"""Above this, the oldest answers are forgotten. Most of those are of indexes that were dropped."""
+"""Above this, the oldest answers are forgotten. Most of those are of earlier terms, or of indexes that were dropped."""
 
 
 @dataclass(slots=True)
 class _Known:
     is_ready: bool = False
-    """An index that is ready stays so."""
+    """The leader does not ask again in its term."""
     question_count: int = 0
     next_ns: int = 0
+
+
+@dataclass
+class _Questions:
+    """The questions about one collection. Each goes to all parts, so the parts that this node leads share them."""
+
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    count: int = 0
+    statuses: Sequence[IndexStatus] = ()
+    """The answer to the last one; empty after an error."""
 
 
 class Readiness:
@@ -47,9 +59,10 @@ class Readiness:
         self._now_ns = now_ns
         self._own_request = own_request
         self._list_indexes = list_indexes
-        self._known: dict[tuple[GroupId, IndexRef], _Known] = {}
+        self._known: dict[tuple[GroupId, Term, IndexRef], _Known] = {}
+        self._questions: WeakValueDictionary[tuple[str, str], _Questions] = WeakValueDictionary()
 
-    async def is_ready_everywhere(self, group: GroupId, machine: DatabaseMachine, ref: IndexRef) -> bool:
+    async def is_ready_everywhere(self, group: GroupId, term: Term, machine: DatabaseMachine, ref: IndexRef) -> bool:
         """Return whether an index that is ready in a group is known to be ready in its whole database.
 
         Raises:
@@ -58,7 +71,8 @@ class Readiness:
         record = self._directory.owner_of(group)
         if record is None or group not in record.parts:
             return True
-        known = self._known.setdefault((group, ref), _Known())
+        # Safety: home may have dropped the index while this part had no leader, so an answer counts for one term.
+        known = self._known.setdefault((group, term, ref), _Known())
         if len(self._known) > KNOWN_MAX:
             del self._known[next(iter(self._known))]
         if not known.is_ready and self._now_ns() >= known.next_ns:
@@ -72,8 +86,19 @@ class Readiness:
         return known.is_ready
 
     async def _ask(self, database: str, machine: DatabaseMachine, ref: IndexRef) -> bool:
-        statuses = await self._list_indexes(self._own_request(self._now_ns() + TIMEOUT_NS), database, ref.collection)
+        statuses = await self._statuses(database, ref.collection)
         ready = [status.info.definition for status in statuses if status.info.definition.state == "ready"]
         # Each group has its own ids for indexes.
         own = next((each for each in machine.indexes(ref.collection) if each.id == ref.index_id), None)
         return own is not None and any(own.is_same_index(each) for each in ready)
+
+    async def _statuses(self, database: str, collection: str) -> Sequence[IndexStatus]:
+        """Return the answer to a question that began after this call."""
+        questions = self._questions.setdefault((database, collection), _Questions())
+        count = questions.count
+        async with questions.turn:
+            if questions.count == count:
+                questions.count, questions.statuses = count + 1, ()
+                request = self._own_request(self._now_ns() + TIMEOUT_NS)
+                questions.statuses = await self._list_indexes(request, database, collection)
+            return questions.statuses

@@ -146,7 +146,7 @@ class Home:
         collection_id = 0 if info is None else info.id
         command = commands.claim(collection_id, key._replace(whole=whole))
         if info is None and must_exist:
-            await self._finish_drop(database, request.deadline_ns)
+            await self.finish_drop(database, request.deadline_ns)
             command = commands.refuse(NO_COLLECTION, idempotency=key)
         outcome = await self._router.write(record.group, command, request.deadline_ns, has_key=True)
         outcome = result_of(outcome, {"database": database, "collection": collection})
@@ -356,7 +356,7 @@ class Home:
                 refusal = moved
             except NotFound as missing:
                 if missing.what == "collection":
-                    await self._finish_drop(database, request.deadline_ns)
+                    await self.finish_drop(database, request.deadline_ns)
                 raise
             try:
                 if attempt:
@@ -368,8 +368,8 @@ class Home:
                 raise
             attempt += 1
 
-    async def _finish_drop(self, database: str, deadline_ns: int) -> None:
-        """Have the parts follow the drop of another request: else reads would find documents after this answer."""
+    async def finish_drop(self, database: str, deadline_ns: int) -> None:
+        """Have the parts follow the drop of another request: else they would still have what was dropped."""
         with not_applied():
             await self.settle(database, deadline_ns)
 

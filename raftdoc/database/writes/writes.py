@@ -31,6 +31,8 @@ class Home(Protocol):
 
     async def settle(self, database: str, deadline_ns: int) -> None: ...
 
+    async def finish_drop(self, database: str, deadline_ns: int) -> None: ...
+
     async def note_parts(self, request: Request, database: str) -> None: ...
 
     async def drop(
@@ -156,7 +158,13 @@ class Writes:
             home = await self._places.record(database, deadline_ns=request.deadline_ns)
             act = partial(self._send, request, home.group, command, names)
             is_drop = commands.drops_documents(command)
-            outcome = await (self._home.drop(request, database, collection, act) if is_drop else act())
+            try:
+                outcome = await (self._home.drop(request, database, collection, act) if is_drop else act())
+            except NotFound as missing:
+                if missing.what == "index":
+                    # Safety: a part may not have followed an earlier drop, and still deletes documents by the index.
+                    await self._home.finish_drop(database, request.deadline_ns)
+                raise
             with applied():
                 await self._home.settle(database, request.deadline_ns)
                 # A repetition gets its answer also while a part has no leader.
