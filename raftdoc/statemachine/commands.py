@@ -35,7 +35,7 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
     41  BEGIN_RESTORE       2    index
     42  SERVE               2    first and last place, or nil and nil: see `service`
     43  ALIGN               2    index of home, [[name, nil or [id, created ms, options, [specifications], is
-                                 closed]]]; in a later life of home also its number
+                                 closed, requested indexes...]]]; in a later life of home also its number
     44  SETTLE              2    index, [names]
     45  CLAIM               2    id of the collection, or 0
     46  FINISH              2    transaction, is committed
@@ -128,9 +128,9 @@ time (`DatabaseSlice`), and are above this in 2060."""
 
 CURSOR_KEY_BYTES: Final = 32
 
-Described: TypeAlias = tuple[int, int, bytes, Sequence[bytes], bool]
+Described: TypeAlias = tuple[int, int, bytes, Sequence[bytes], bool, *tuple[str, ...]]
 """A collection as home has it: its id, the time of its creation in ms, its options, the specifications of its indexes,
-and whether it is closed: see `service`."""
+whether it is closed, and the names of its `requested` indexes: see `service`."""
 
 
 class Op(IntEnum):

@@ -396,7 +396,7 @@ class DatabaseMachine:
             return []
         found: list[tuple[str, Described | None]] = []
         for name in sorted(service.unsettled):
-            described = describe(self._collections.get(name), is_closed=service.is_closed(name))
+            described = describe(self._collections.get(name), service)
             if described is not None:
                 byte_count += len(described[2]) + sum(map(len, described[3]))
             if found and (byte_count > ALIGNED_BYTES_MAX or len(found) == ALIGNED_MAX):

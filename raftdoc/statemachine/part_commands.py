@@ -195,13 +195,18 @@ def create_index_at_home(target: DatabaseSlice, command: Command) -> Outcome:
     """Create an index. A unique one can only be judged where all documents of the collection are."""
     collection = target.collection(command[3])
     is_whole = collection is not None and spread_of(collection.options).is_whole
-    if not is_whole and parse_index_definition(orjson.loads(command[4])).unique:
+    definition = parse_index_definition(orjson.loads(command[4]))
+    if not is_whole and definition.unique:
         detail = (
             f"a unique index of {command[3]} cannot be over several parts: create the collection with "
             '{"whole": true}, and all its documents are in one'
         )
         return Outcome(OnePartOnly.code, data={"detail": detail}, time_ms=target.staged.time_ms)
-    return create_index(target, command)
+    outcome, service = create_index(target, command), target.service
+    assert service is not None, command[3]
+    if outcome.is_ok:
+        target.set_service(service._replace(requested=service.requested | {(command[3], definition.name)}))
+    return outcome
 
 
 def refuse_to_rename(target: DatabaseSlice, _: Command) -> Outcome:
@@ -216,10 +221,11 @@ def settle(target: DatabaseSlice, command: Command) -> Outcome:
     assert service is not None, command
     left = {name: index for name, index in service.unsettled.items() if index > as_of or name not in names}
     if len(left) < len(service.unsettled):
+        requested = frozenset([each for each in service.requested if each[0] in left])
         # Every part has these now, and has to be told that they are open.
         arrived = service.arriving.difference(left)
         left |= dict.fromkeys(sorted(arrived), target.staged.index)
-        target.set_service(service._replace(unsettled=left, arriving=service.arriving - arrived))
+        target.set_service(service._replace(unsettled=left, arriving=service.arriving - arrived, requested=requested))
     return Outcome(OK, time_ms=target.staged.time_ms)
 
 
@@ -254,12 +260,14 @@ def _drop_others(target: DatabaseSlice, ids: set[int]) -> None:
 # Collections, in a part ---------------------------------------------------------------------------
 
 
-def describe(collection: Collection | None, *, is_closed: bool) -> Described | None:
+def describe(collection: Collection | None, service: Service) -> Described | None:
     """Return a collection of home in the form in which ALIGN has it."""
     if collection is None:
         return None
     specifications = tuple([encode_json(index.definition.specification()) for index in collection.indexes])
-    return collection.id, collection.created_ms, collection.options, specifications, is_closed
+    is_closed = service.is_closed(collection.name)
+    requested = sorted([index for name, index in service.requested if name == collection.name])
+    return collection.id, collection.created_ms, collection.options, specifications, is_closed, *requested
 
 
 def align(target: DatabaseSlice, command: Command) -> Outcome:
@@ -310,21 +318,25 @@ def _align(target: DatabaseSlice, name: str, described: Described | None) -> Non
         collection = None
     if described is None:
         return
-    id_, created_ms, options, specifications, _ = described
+    id_, created_ms, options, specifications, _, *requested = described
     if collection is None:
         collection = target.add_collection(name, id_, created_ms, options)
     elif collection.options != options:
         collection.set_options(options)
-    _align_indexes(target, collection, specifications)
+    _align_indexes(target, collection, specifications, requested)
 
 
-def _align_indexes(target: DatabaseSlice, collection: Collection, specifications: Iterable[bytes]) -> None:
-    """Have exactly these indexes. One whose build has failed is built again."""
+def _align_indexes(
+    target: DatabaseSlice, collection: Collection, specifications: Iterable[bytes], requested: list[str]
+) -> None:
+    """Have exactly these indexes. One whose build has failed is built again only if it is `requested`."""
     definitions = [parse_index_definition(orjson.loads(specification)) for specification in specifications]
     missing = {definition.name: definition for definition in definitions}
     for index in list(collection.indexes):
         wanted = missing.get(index.definition.name)
-        if wanted is None or index.definition.state == "failed" or not index.definition.is_same_index(wanted):
+        # Safety: the build may succeed now, and the index would delete documents though nobody has asked for it again.
+        starts_again = index.definition.state == "failed" and index.definition.name in requested
+        if wanted is None or starts_again or not index.definition.is_same_index(wanted):
             remove_index(target, collection, index)
         else:
             del missing[wanted.name]

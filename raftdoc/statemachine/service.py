@@ -88,6 +88,9 @@ class Service(NamedTuple):
     """The collections that are about to be dropped; in a part, also those that are arriving."""
     arriving: frozenset[str] = frozenset()
     """In home: the new `near` and `whole` collections that a part may still lack. They are all unsettled."""
+    requested: frozenset[tuple[str, str]] = frozenset()
+    """In home: (collection, index) for each CREATE_INDEX that is not settled. Home does not know whether a build has
+    failed in a part, so it tells the parts which ones the user wants to start again."""
 
     def is_closed(self, name: str) -> bool:
         """Return whether nobody may write or check the documents of a collection now."""
@@ -105,9 +108,8 @@ class Service(NamedTuple):
 
     def encode(self) -> bytes:
         span = None if self.span is None else (self.span.lo, self.span.hi - 1)
-        encoded: bytes = msgpack.packb(
-            (span, self.aligned, sorted(self.unsettled.items()), self.life, sorted(self.closed), sorted(self.arriving))
-        )
+        sets = [sorted(self.closed), sorted(self.arriving), *([sorted(self.requested)] if self.requested else [])]
+        encoded: bytes = msgpack.packb((span, self.aligned, sorted(self.unsettled.items()), self.life, *sets))
         return encoded
 
 
@@ -128,6 +130,6 @@ def load_service(engine: Engine, keys: GroupKeys) -> Service | None:
     stored = engine.get(keys.meta(SERVICE_NAME))
     if stored is None:
         return None
-    span, aligned, unsettled, life, closed, arriving = msgpack.unpackb(stored)
+    span, aligned, unsettled, life, *sets = msgpack.unpackb(stored, use_list=False)
     served = None if span is None else Span(span[0], span[1] + 1)
-    return Service(served, Index(aligned), dict(unsettled), life, frozenset(closed), frozenset(arriving))
+    return Service(served, Index(aligned), dict(unsettled), life, *map(frozenset, sets))

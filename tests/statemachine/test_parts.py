@@ -371,3 +371,31 @@ def test_what_is_made_alike_at_once_is_bounded() -> None:
     assert [name for name, _ in home.machine.unsettled()] == ["large0", "large1"]
     home.run(*(commands.create_collection(f"a{number:03}") for number in range(300)))
     assert len(home.machine.unsettled()) == 256
+
+
+def test_a_failed_index_is_built_again_only_when_it_is_created_again() -> None:
+    home, part = _home(), _parts()[part_of(place_of(id_key("ada")), PART_COUNT)]
+    expiring = parse_index_definition({"fields": {"t": 1}, "expire_after_s": 0})
+    home.one(commands.create_collection("orders"))
+    _settle(home, part)
+    part.one(commands.put("orders", "ada", b'{"_id":"ada","t":"%b"}' % (b"x" * 3 * KIB)))
+    home.one(commands.create_index("orders", expiring))
+    _settle(home, part)
+    part.one(commands.build_index(*part.machine.index_builds()[0].ref, b"", None))
+
+    def state_after(*changes: bytes) -> str:
+        home.run(*changes)
+        assert DatabaseMachine(home.engine, KEYS).service == home.machine.service
+        _settle(home, part)
+        return next(index.state for index in part.machine.indexes("orders") if index.name == expiring.name)
+
+    others = (
+        commands.create_index("orders", parse_index_definition({"fields": {"n": 1}})),
+        commands.drop_index("orders", "n_1"),
+        commands.create_index("orders", expiring._replace(expire_after_s=1)),
+        commands.drop_collection("orders"),
+        commands.set_collection("orders", {}),
+        commands.begin_life(0),
+    )
+    assert [state_after(change) for change in others] == ["failed"] * len(others)
+    assert state_after(commands.create_index("orders", expiring), others[0]) == "building"
