@@ -10,6 +10,7 @@ import hashlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import zstandard
@@ -51,6 +52,14 @@ READERS: Final = 16
 AHEAD_FILES_MAX: Final = 8
 AHEAD_BYTES_MAX: Final = 1 << 20
 """Beyond this, one more file is read ahead: it may be ten times as large in memory."""
+
+
+class BadContents(ArchiveFault):
+    """The files of a backup do not hold what its manifest says. A listing does not show that."""
+
+    def __init__(self, message: str, backup: Manifest) -> None:
+        super().__init__(message)
+        self.backup = backup
 
 
 class Listing(NamedTuple):
@@ -287,6 +296,19 @@ class Archive:
             f"no backup of {self.database} has the moment {shown_time(time_ms)}; the nearest is {shown_time(near)}{end}"
         )
 
+    def time_without(self, backup: Manifest, listing: Listing) -> int | None:
+        """Return the last time before a backup whose moment does not need it; None: there is no such time."""
+        times = {each.until_ms for chain in listing.chains for each in listing.ends_in(chain)}
+        # Without parts, the end of one backup can need the next: that may have changes of the same millisecond.
+        if any(chain.from_ms < backup.from_ms <= chain.until_ms for chain in listing.chains):
+            times.add(backup.from_ms - 1)
+        for time_ms in sorted((each_ms for each_ms in times if each_ms <= backup.from_ms), reverse=True):
+            # With wrong clocks, no chain may cover the end of a backup.
+            with suppress(ArchiveFault):
+                if backup not in self.moment_at(time_ms, listing).chain.backups:
+                    return time_ms
+        return None
+
     def collections_at(self, moment: Moment) -> tuple[StoredCollection, ...]:
         """Return the collections of a moment, with the names that they had.
 
@@ -348,7 +370,7 @@ class Archive:
         try:
             yield from map(parse_record, lines)
         except (ValueError, KeyError) as error:
-            raise ArchiveFault(f"{self._path(backup, file)} holds no record: {error}") from None
+            raise BadContents(f"{self._path(backup, file)} holds no record: {error}", backup) from None
 
     def _read_ahead(self, files: Sequence[tuple[Manifest, StoredFile]]) -> Iterator[Sequence[bytes]]:
         """Yield the lines of files. The next ones are read meanwhile."""
@@ -367,12 +389,12 @@ class Archive:
         try:
             data = self.target.read(name)
         except Undecrypted:
-            raise ArchiveFault(f"{name} is damaged: the key of its manifest does not open it") from None
+            raise BadContents(f"{name} is damaged: the key of its manifest does not open it", backup) from None
         except OSError as error:
             fault = ArchiveFault if isinstance(error, FileNotFoundError) else Unread
             raise fault(f"{name} cannot be read: {error.strerror or error}") from None
         if hashlib.sha256(data).hexdigest() != file.sha256:
-            raise ArchiveFault(f"{name} is damaged: its checksum does not fit")
+            raise BadContents(f"{name} is damaged: its checksum does not fit", backup)
         return zstandard.ZstdDecompressor().decompress(data, max_output_size=2 * FILE_BYTES_MAX).splitlines()
 
     def _path(self, backup: Manifest, file: StoredFile) -> str:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from raftdoc.backup.archive import Archive
+from raftdoc.backup.archive import Archive, BadContents
 from raftdoc.backup.chains import Chain
 from raftdoc.backup.contents import Contents
-from raftdoc.backup.manifest import ArchiveFault
 from raftdoc.backup.records import in_batches
 
 
@@ -22,5 +21,5 @@ def verify(archive: Archive, chain: Chain) -> None:
                 contents.add(batch)
             differing = contents.differences(backup)
             if differing:
-                names = ", ".join(differing)
-                raise ArchiveFault(f"{archive.database}/{backup.name} is not what the cluster had: {names} differ")
+                detail = f"{archive.database}/{backup.name} is not what the cluster had: {', '.join(differing)} differ"
+                raise BadContents(detail, backup)

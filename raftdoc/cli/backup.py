@@ -202,6 +202,7 @@ async def _take(
 
 
 def _restore(arguments: argparse.Namespace) -> int:
+    from raftdoc.backup.archive import BadContents
     from raftdoc.backup.manifest import shown_time
 
     if arguments.only and (arguments.name or arguments.parts):
@@ -209,16 +210,35 @@ def _restore(arguments: argparse.Namespace) -> int:
             "--only puts documents back into the living database: it cannot have --as or --parts"
         )
     archive = _archive(arguments)
-    if arguments.only:
-        return _put_back(arguments, archive)
     name = arguments.name or arguments.database
-    with Progress("records") as progress:
-        restored = asyncio.run(_bring_back(arguments, archive, name, progress))
+    try:
+        if arguments.only:
+            return _put_back(arguments, archive)
+        with Progress("records") as progress:
+            restored = asyncio.run(_bring_back(arguments, archive, name, progress))
+    except BadContents as error:
+        complain(str(error))
+        complain(*_ways_around(archive, archive.listing(), error.backup))
+        return EXIT_BAD_NEWS
     moment = shown_time(restored.time_ms)
     print(f"{name}: {counted(restored.document_count, 'document')}, as {arguments.database} was at {moment}")
     print("what idempotency keys did is not known here, and feeds have to begin anew")
     print(f"no backups of {name} are scheduled yet: raftdoc backup schedule {name} PLACE --keep TIME")
     return 0
+
+
+def _ways_around(archive: Archive, listing: Listing, damaged: Manifest) -> list[str]:
+    """Return how to restore what came before a damaged backup, if anything did."""
+    from raftdoc.backup.manifest import shown_time
+
+    ways, name = [], f"{archive.database}/{damaged.name}"
+    time_ms = archive.time_without(damaged, listing)
+    if time_ms is not None:
+        ways.append(f"to restore an earlier moment that does not need {name}, use --at {shown_time(time_ms)}")
+    base = next((each for each in listing.backups if each.name == damaged.base), None)
+    if base is not None and (time_ms is None or time_ms < base.until_ms):
+        ways.append(f"to restore the moment {shown_time(base.until_ms)}, first move {name} out of {archive.target}")
+    return ways
 
 
 async def _bring_back(arguments: argparse.Namespace, archive: Archive, name: str, progress: Progress) -> Restored:
@@ -232,12 +252,17 @@ async def _bring_back(arguments: argparse.Namespace, archive: Archive, name: str
 
 def _put_back(arguments: argparse.Namespace, archive: Archive) -> int:
     """Put single documents back into the living database."""
+    from raftdoc.backup.manifest import shown_time
     from raftdoc.cli.backup_restoring import newest_of, put_back, tell_of_doubts
     from raftdoc.client.client import AsyncClient
 
     listing = archive.listing()
     moment = archive.moment_at(arguments.at, listing)
     tell_of_doubts(listing, moment, arguments.at)
+    if moment.time_ms != arguments.at:
+        # With parts, it can be as long before the time as one backup is before the next.
+        before = "" if arguments.at is None else " before that time"
+        complain(f"the last moment that the backups have{before} is {shown_time(moment.time_ms)}: this one is used")
     found = newest_of(archive.records(moment.chain, moment), arguments.only)
     missing = [name for name, record in found.items() if record is None]
     if missing:
@@ -357,6 +382,7 @@ def _show(arguments: argparse.Namespace) -> int:
 
 
 def _verify(arguments: argparse.Namespace) -> int:
+    from raftdoc.backup.archive import BadContents
     from raftdoc.backup.manifest import ArchiveFault, Unread, shown_time
     from raftdoc.backup.verify import verify
 
@@ -370,6 +396,10 @@ def _verify(arguments: argparse.Namespace) -> int:
                 verify(archive, chain)
             except Unread as error:
                 faults.append(f"{error}: the backups {moments} are not verified; try again when the file can be read")
+                continue
+            except BadContents as error:
+                verdict = "bring nothing back as it was" if error.backup.base is None else "are whole only before it"
+                faults += [f"{error}: the backups {moments} {verdict}", *_ways_around(archive, listing, error.backup)]
                 continue
             except ArchiveFault as error:
                 # The others may be what is left.

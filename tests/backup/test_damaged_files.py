@@ -1,0 +1,68 @@
+"""A listing does not show damage within a file. The command that finds it says what is left."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from raftdoc.backup.manifest import Manifest, shown_time
+from raftdoc.backup.target import Folder
+from raftdoc.cli.main import main
+from raftdoc.client.blocking import Client, Database
+from raftdoc.testing.cluster import LocalCluster
+
+from .archives import SmallArchive
+
+
+def _damage(archive: SmallArchive, backup: Manifest) -> None:
+    file = backup.files[0]
+    archive.target.write(f"shop/{backup.name}/{file.name}", bytes(file.byte_count))
+
+
+@pytest.mark.parametrize(("damaged", "is_manual", "left_ms"), [(3, False, 6), (3, True, 7), (1, False, 2)])
+def test_verify_names_an_earlier_moment_that_comes_back(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], damaged: int, is_manual: bool, left_ms: int
+) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    old, base = archive.add(0, 2), archive.add(0, 4)
+    backups = [old, base, archive.add(4, 7, base=base, is_manual=is_manual), archive.add(7, 9, base=base)]
+    _damage(archive, backups[damaged])
+    assert main(["backup", "verify", str(tmp_path)]) == 1
+    told = capsys.readouterr().err
+    assert re.findall(r"--at (\S+)", told) == [shown_time(left_ms)]
+    assert ("nothing back" in told) == (backups[damaged] is base)
+    assert archive.restored(left_ms) == list(range(1, left_ms + 1))
+
+
+def test_a_base_whose_time_needs_the_damaged_backup_comes_back_without_that_folder(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    last = archive.add(2, 4, base=archive.add(0, 2))
+    _damage(archive, last)
+    assert main(["backup", "verify", str(tmp_path)]) == 1
+    assert f"move shop/{last.name} out of" in capsys.readouterr().err
+    archive.delete(last)
+    assert archive.restored() == [1, 2]
+
+
+def test_the_only_base_leaves_nothing_to_advise(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    _damage(archive, archive.add(0, 2))
+    assert main(["backup", "verify", str(tmp_path)]) == 1
+    assert capsys.readouterr().err.endswith("bring nothing back as it was\n")
+
+
+def test_a_restore_names_a_moment_that_the_next_attempt_brings_back(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    archive, name = SmallArchive(Folder(tmp_path)), f"{raftdoc_database.name}-then"
+    _damage(archive, archive.add(2, 4, base=archive.add(0, 2, is_manual=True)))
+    command = ["backup", "restore", "shop", str(tmp_path), "--url", raftdoc_cluster.urls[0], "--as", name]
+    assert main(command) == 1
+    (moment,) = re.findall(r"--at (\S+)", capsys.readouterr().err)
+    assert main([*command, "--at", moment]) == 0
+    with Client(raftdoc_cluster.urls) as client:
+        assert client[name]["c"].find().to_list() == [{"_id": 1}, {"_id": 2}]
