@@ -207,8 +207,8 @@ class DataDirectory:
         marked = record["marked"]
         start = BootId((number_of_start(record["start"]) + 1) << START_RANDOM_BITS | random)
         try:
-            newest = self._newest_segment()
             self.check_log()
+            newest = self._newest_segment()
             # Safety: this process may end before the promises of an earlier one do, and then the next must keep them.
             earlier_ms = record.get("election_timeout_ms", 0)
             longest_ms = max(election_timeout_ms, earlier_ms)
@@ -380,7 +380,8 @@ class DataDirectory:
 
 
 def _newest_segment_in(path: Path) -> int:
-    return max((parse_segment_name(name) or 0 for name in os.listdir(path)), default=0)
+    names = os.listdir(path) if path.exists() else []
+    return max((parse_segment_name(name) or 0 for name in names), default=0)
 
 
 def number_of_start(start: int) -> int:

@@ -236,6 +236,17 @@ def test_a_start_with_less_of_the_log_than_there_was_is_refused_until_it_is_back
     directory.close()
 
 
+def test_a_log_that_is_gone_with_its_folder_is_no_fault_of_the_disk(tmp_path: Path) -> None:
+    directory = open_directory(tmp_path)
+    (directory.log_path / f"{1:016d}.log").touch()
+    directory.begin_start(1)
+    shutil.rmtree(directory.log_path)
+    with pytest.raises(LogCorrupt, match="is missing, and it was there before"):
+        directory.begin_start(2)
+    assert not directory.log_path.exists()
+    directory.close()
+
+
 def test_a_node_of_the_first_release_whose_log_is_gone_is_not_taken_for_a_new_one(tmp_path: Path) -> None:
     """That release did not count its starts."""
     directory = open_directory(tmp_path)
