@@ -64,6 +64,10 @@ class Folder:
                     # One that is deleted meanwhile is no longer there.
                     with suppress(FileNotFoundError):
                         found[name] = path.stat().st_size
+        if not self.path.is_dir():
+            # Safety: in an empty place, a schedule begins with all documents. If the share came back meanwhile, no
+            # backup would have the moments since the last one.
+            raise FileNotFoundError(f"there is no folder {self.path}")
         return dict(sorted(found.items()))
 
     def read(self, name: str) -> bytes:

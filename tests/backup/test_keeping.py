@@ -266,3 +266,24 @@ async def test_a_slow_schedule_goes_on_behind_backups_by_hand(tmp_path: Path, mo
     assert keeping._chain.backups[:-1] == (base, *by_hand)
     assert archive.moment_at(2).covered_by == by_hand[0]
     assert archive.restored(REST) == list(range(1, REST + 1))
+
+
+async def test_the_moments_stay_in_which_the_share_was_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may come back while all documents are read. Such a backup has no moment before its end."""
+    share, away = tmp_path / "share", tmp_path / "away"
+    share.mkdir()
+    archive = SmallArchive(Folder(share))
+    archive.add(0, 1)
+    keeping = _keeping_at_rest(archive, monkeypatch)
+
+    async def take_all() -> Manifest:
+        away.rename(share)
+        return archive.add(0, REST)
+
+    monkeypatch.setattr(keeping, "_take_all", take_all)
+    share.rename(away)
+    with pytest.raises(FileNotFoundError, match="there is no folder"):
+        await keeping._write()
+    away.rename(share)
+    await keeping._write()
+    assert archive.restored(3) == [1, 2, 3]
