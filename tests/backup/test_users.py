@@ -88,7 +88,8 @@ def test_a_locked_cluster_is_backed_up_with_its_users(
         while not client.backups()[0]["verified_until_ms"]:
             assert not client.backups()[0]["fault"]
         target = open_place(place, key)
-        while not target.files("$access/"):
+        # A file that is being written has another ending.
+        while not any(name.endswith(".json") for name in target.files("$access/")):
             assert not client.backups()[0]["fault"]
         assert b"eve" not in b"".join(path.read_bytes() for path in folder.rglob("*.json"))
         before, _ = access_at(target, None)
