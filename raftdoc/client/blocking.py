@@ -22,11 +22,11 @@ from collections.abc import (
     Sized,
 )
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import update_wrapper
 from os import PathLike
 from types import AsyncGeneratorType, TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from raftdoc.client.client import AsyncClient, AsyncClientView
 from raftdoc.client.collection import AsyncCollection, Filter
@@ -36,7 +36,7 @@ from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.exchange import Projection
-from raftdoc.client.files import AsyncDownload, FileInfo
+from raftdoc.client.files import AsyncDownload, Body, Content, FileInfo
 from raftdoc.client.options import CallOptions, ClientOptions, Session
 from raftdoc.client.transaction import AsyncTransaction, AsyncTransactionCollection
 from raftdoc.client.values import Document, DocumentT
@@ -184,18 +184,11 @@ class Facade(Protocol[Inner]):
     _inner: Inner
 
 
-def _blocking(
-    method: Callable[Concatenate[Inner, P], Awaitable[T]], *, reads_beside: bool = False
-) -> Callable[Concatenate[Facade[Inner], P], T]:
-    """Return a method that runs the asynchronous one to its end.
-
-    `reads_beside`: that one reads what it is given piece by piece, in a thread beside its loop.
-    """
+def _blocking(method: Callable[Concatenate[Inner, P], Awaitable[T]]) -> Callable[Concatenate[Facade[Inner], P], T]:
+    """Return a method that runs the asynchronous one to its end."""
     act: Callable[..., Awaitable[T]] = method
 
     def call(self: Facade[Inner], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        if reads_beside:
-            return self._portal.run(method(self._inner, *args, **kwargs))
         given = [_at_hand(value) for value in args]
         return self._portal.run(act(self._inner, *given, **{name: _at_hand(kwargs[name]) for name in kwargs}))
 
@@ -485,7 +478,27 @@ class Database(NamesElsewhere):
         while (page := self._portal.run(_next(pages))) is not None:
             yield from page
 
-    upload = _blocking(AsyncDatabase.upload, reads_beside=True)
+    def upload(
+        self,
+        name: str,
+        content: Content,
+        *,
+        content_type: str | None = None,
+        if_revision: str | None = None,
+        create: bool = False,
+    ) -> FileInfo:
+        with closing(Body(content)) as body:
+            call = self._inner.upload(
+                name, cast("Content", body), content_type=content_type, if_revision=if_revision, create=create
+            )
+            try:
+                return self._portal.run(call)
+            except BaseException:
+                # Safety: after Ctrl-C, the call ends later in its own thread. The caller may repeat it before that.
+                body.put_back()
+                raise
+
+    upload.__doc__ = AsyncDatabase.upload.__doc__
     file_info = _blocking(AsyncDatabase.file_info)
     delete_file = _blocking(AsyncDatabase.delete_file)
 

@@ -15,7 +15,7 @@ from io import FileIO
 from pathlib import Path
 from random import Random
 from threading import Lock
-from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Final, Protocol, TypeAlias, TypeGuard, cast
 
 from raftdoc.client.backoff import final_error, may_repeat, wait_s
 from raftdoc.client.call import Answer, path_of, query_of, segment_of
@@ -40,7 +40,6 @@ ATTEMPTS_MAX: Final = 5
 PAGE: Final = 1000
 
 
-@runtime_checkable
 class Readable(Protocol):
     """A file that is open for reading bytes."""
 
@@ -51,6 +50,11 @@ class Readable(Protocol):
     def seekable(self) -> bool: ...
 
     def tell(self) -> int: ...
+
+
+def _is_readable(content: object) -> TypeGuard[Readable]:
+    """From Python 3.12 on, `isinstance` misses the methods that a wrapper hands on, as `NamedTemporaryFile` does."""
+    return all(callable(getattr(content, name, None)) for name in ("read", "seek", "seekable", "tell"))
 
 
 Content: TypeAlias = "bytes | os.PathLike[str] | Readable | Iterable[bytes] | AsyncIterable[bytes]"
@@ -112,6 +116,8 @@ class Body:
         self._content = content
         self._file: FileIO | None = None
         """That of a path."""
+        self._lent: Readable | None = None
+        """That of the caller, if it can be put back."""
         self._start = 0
         self._is_read = False
         self._is_rewound = False
@@ -129,12 +135,15 @@ class Body:
                 self._content = self._file = FileIO(os.fspath(content))
                 # Files of the system say 0, whatever is in them.
                 self.length = os.fstat(self._file.fileno()).st_size or None
-        elif isinstance(content, Readable) and not isinstance(content, AsyncIterable):
+        elif not isinstance(content, AsyncIterable) and _is_readable(content):
             self.is_repeatable = content.seekable()
             if self.is_repeatable:
-                self._start = content.tell()
-                self.length = content.seek(0, os.SEEK_END) - self._start or None
-                content.seek(self._start)
+                self._lent, self._start = content, content.tell()
+                try:
+                    # A compressed file is read to its end for this, so Ctrl-C or an error may come meanwhile.
+                    self.length = content.seek(0, os.SEEK_END) - self._start or None
+                finally:
+                    content.seek(self._start)
         elif isinstance(content, str) or not isinstance(content, Iterable | AsyncIterable):
             raise InvalidUse(f"a file is uploaded from bytes, a path, an open file or pieces, not {content!r:.60}")
         else:
@@ -146,15 +155,29 @@ class Body:
         return self._is_read and not self.is_repeatable
 
     async def rewind(self) -> None:
-        """Put an open file of the caller back to where it was, and read no more of it."""
-        if self._is_read and self.is_repeatable and self._file is None and isinstance(self._content, Readable):
-            await asyncio.to_thread(self._rewind, self._content)
+        """Do `put_back` in a thread. A cancellation is raised when that is done."""
+        if self._lent is None:
+            return
+        work = asyncio.get_running_loop().run_in_executor(None, self.put_back)
+        cancellation = None
+        while not work.done():
+            try:
+                await asyncio.shield(work)
+            except asyncio.CancelledError as error:
+                # A cancel scope of anyio cancels every await, also this one.
+                cancellation = error
+        if cancellation is not None:
+            raise cancellation
 
-    def _rewind(self, file: Readable) -> None:
+    def put_back(self) -> None:
+        """Put an open file of the caller back to where it was, and never touch it again. This waits for a read."""
+        if self._lent is None:
+            return
         # A file that is closed or broken must not hide the error of the upload.
         with self._lock, suppress(OSError, ValueError):
-            self._is_rewound = True
-            file.seek(self._start)
+            if not self._is_rewound:
+                self._is_rewound = True
+                self._lent.seek(self._start)
 
     def close(self) -> None:
         if self._file is not None:
@@ -186,10 +209,10 @@ class Body:
         elif isinstance(content, os.PathLike):
             with Path(content).open("rb") as file:
                 yield from self._read(file)
-        elif isinstance(content, Readable):
+        elif _is_readable(content):
             yield from self._read(content)
         else:
-            yield from filter(None, map(_bytes_of, content))
+            yield from filter(None, map(_bytes_of, cast("Iterable[bytes]", content)))
 
     def _read(self, file: Readable) -> Iterator[bytes]:
         """Yield as much as the node was told: a log grows meanwhile, and more would be taken for the next request.
@@ -233,15 +256,15 @@ def _next(pieces: Iterator[bytes]) -> bytes:
 
 
 @asynccontextmanager
-async def _body_of(content: Content) -> AsyncIterator[Body]:
+async def _body_of(content: Content | Body) -> AsyncIterator[Body]:
     """Yield what an upload sends.
 
     Safety: if the caller repeats a call that has failed, the unread rest must not be stored as the whole file.
     """
-    with closing(Body(content)) as body:
+    with closing(content if isinstance(content, Body) else Body(content)) as body:
         try:
             yield body
-        except (RaftdocError, OSError, asyncio.CancelledError) as error:
+        except (Exception, asyncio.CancelledError) as error:
             if isinstance(error, RaftdocError) and body.is_spent:
                 error.retryable = False
             await body.rewind()

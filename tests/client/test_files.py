@@ -9,15 +9,17 @@ import io
 import json
 import os
 from array import array
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
+from tempfile import NamedTemporaryFile
+from threading import Event
 from typing import Any, cast
 
 import pytest
 
 from raftdoc.client import errors
-from raftdoc.client.blocking import Client
+from raftdoc.client.blocking import Client, Portal
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.connection import Connection
 from raftdoc.client.files import Body
@@ -474,3 +476,93 @@ async def test_an_upload_that_has_used_up_its_pieces_is_not_retryable(outcome: s
         with pytest.raises(errors.RaftdocError) as caught:
             await client["d"].with_options(idempotency_key="k").upload("a", blocking_pieces())
     assert (caught.value.outcome, caught.value.retryable) == (outcome, False)
+
+
+class Troubled(io.BytesIO):
+    """Something happens during the second read."""
+
+    def __init__(self, trouble: Callable[[], None]) -> None:
+        super().__init__(CONTENT)
+        self._trouble = trouble
+        self._read_count = 0
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        self._read_count += 1
+        if self._read_count == 2:
+            self._trouble()
+        return super().read(size)
+
+
+async def test_an_open_file_is_put_back_whatever_it_has_raised() -> None:
+    def fail() -> None:
+        raise RuntimeError("the storage is away")
+
+    file = Troubled(fail)
+    async with running(ScriptedServer(store)) as urls, AsyncClient(urls) as client:
+        with pytest.raises(RuntimeError, match="away"):
+            await client["d"].upload("a", file)
+        assert file.tell() == 0
+
+
+async def test_an_upload_that_is_cancelled_again_and_again_ends_with_its_file_put_back() -> None:
+    """A cancel scope of anyio cancels every await."""
+    reads, may_go_on = Event(), Event()
+
+    def linger() -> None:
+        reads.set()
+        may_go_on.wait()
+
+    file = Troubled(linger)
+    async with running(ScriptedServer(store)) as urls, AsyncClient(urls) as client:
+        call = asyncio.create_task(client["d"].upload("a", file))
+        positions: list[int] = []
+        call.add_done_callback(lambda _: positions.append(file.tell()))
+        await asyncio.to_thread(reads.wait)
+        for _ in range(20):
+            call.cancel()
+            await turns(1)
+        may_go_on.set()
+        with pytest.raises(asyncio.CancelledError):
+            await call
+    assert positions == [0]
+
+
+async def test_an_open_file_is_put_back_before_its_caller_sees_ctrl_c() -> None:
+    arrived = Event()
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        arrived.set()
+
+    class CtrlC(Portal):
+        """The thread of the client has not seen the cancellation yet."""
+
+        def run(self, awaitable: Awaitable[Any]) -> Any:
+            self._begin(awaitable)
+            arrived.wait()
+            raise KeyboardInterrupt
+
+    def use(urls: list[str]) -> int:
+        file = io.BytesIO(CONTENT)
+        with Client(urls) as client:
+            client._portal = CtrlC()
+            with pytest.raises(KeyboardInterrupt):
+                client["d"].upload("a", file)
+            return file.tell()
+
+    async with running(ScriptedServer(act)) as urls:
+        assert await asyncio.to_thread(use, urls) == 0
+
+
+async def test_an_open_file_is_put_back_only_once() -> None:
+    """After Ctrl-C, the cancelled call may end when the next one reads the file."""
+    file = io.BytesIO(CONTENT)
+    body = Body(file)
+    body.put_back()
+    file.seek(5)
+    await body.rewind()
+    assert file.tell() == 5
+
+
+def test_a_file_that_hands_on_its_methods_is_an_open_file(tmp_path: Path) -> None:
+    with NamedTemporaryFile(dir=tmp_path) as file:
+        assert Body(file).is_repeatable
