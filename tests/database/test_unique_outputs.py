@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -10,6 +11,9 @@ import pytest_asyncio
 from world import World
 from writing_outputs import Shaky, write
 
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
 from raftdoc.database.store import find
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotIndexable, RaftdocError
@@ -113,3 +117,30 @@ async def test_a_retry_completes_an_out_that_broke_off(world: World, key: str | 
     assert len(await stock(world)) == len(OLD)
     await write(world, OUT, NEW, key=key)
     assert await stock(world) == NEW
+
+
+@pytest.mark.parametrize("shift", [-1, 1, 2])
+async def test_unique_values_move_along_a_chain_of_any_length(world: World, key: str | None, shift: int) -> None:
+    await write(world, OUT, [{"_id": number, "sku": number} for number in range(20)])
+    new = [{"_id": number + shift, "sku": number} for number in range(20)]
+    await write(world, OUT, new, key=key, source="stock")
+    assert await stock(world) == new
+
+
+async def test_too_many_exchanges_are_refused_before_a_deletion(world: World, key: str | None) -> None:
+    with pytest.raises(DuplicateKey) as refused:
+        await write(world, OUT, [{"_id": number, "sku": sku} for number, sku in enumerate("badc")], key=key)
+    assert await stock(world) == OLD
+    assert refused.value.outcome == "not_applied"
+
+
+@pytest.mark.parametrize("change", [{"sku": "z"}, {"code": 7}])
+async def test_no_document_is_deleted_for_one_with_a_value_of_another_user(
+    world: World, key: str | None, change: dict[str, Any]
+) -> None:
+    await write(world, OUT, [*OLD, {"_id": 9, "sku": "z", "code": 7, "of": "ada"}])
+    rights = Rights("bob", [Grant("shop", "stock", {Verb.WRITE: {"of": None}})])
+    request = replace(world.request(key=key), caller=Caller(Identity("bob", "password"), rights, 0))
+    with pytest.raises(DuplicateKey):
+        await write(world, OUT, [NEW[0] | change, *NEW[1:]], request=request)
+    assert sorted(each["sku"] for each in await stock(world)) == list("abcdefz")

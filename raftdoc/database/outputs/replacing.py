@@ -111,8 +111,8 @@ class Replacing:
             taken = await self._steps(put[:1], DuplicateKey.code)
             put, collection_id = put[1:], await self._collection_id()
         taken += await self._steps(put, DuplicateKey.code)
-        if taken and gone and self._progress.may_go_on:
-            done = await self._hand_over(await self._handovers(unique, gone, taken))
+        if taken and self._progress.may_go_on:
+            done = await self._hand_over(await self._handovers(unique, gone, again, taken))
             gone = [item async for item in paced(gone) if id_key(item.id) not in done]
             taken = [item async for item in paced(taken) if id_key(item.id) not in done]
         await self._steps(gone, MISSING)
@@ -121,8 +121,7 @@ class Replacing:
         # These have values of each other: they are written at once, when their old ones are gone.
         keys = {id_key(item.id) for item in taken}
         steps = [*[item for item in again if id_key(item.id) in keys], *taken] if taken else []
-        byte_count = sum(item.byte_count for item in taken)
-        if len(steps) > ATOMIC_STEPS_MAX or byte_count > ATOMIC_BATCH_BYTES_MAX:
+        if not _fits_one_step(steps):
             await self._steps(taken, "")
             steps = []
         # Only the writes are bound to the database. The next read may reach another one with its name.
@@ -149,29 +148,45 @@ class Replacing:
         return unique
 
     async def _handovers(
-        self, unique: UniqueValues, gone: list[BulkItem], taken: list[BulkItem]
+        self, unique: UniqueValues, gone: list[BulkItem], again: list[BulkItem], taken: list[BulkItem]
     ) -> list[list[BulkItem]]:
-        """Return lists of writes: each deletes old documents, and then writes the new one that takes their values."""
+        """Return lists of writes: each deletes old documents, and then writes the new one that takes their values.
+
+        A document comes after those whose old values it takes. Documents that wait for each other are left out.
+
+        Raises:
+            DuplicateKey: one step cannot hold those that are left out.
+        """
         deletions = {id_key(item.id): item async for item in paced(gone)}
         puts = {id_key(item.id): item async for item in paced(taken)}
-        before: dict[bytes, list[BulkItem]] = {}
+        holders: dict[bytes, list[bytes]] = {key: [] async for key in paced(puts)}
         with _unless_missing():
             async for page in self._pages({}):
                 async for text in _parsed_in_slices(self._progress, page, len):
                     old = orjson.loads(text)
-                    if (deletion := deletions.get(id_key(old["_id"]))) is None:
-                        continue
-                    successors = [before.setdefault(key, []) for key in sorted(unique.successors(old)) if key in puts]
-                    if successors:
-                        successors[0].append(deletion)
-        return [[*before[key], puts[key]] for key in sorted(before)]
+                    holder = id_key(old["_id"])
+                    for key in unique.successors(old):
+                        if key in puts and key != holder:
+                            holders[key].append(holder)
+        handovers = [
+            [*[deletions.pop(holder) for holder in holders[key] if holder in deletions], puts.pop(key)]
+            async for key in paced(await _holders_first(holders))
+        ]
+        if not _fits_one_step([*[item async for item in paced(again) if id_key(item.id) in puts], *puts.values()]):
+            # Safety: the index refuses each of them, and it has to do so before anything is deleted.
+            await self._steps(list(puts.values()), "")
+        return handovers
 
     async def _hand_over(self, handovers: list[list[BulkItem]]) -> set[bytes]:
         """Do each list of writes within one step, unless it is refused. Return the id keys of the writes that are done.
 
         Safety: a request that broke off between a deletion and the write of the successor would leave neither document.
+
+        Raises:
+            DuplicateKey: a document that the caller may not write has one of the values.
         """
-        done, start = set[bytes](), 0
+        done, start, has_skipped = set[bytes](), 0, False
+        writable = filter_of(self._progress.step(), Verb.WRITE, self._output.database, self._output.collection)
         count = max(1, STEP_WRITES // 2)
         while self._progress.may_go_on and (some := handovers[start : start + count]):
             items = [item for handover in some for item in handover]
@@ -186,6 +201,11 @@ class Replacing:
                 if isinstance(error, TooLarge) and len(some) > 1:
                     count = len(some) // 2
                     continue
+                is_foreign = isinstance(error, DuplicateKey) and writable is not None and not has_skipped
+                if is_foreign and self._progress.may_go_on:
+                    # Safety: no deletion would free that value.
+                    raise
+                has_skipped = True
             start += len(some)
         return done
 
@@ -279,6 +299,28 @@ class Replacing:
             if page.after is None:
                 return
             read = replace(read, query=requests.go_on(read.query, page.after))
+
+
+def _fits_one_step(items: list[BulkItem]) -> bool:
+    return len(items) <= ATOMIC_STEPS_MAX and sum(item.byte_count for item in items) <= ATOMIC_BATCH_BYTES_MAX
+
+
+async def _holders_first(holders: dict[bytes, list[bytes]]) -> list[bytes]:
+    """Return the keys, each after its holders. Those in a cycle, or behind one, are left out."""
+    waiting, counts = dict[bytes, list[bytes]](), dict.fromkeys(holders, 0)
+    async for key in paced(holders):
+        for holder in holders[key]:
+            if holder in holders:
+                waiting.setdefault(holder, []).append(key)
+                counts[key] += 1
+    ordered = [key async for key in paced(holders) if not counts[key]]
+    # The loop also reaches the keys that it appends.
+    async for holder in paced(ordered):
+        for key in waiting.get(holder, ()):
+            counts[key] -= 1
+            if not counts[key]:
+                ordered.append(key)
+    return ordered
 
 
 async def _parsed_in_slices(progress: Progress, items: Iterable[T], size: Callable[[T], int]) -> AsyncIterator[T]:
