@@ -16,7 +16,7 @@ from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
 from raftdoc.database.store import find
 from raftdoc.database.updates.plan import Wanted
-from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotIndexable, RaftdocError
+from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotIndexable, RaftdocError, SchemaViolation
 
 OUT = {"$out": "stock"}
 OLD = [{"_id": number, "sku": sku} for number, sku in enumerate("abcdef")]
@@ -78,6 +78,27 @@ async def test_a_result_that_breaks_an_index_changes_nothing(
         await write(world, OUT, [each | change for each in NEW], key=key)
     assert await stock(world) == OLD
     assert refused.value.outcome == "not_applied"
+
+
+@pytest.mark.parametrize(("last", "error"), [(1, SchemaViolation), ("x" * 3000, NotIndexable)], ids=["schema", "index"])
+async def test_a_result_with_one_bad_document_changes_nothing_without_a_unique_index_too(
+    world: World, key: str | None, last: object, error: type[RaftdocError]
+) -> None:
+    database, rules = world.database("n1"), {"schema": {"properties": {"sku": {"type": "string"}}}}
+    await database.create_collection(world.request(), "shop", "plain", rules)
+    await database.create_index(world.request(), "shop", "plain", {"fields": {"sku": 1}})
+    await write(world, {"$out": "plain"}, OLD)
+    with pytest.raises(error) as refused:
+        await write(world, {"$out": "plain"}, [*NEW, {"_id": "z", "sku": last}], key=key)
+    assert (await find(database, world.request(), "shop", "plain", {}))[0] == OLD
+    assert refused.value.outcome == "not_applied"
+
+
+async def test_a_schema_that_only_warns_takes_the_result(world: World, key: str | None) -> None:
+    rules = {"schema": {"required": ["price"]}, "on_violation": "warn"}
+    await world.database("n1").set_collection(world.request(), "shop", "stock", rules)
+    await write(world, OUT, NEW, key=key)
+    assert await stock(world) == NEW
 
 
 async def test_no_step_leaves_a_unique_value_without_its_document(world: World, key: str | None) -> None:

@@ -122,8 +122,11 @@ async def test_an_out_that_has_changed_its_own_input_does_not_advise_a_second_ru
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 2)
-    prices = await client.shop.create_collection(
-        "prices", validator={"$jsonSchema": {"properties": {"n": {"maximum": 3}}}}
+    prices, rule = client.shop.prices, {"$jsonSchema": {"properties": {"n": {"maximum": 3}}}}
+    # The rule comes too late for the check of the whole result.
+    monkeypatch.setattr(
+        "raftdoc.database.outputs.replacing.check_schema",
+        lambda *_: client.shop.command("collMod", "prices", validator=rule),
     )
     await prices.insert_many([{"n": n} for n in range(4)])
     with pytest.raises(OperationFailure, match="the pipeline reads prices: it cannot be continued"):

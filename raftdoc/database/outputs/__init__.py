@@ -6,6 +6,7 @@
     merging         $merge: the writes of one step
     replacing       $out: the order of its writes and deletions
     unique_values   $out: which new document has which value of a unique index
+    validation      $out: whether the schema takes the whole result
     pacing          pauses for other requests
 
 1. **The pipeline is done before anything is written**, so it may write to the collection that it reads.

@@ -18,6 +18,7 @@ from raftdoc.database.outputs.merging import Made
 from raftdoc.database.outputs.pacing import SLICE_BYTES, paced
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
 from raftdoc.database.outputs.unique_values import UniqueValues
+from raftdoc.database.outputs.validation import check_schema
 from raftdoc.database.store import Store, ensure_collection
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
@@ -69,7 +70,7 @@ class Replacing:
                 continue
             steps = [*gone, *(again if clears else ()), *put]
             if len(steps) > ATOMIC_STEPS_MAX or is_too_large:
-                unique = await self._unique_values(made) if old else UniqueValues([])
+                unique = await self._check(made) if old else UniqueValues([])
                 if self._output.is_fed_back:
                     await self._progress.note(BEGUN)
                 await self._replace_slowly(put, gone, again, unique)
@@ -136,10 +137,16 @@ class Replacing:
             )
         await self._progress.end([TransactionWrite(self._output.collection, item) for item in steps])
 
-    async def _unique_values(self, made: list[Made]) -> UniqueValues:
-        """Return the unique values of the new documents. Raises as `UniqueValues.add` does."""
+    async def _check(self, made: list[Made]) -> UniqueValues:
+        """Make sure that the collection takes all new documents, and return their unique values.
+
+        Raises:
+            SchemaViolation, NotIndexable, DuplicateKey: it would refuse one.
+        """
         request, indexes = self._store.own_request(self._progress.step().deadline_ns), []
         with _unless_missing():
+            info = await self._store.collection_info(request, self._output.database, self._output.collection)
+            await check_schema(self._progress, info.options, made)
             indexes = await self._store.list_indexes(request, self._output.database, self._output.collection)
         unique = UniqueValues(status.info.definition for status in indexes)
         if unique.has_index:

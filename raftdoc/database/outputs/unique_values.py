@@ -26,7 +26,7 @@ class UniqueValues:
             (index, IndexKeyMaker(index), dict[bytes, bytes]()) for index in indexes if index.state == "ready"
         ]
         """Each with the id keys of the new documents, by the keys of their unique values."""
-        self.has_index = any(index.unique for index, _, _ in self._indexes)
+        self.has_index = bool(self._indexes)
 
     def add(self, made: Made) -> None:
         """Note the values of a new document.
