@@ -93,6 +93,7 @@ def test_an_import_drops_nothing_if_its_user_may_not_write(ada: Terminal) -> Non
     refused = ada.run("import", "shop", "kept", "kept.ndjson", "--drop", "--user", "planner", typed=(PASSWORD,))
     assert (refused.code, "access_denied" in refused.errors) == (1, True), refused.errors
     assert ada.run("export", "shop", "kept", "after.ndjson").output[:11] == "2 documents"
+    assert ada.run("user", "drop", "planner").code == 0
 
 
 def test_a_user_is_asked_for_his_password_and_it_is_no_argument(terminal: Terminal) -> None:
