@@ -5,6 +5,7 @@
     grants      (databases, collections, verbs) with an optional filter, as users write them
     roles       grants with a name: those that come with the product, and the cluster's own
     rights      all that one caller may do, computed once per change of access
+    staging     the collections that have the grants of another one
 
 The records are in the catalog (`statemachine.access_records`). `database.access` compares a request with them.
 """

@@ -10,6 +10,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.access.grants import CLUSTER_VERBS, USER_NAME, Filter, Grant, Verb
+from raftdoc.access.staging import granted_as
 from raftdoc.errors import AccessDenied
 
 PERMITS_KEPT: Final = 1024
@@ -61,7 +62,7 @@ class Rights:
         except KeyError:
             if len(self._known) >= PERMITS_KEPT:
                 self._known.clear()
-            permit = self._known[place] = self._judge(verb, database, collection)
+            permit = self._known[place] = self._judge(verb, database, granted_as(collection))
             return permit
 
     def may(self, verb: Verb, database: str = "", collection: str = "") -> bool:
@@ -87,7 +88,7 @@ class Rights:
         except KeyError:
             if len(self._seen) >= PERMITS_KEPT:
                 self._seen.clear()
-            is_seen = self._seen[place] = self._sees(database, collection)
+            is_seen = self._seen[place] = self._sees(database, collection and granted_as(collection))
             return is_seen
 
     def _sees(self, database: str, collection: str | None) -> bool:

@@ -163,8 +163,6 @@ class CatalogBackend(CatalogStore, Protocol):
             InvalidRequest: this one cannot be called so.
         """
 
-    def drop_collection(self, request: Request, database: str, name: str, /) -> Awaitable[Outcome]: ...
-
     def collections(self, request: Request, database: str, /) -> Awaitable[list[CollectionInfo]]: ...
 
 

@@ -52,7 +52,8 @@ class OutputLease:
         self._random = random
         self._request = request
         self._database = database
-        attempt = random.getrandbits(63)
+        self.attempt = attempt = random.getrandbits(63)
+        """No other attempt of any request has the same."""
         # The attempts of one request share the lease: the keys of their steps keep them apart.
         self._holder = collection, str(attempt) if request.idempotency is None else request.idempotency.key, attempt
         self._record: DatabaseRecord | None = None

@@ -5,7 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Protocol, TypeVar
 
 import orjson
@@ -142,6 +143,8 @@ class CatalogStore(Protocol):
 
     def collection_info(self, request: Request, database: str, name: str, /) -> Awaitable[CollectionInfo]: ...
 
+    def drop_collection(self, request: Request, database: str, name: str, /) -> Awaitable[Outcome]: ...
+
     def request_outcome(self, request: Request, database: str | None, key: str, /) -> Awaitable[Fate]:
         """Return the outcome that is stored under an idempotency key of a database, or of the catalog if it is None.
 
@@ -191,6 +194,16 @@ class Store(DocumentStore, QueryStore, CatalogStore, IndexStore, Protocol):
 
     def own_request(self, deadline_ns: int, /) -> Request:
         """Return a request of the node itself, which other nodes accept in a locked cluster too."""
+
+
+@contextmanager
+def unless_missing() -> Iterator[None]:
+    """Leave the block if the collection does not exist."""
+    try:
+        yield
+    except NotFound as error:
+        if error.what != "collection":
+            raise
 
 
 async def get(store: Store, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:

@@ -5,6 +5,7 @@
     progress        its steps, and how far an earlier attempt came
     merging         $merge: the writes of one step
     replacing       $out: the order of its writes and deletions
+    staging         $out: saves a result that no second run could make again
     unique_values   $out: which new document has which value of a unique index
     validation      $out: whether the schema takes the whole result
     pacing          pauses for other requests

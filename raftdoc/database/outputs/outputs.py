@@ -19,6 +19,7 @@ from raftdoc.database.outputs.merging import Made, Merging, key_of, verbs_of
 from raftdoc.database.outputs.pacing import SLICE_BYTES, paced
 from raftdoc.database.outputs.progress import ALL, Progress, Written
 from raftdoc.database.outputs.replacing import Replacing
+from raftdoc.database.outputs.staging import Staging
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store
 from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
@@ -54,7 +55,12 @@ class Outputs:
         Raises:
             KeyReused: the key belongs to another request.
         """
-        return await Progress(self._store, request, output, bytes_max).earlier()
+        progress = Progress(self._store, request, output, bytes_max)
+        try:
+            return await progress.earlier()
+        except RaftdocError as error:
+            error.detail += _way_to_finish(progress, output)
+            raise
 
     async def write(
         self,
@@ -77,9 +83,8 @@ class Outputs:
             await progress.find()
             if output.name == "$merge":
                 await self._merge(progress, made, Merging(self._store, request, output, bytes_max))
-            elif progress.place != ALL:
-                async with progress.alone():
-                    await Replacing(self._store, progress, output, bytes_max).run(made)
+            else:
+                await self._replace(progress, made, output, bytes_max)
             return await progress.finish()
         except RaftdocError as error:
             if error.pointer is None or not error.pointer.startswith(output.pointer):
@@ -94,7 +99,19 @@ class Outputs:
                     error.detail += ": if you send the request again, it begins again, and needs time for all writes"
                 elif request.idempotency is not None:
                     error.detail += ": send the same request with the same key, and it continues from there"
+            error.detail += _way_to_finish(progress, output)
             raise
+
+    async def _replace(self, progress: Progress, made: list[Made], output: Output, bytes_max: int) -> None:
+        staging = Staging(self._store, progress, output, bytes_max)
+        if progress.place != ALL:
+            try:
+                async with progress.alone():
+                    await Replacing(self._store, progress, staging, output, bytes_max).run(made)
+            except RaftdocError as error:
+                await staging.clear_after(error)
+                raise
+        await staging.clear()
 
     async def _merge(self, progress: Progress, made: list[Made], merging: Merging) -> None:
         await merging.check_index()
@@ -134,6 +151,16 @@ class Outputs:
                 count = max(1, len(step) // 2)
             else:
                 count = min(2 * count, count_max)
+
+
+def _way_to_finish(progress: Progress, output: Output) -> str:
+    """Return the end of the detail of an error: where the result is, if an attempt has saved it."""
+    if progress.saved is None:
+        return ""
+    return (
+        f". The result was saved in {progress.saved.collection}: if that still has {progress.saved.document_count} "
+        f"documents, $out from it into {output.collection} as the same user, and then drop it"
+    )
 
 
 async def _made(

@@ -41,6 +41,13 @@ class Written(NamedTuple):
     """When. 0: it has no key, and nobody asks."""
 
 
+class Saved(NamedTuple):
+    """A staging collection with the result of an `$out`."""
+
+    collection: str
+    document_count: int
+
+
 class Progress:
     def __init__(self, store: Store, request: Request, output: Output, bytes_max: int) -> None:
         self._store = store
@@ -55,6 +62,8 @@ class Progress:
         """All documents up to this place are done."""
         self.written = 0
         """How many writes are done."""
+        self.saved: Saved | None = None
+        """The result of the attempt that has begun to change the target."""
         self._is_overtaken = False
         """Another attempt has done a step since `begin`."""
         self._has_begun = False
@@ -70,6 +79,12 @@ class Progress:
     def may_go_on(self) -> bool:
         """Whether there is more to do, and all steps since `begin` were those of this attempt."""
         return self.place != ALL and not self._is_overtaken
+
+    @property
+    def lease(self) -> OutputLease:
+        """Only inside `alone`."""
+        assert self._lease is not None
+        return self._lease
 
     @asynccontextmanager
     async def alone(self) -> AsyncIterator[None]:
@@ -169,6 +184,7 @@ class Progress:
                 is_first = False
             answer = orjson.loads(fate.outcome.data["answer"])
             self.place, self.written, attempt = bytes.fromhex(answer["place"]), answer["written"], answer["attempt"]
+            self.saved = Saved(*answer["saved"]) if answer.get("saved") else None
             self._is_overtaken |= attempt != self._attempt
         if self._output.is_fed_back and attempt != self._attempt and self.place != ALL:
             # The client sends it again. If the other attempt still goes on, it gets the answer of that in the end.
@@ -207,7 +223,8 @@ class Progress:
         written = self.written + len(writes)
         # Even if the client has made the key for this one request: another attempt may write in other parts.
         asked = replace(self.step(), idempotency=key)
-        answer = encode_json({"place": place.hex(), "written": written, "attempt": self._attempt})
+        saved = [*(self.saved or ())]
+        answer = encode_json({"place": place.hex(), "written": written, "attempt": self._attempt, "saved": saved})
         try:
             done = await self._store.commit_transaction(
                 asked, self._output.database, [], writes, bytes_max=self._bytes_max, answer=answer if key else None

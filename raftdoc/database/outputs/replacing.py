@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import replace
 from typing import Final, TypeVar
 
@@ -17,9 +16,10 @@ from raftdoc.database.outputs.asked import Output
 from raftdoc.database.outputs.merging import Made
 from raftdoc.database.outputs.pacing import SLICE_BYTES, paced
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
+from raftdoc.database.outputs.staging import Staging
 from raftdoc.database.outputs.unique_values import UniqueValues
 from raftdoc.database.outputs.validation import check_schema
-from raftdoc.database.store import Store, ensure_collection
+from raftdoc.database.store import Store, ensure_collection, unless_missing
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, id_key, id_text
@@ -41,9 +41,10 @@ BULK_COUNT: Final = 4000
 class Replacing:
     """One attempt at an `$out`."""
 
-    def __init__(self, store: Store, progress: Progress, output: Output, bytes_max: int) -> None:
+    def __init__(self, store: Store, progress: Progress, staging: Staging, output: Output, bytes_max: int) -> None:
         self._store = store
         self._progress = progress
+        self._staging = staging
         self._output = output
         self._bytes_max = bytes_max
 
@@ -72,11 +73,12 @@ class Replacing:
             if len(steps) > ATOMIC_STEPS_MAX or is_too_large:
                 unique = await self._check(made) if old else UniqueValues([])
                 if self._output.is_fed_back:
-                    await self._progress.note(BEGUN)
+                    # Without old documents, the steps destroy nothing.
+                    await self._staging.save(put if old else [])
                 await self._replace_slowly(put, gone, again, unique)
                 continue
             try:
-                await self._progress.commit([TransactionWrite(self._output.collection, item) for item in steps], ALL)
+                await self._progress.commit(self._writes(steps), ALL)
             except TooLarge:
                 # Only apply knows the sizes of the old documents, and the entries of indexes.
                 await self._progress.find_again()
@@ -89,6 +91,9 @@ class Replacing:
                     raise
                 # A unique value may go from one document to another, and both are there before and after.
                 clears = True
+
+    def _writes(self, items: list[BulkItem]) -> list[TransactionWrite]:
+        return [TransactionWrite(self._output.collection, item) for item in items]
 
     async def _create(self) -> bool:
         """Create the collection. Return False if another client has created it meanwhile, with other options."""
@@ -135,7 +140,7 @@ class Replacing:
                 f"of the result. {advice}",
                 outcome="unknown",
             )
-        await self._progress.end([TransactionWrite(self._output.collection, item) for item in steps])
+        await self._progress.end(self._writes(steps))
 
     async def _check(self, made: list[Made]) -> UniqueValues:
         """Make sure that the collection takes all new documents, and return their unique values.
@@ -144,9 +149,9 @@ class Replacing:
             SchemaViolation, NotIndexable, DuplicateKey: it would refuse one.
         """
         request, indexes = self._store.own_request(self._progress.step().deadline_ns), []
-        with _unless_missing():
+        with unless_missing():
             info = await self._store.collection_info(request, self._output.database, self._output.collection)
-            await check_schema(self._progress, info.options, made)
+            await check_schema(self._progress, info.options, made, self._store.now_ns)
             indexes = await self._store.list_indexes(request, self._output.database, self._output.collection)
         unique = UniqueValues(status.info.definition for status in indexes)
         if unique.has_index:
@@ -167,7 +172,7 @@ class Replacing:
         deletions = {id_key(item.id): item async for item in paced(gone)}
         puts = {id_key(item.id): item async for item in paced(taken)}
         holders: dict[bytes, list[bytes]] = {key: [] async for key in paced(puts)}
-        with _unless_missing():
+        with unless_missing():
             async for page in self._pages({}):
                 async for text in _parsed_in_slices(self._progress, page, len):
                     old = orjson.loads(text)
@@ -198,9 +203,7 @@ class Replacing:
         while self._progress.may_go_on and (some := handovers[start : start + count]):
             items = [item for handover in some for item in handover]
             try:
-                if not await self._progress.commit(
-                    [TransactionWrite(self._output.collection, item) for item in items], BEGUN
-                ):
+                if not await self._progress.commit(self._writes(items), BEGUN):
                     continue
                 done.update(id_key(item.id) for item in items)
             except (DuplicateKey, NotFound, TooLarge) as error:
@@ -219,12 +222,9 @@ class Replacing:
     async def _collection_id(self) -> int | None:
         """Return the id of the collection that has the name now; None: there is no such collection."""
         request = self._store.own_request(self._progress.step().deadline_ns)
-        try:
+        with unless_missing():
             return (await self._store.collection_info(request, self._output.database, self._output.collection)).id
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            return None
+        return None
 
     async def _steps(self, items: list[BulkItem], passed: str) -> list[BulkItem]:
         """Do the writes of `_bulk` in steps, so that none of them comes after another attempt was answered."""
@@ -233,9 +233,7 @@ class Replacing:
         left, start, count = list[BulkItem](), 0, STEP_WRITES
         while self._progress.may_go_on and (some := items[start : start + count]):
             try:
-                if not await self._progress.commit(
-                    [TransactionWrite(self._output.collection, item) for item in some], BEGUN
-                ):
+                if not await self._progress.commit(self._writes(some), BEGUN):
                     continue
             except (DuplicateKey, InvalidRequest, NotFound) as error:
                 # Safety: not every refusal uses up its key, and other attempts look no further than a free one.
@@ -278,13 +276,10 @@ class Replacing:
 
     async def _ids(self) -> list[DocumentId] | None:
         """Return the ids of all documents that are to be replaced; None: there is no collection."""
-        try:
+        with unless_missing():
             pages = self._pages({"projection": {"_id": 1}})
             return [orjson.loads(document)["_id"] async for page in pages for document in page]
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            return None
+        return None
 
     async def _pages(self, options: dict[str, object]) -> AsyncIterator[list[bytes]]:
         """Yield all documents that are to be replaced, as a query with these options returns them."""
@@ -340,13 +335,3 @@ async def _parsed_in_slices(progress: Progress, items: Iterable[T], size: Callab
             byte_count = 0
             await progress.keep_lease()
             await asyncio.sleep(0)
-
-
-@contextmanager
-def _unless_missing() -> Iterator[None]:
-    """Leave the block if the collection does not exist."""
-    try:
-        yield
-    except NotFound as error:
-        if error.what != "collection":
-            raise

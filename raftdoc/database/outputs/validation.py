@@ -3,32 +3,40 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
 
 from raftdoc.database.outputs.merging import Made
-from raftdoc.database.outputs.pacing import SLICE_COUNT
 from raftdoc.database.outputs.progress import Progress
 from raftdoc.document import encode_json, id_text
 from raftdoc.errors import SchemaViolation
+from raftdoc.limits import NS_PER_MS
 from raftdoc.query.rules.rules import WARN, Rules
 from raftdoc.statemachine.validation import TEXT_MAX
 
+SLICE_NS: Final = 100 * NS_PER_MS
+"""A count of documents would not keep the lease: a single one can take some 200 ms."""
 
-async def check_schema(progress: Progress, options: dict[str, Any], made: Sequence[Made]) -> None:
+
+async def check_schema(
+    progress: Progress, options: dict[str, Any], made: Sequence[Made], now_ns: Callable[[], int]
+) -> None:
     """Raise SchemaViolation if a collection with these options would refuse one of the documents."""
     if options.get("schema") is None or options["on_violation"] == WARN:
         return
-    rules = Rules(encode_json(options))
-    for start in range(0, len(made), SLICE_COUNT):
+    rules, left = Rules(encode_json(options)), iter(made)
+    while await asyncio.to_thread(_check_slice, rules, left, now_ns):
         await progress.keep_lease()
-        # One document can take some 200 ms.
-        await asyncio.to_thread(_check, rules, made[start : start + SLICE_COUNT])
 
 
-def _check(rules: Rules, made: Sequence[Made]) -> None:
+def _check_slice(rules: Rules, made: Iterator[Made], now_ns: Callable[[], int]) -> bool:
+    """Return whether documents may be left."""
+    until_ns = now_ns() + SLICE_NS
     for each in made:
         if (fault := rules.fault(each.text)) is not None:
             error = SchemaViolation(f"document {id_text(each.id)} of the result: {fault.text[:TEXT_MAX]}")
             error.rule = fault.rule
             raise error
+        if now_ns() >= until_ns:
+            return True
+    return False

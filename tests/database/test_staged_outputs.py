@@ -1,0 +1,222 @@
+"""An `$out` in several steps into its own source keeps the old documents or the result, wherever it breaks off."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from world import World
+from writing_outputs import write
+
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
+from raftdoc.access.staging import staging_name
+from raftdoc.database.requests import Request
+from raftdoc.database.store import find
+from raftdoc.errors import AccessDenied, DeadlineExceeded, DuplicateKey, InvalidName, OutcomeUnknown, SchemaViolation
+
+OUT = {"$out": "stock"}
+OLD = [{"_id": number, "sku": sku} for number, sku in enumerate("abcdef")]
+NEW = [{"_id": number + 3, "sku": sku.upper()} for number, sku in enumerate("abcdef")]
+
+each_key = pytest.mark.parametrize("key", [None, "k"], ids=["without a key", "with a key"])
+rewrite = partial(write, source="stock")
+
+
+@pytest_asyncio.fixture(params=[{}, {"parts": 2}], ids=["whole", "parts"])
+async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", request.param)
+        await database.create_collection(world.request(), "shop", "stock", {"whole": True})
+        await database.create_index(world.request(), "shop", "stock", {"fields": {"sku": 1}, "unique": True})
+        await write(world, OUT, OLD)
+        for name in ("ATOMIC_STEPS_MAX", "STEP_WRITES", "BULK_COUNT"):
+            monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 4)
+        monkeypatch.setattr("raftdoc.database.outputs.staging.SAVED_AT_ONCE", 4)
+        yield world
+
+
+async def shop(world: World) -> dict[str, list[dict[str, Any]]]:
+    """Return the documents of all collections."""
+    database = world.database("n1")
+    names = [info.name for info in await database.collections(world.request(), "shop")]
+    return {name: (await find(database, world.request(), "shop", name, {}))[0] for name in names}
+
+
+async def reset(world: World) -> None:
+    for name in (await shop(world)).keys() - {"stock"}:
+        await world.database("n1").drop_collection(world.request(), "shop", name)
+    await write(world, OUT, OLD)
+
+
+def as_bob(world: World, key: str | None = None) -> Request:
+    rights = Rights("bob", [Grant("shop", "stock", {Verb.READ: {"of": None}, Verb.WRITE: {"of": None}})])
+    return replace(world.request(key=key), caller=Caller(Identity("bob", "password"), rights, 0))
+
+
+class Interrupted:
+    """A store in which something happens at one moment. There is one before each write, and one after it."""
+
+    def __init__(self, world: World, at: int, happen: Callable[[], Awaitable[Any]]) -> None:
+        self._database = world.database("n1")
+        self._left = at
+        self._happen = happen
+
+    @property
+    def has_happened(self) -> bool:
+        return self._left < 0
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self._database, name)
+
+        async def interrupted(*arguments: Any, **options: Any) -> Any:
+            await self._moment()
+            result = await method(*arguments, **options)
+            await self._moment()
+            return result
+
+        return interrupted if name in ("write_bulk", "commit_transaction", "drop_collection") else method
+
+    async def _moment(self) -> None:
+        self._left -= 1
+        if self._left == -1:
+            await self._happen()
+
+
+class Killed(Exception):
+    """No code of the node handles it."""
+
+
+async def kill() -> None:
+    raise Killed
+
+
+async def lose() -> None:
+    raise DeadlineExceeded("the answer was lost", outcome="unknown")
+
+
+async def outcome_of(attempt: Awaitable[Any]) -> Any:
+    try:
+        await attempt
+    except (Killed, DeadlineExceeded, OutcomeUnknown) as error:
+        return error
+    return None
+
+
+@each_key
+async def test_an_out_that_succeeds_leaves_no_staging_collection(world: World, key: str | None) -> None:
+    await rewrite(world, OUT, NEW, request=as_bob(world, key))
+    assert await shop(world) == {"stock": NEW}
+
+
+@each_key
+async def test_an_error_has_changed_nothing_or_names_the_saved_result(world: World, key: str | None) -> None:
+    outcomes = set()
+    for at in count():
+        store = Interrupted(world, at, lose)
+        error = await outcome_of(rewrite(world, OUT, NEW, key=key and f"{key}{at}", store=store))
+        if not store.has_happened:
+            break
+        found = await shop(world)
+        if error is None or error.outcome == "applied":
+            assert found["stock"] == NEW
+        elif error.outcome == "not_applied":
+            assert found == {"stock": OLD}
+            assert "saved" not in error.detail
+        else:
+            (name,) = found.keys() - {"stock"}
+            assert found[name] == NEW
+            assert f"saved in {name}: if that still has 6 documents" in error.detail
+        outcomes.add(error and error.outcome)
+        await reset(world)
+    assert outcomes >= {"not_applied", "unknown"}
+
+
+async def test_the_retry_after_a_killed_node_succeeds_or_names_the_saved_result(world: World) -> None:
+    mixed_count = 0
+    for at in count():
+        store = Interrupted(world, at, kill)
+        await outcome_of(rewrite(world, OUT, NEW, key=f"k{at}", store=store))
+        if not store.has_happened:
+            break
+        before = (await shop(world))["stock"]
+        error = await outcome_of(rewrite(world, OUT, NEW if before == OLD else [], key=f"k{at}"))
+        found = await shop(world)
+        if error is None:
+            assert found["stock"] == NEW
+            assert before == OLD or found.keys() == {"stock"}
+        else:
+            (name,) = found.keys() - {"stock"}
+            assert found == {"stock": before, name: NEW}
+            assert name in error.detail
+            mixed_count += before not in (OLD, NEW)
+        # The dead node still has the lease.
+        lease = world.database("n1").output_lease(world.request(key=f"k{at}"), "shop", "stock")
+        await lease.take()
+        await lease.release()
+        await reset(world)
+    assert mixed_count
+
+
+async def test_two_attempts_at_once_leave_one_result_and_no_staging_collection(world: World) -> None:
+    other = [each | {"second": True} for each in NEW]
+
+    async def retry(key: str) -> None:
+        await outcome_of(rewrite(world, OUT, other, key=key))
+
+    for at in count():
+        store = Interrupted(world, at, partial(retry, f"k{at}"))
+        await rewrite(world, OUT, NEW, key=f"k{at}", store=store)
+        if not store.has_happened:
+            break
+        assert await shop(world) in ({"stock": NEW}, {"stock": other})
+        await reset(world)
+
+
+@each_key
+async def test_the_result_outlasts_a_unique_value_of_another_user(world: World, key: str | None) -> None:
+    await write(world, OUT, [*OLD, {"_id": 99, "sku": "D", "of": "ada"}])
+    with pytest.raises(DuplicateKey) as refused:
+        await rewrite(world, OUT, NEW, request=as_bob(world, key))
+    (name,) = (await shop(world)).keys() - {"stock"}
+    assert name in refused.value.detail
+    assert (await find(world.database("n1"), as_bob(world), "shop", name, {}))[0] == NEW
+
+
+@each_key
+async def test_a_document_that_the_caller_may_not_write_changes_nothing(world: World, key: str | None) -> None:
+    with pytest.raises(AccessDenied) as refused:
+        await rewrite(world, OUT, [*NEW, {"_id": 99, "of": "ada"}], request=as_bob(world, key))
+    assert refused.value.outcome == "not_applied"
+    assert await shop(world) == {"stock": OLD}
+
+
+async def test_a_name_without_room_for_the_suffix_changes_nothing(world: World) -> None:
+    name = "n" * 110
+    await write(world, {"$out": name}, OLD)
+    with pytest.raises(InvalidName, match="Write to another collection"):
+        await write(world, {"$out": name}, NEW, source=name)
+    assert await shop(world) == {"stock": OLD, name: OLD}
+
+
+async def test_a_slow_schema_sees_every_document(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.validation.SLICE_NS", 0)
+    await world.database("n1").set_collection(world.request(), "shop", "stock", {"schema": {"required": ["sku"]}})
+    for bad in NEW:
+        with pytest.raises(SchemaViolation):
+            await rewrite(world, OUT, [{"_id": each["_id"]} if each is bad else each for each in NEW])
+        assert await shop(world) == {"stock": OLD}
+
+
+@pytest.mark.parametrize(("pattern", "is_granted"), [("stock", True), ("*k", True), ("stock.*", False), ("*1", False)])
+def test_a_staging_collection_has_the_grants_of_its_target(pattern: str, is_granted: bool) -> None:
+    rights, name = Rights("bob", [Grant("shop", pattern, {Verb.READ: None})]), staging_name("stock", 6, 1)
+    for each in (name, staging_name(name, 6, 1)):
+        assert rights.may(Verb.READ, "shop", each) == rights.sees("shop", each) == is_granted
