@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
 import orjson
@@ -196,14 +196,11 @@ class Store(DocumentStore, QueryStore, CatalogStore, IndexStore, Protocol):
         """Return a request of the node itself, which other nodes accept in a locked cluster too."""
 
 
-@contextmanager
-def unless_missing() -> Iterator[None]:
-    """Leave the block if the collection does not exist."""
-    try:
-        yield
-    except NotFound as error:
-        if error.what != "collection":
-            raise
+class unless_missing(AbstractContextManager[None]):  # noqa: N801
+    """Leaves the block if the collection does not exist. Only a class tells the type checker that it can."""
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        return isinstance(error, NotFound) and error.what == "collection"
 
 
 async def get(store: Store, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:
@@ -212,13 +209,10 @@ async def get(store: Store, request: Request, database: str, collection: str, id
     Raises:
         NotFound: the database is.
     """
-    try:
+    with unless_missing():
         found = store.get_document(request, database, collection, id)
         return found if found is None or isinstance(found, StoredDocument) else await found
-    except NotFound as error:
-        if error.what != "collection":
-            raise
-        return None
+    return None
 
 
 async def find(
