@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal
 from typing import Any, Final, Generic, Literal, TypeAlias, cast
@@ -18,6 +18,7 @@ from raftdoc.client.cursor import AsyncCursor, QueryOptions, Sort, check_count, 
 from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import BulkWriteError, InvalidUse, NotFound, RaftdocError, missing_is_answer
 from raftdoc.client.exchange import (
+    KEY_REUSED,
     Projection,
     bulk_error,
     chosen_by,
@@ -163,7 +164,7 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         """
         key = self._key_of(self._options)
         body = self._encode(_with_id(document, DocumentIds(key), 0))
-        answer = await self._call("POST", f"{self._path}/docs", is_write=True, body=body, key=key)
+        answer = await self._post_or_repeat(("docs", body), lambda: ("docs", self._lines([document])), key=key)
         created = answer.object()
         if "_id" not in created:
             raise answer.invalid("the answer has no _id")
@@ -181,9 +182,10 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         lines = [self._encode(_with_id(document, ids, position)) for position, document in enumerate(documents)]
         if not lines:
             raise InvalidUse("insert_many needs at least one document")
-        path = f"{self._path}/docs" + query_of({"atomic": True if atomic else None})
-        details = {"body": b"\n".join(lines), "media": NDJSON, "accept": NDJSON, "key": key}
-        answer = await self._call("POST", path, is_write=True, **details)
+        name = "docs" + query_of({"atomic": True if atomic else None})
+        answer = await self._post_or_repeat(
+            (name, b"\n".join(lines)), lambda: (name, self._lines(documents)), media=NDJSON, accept=NDJSON, key=key
+        )
         results = results_of(answer, len(lines), self._read)
         failed = sum(result.error is not None for result in results)
         if failed or len(results) < len(lines):
@@ -321,27 +323,32 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
             BulkWriteError: some failed; `results` has one entry for each that was tried. The same call with the error's
                 `idempotency_key` does nothing twice. `request_outcome` of that key tells only of the first request.
         """
-        requests = [request_of(each) for each in list_of(operations, "bulk_write takes a list of operations")]
+        given = [request_of(each) for each in list_of(operations, "bulk_write takes a list of operations")]
         # Safety: all keys and ids follow from this key, so the same call under it does nothing twice.
         call_key = self._key_of(self._options)
         ids = DocumentIds(call_key)
         # Some are encoded only when others have been answered.
-        requests = [_as_sent(request, ids, position) for position, request in enumerate(requests)]
+        requests = [_as_sent(request, ids, position) for position, request in enumerate(given)]
         if not requests:
             raise InvalidUse("bulk_write needs at least one operation")
         if atomic and not all(request.is_line for request in requests):
             raise InvalidUse("every operation of an atomic bulk must name its document: {'_id': ...}")
         deadline_s = asyncio.get_running_loop().time() + self._options.timeout_s
 
+        def first_form() -> tuple[str, bytes]:
+            query = query_of({"ordered": None if ordered else False, "atomic": atomic or None})
+            return f"bulk{query}", self._lines({line.kind: line.members} for line in given)
+
         async def send_lines(lines: Sequence[Request], number: int, goes_past_missing: bool) -> Answer:
             # A deletion can only fail because the document is missing, which is no reason to stop.
             is_free = not ordered or (not atomic and all(line.kind == "delete" for line in lines))
             flags = {"ordered": False if is_free else None, "atomic": atomic or None}
             query = query_of({**flags, "past_missing": (goes_past_missing and not is_free) or None})
-            options = self._options_of_part(number, deadline_s)
-            key = _key_of_request(call_key, number)
-            body = b"\n".join([self._encode({line.kind: line.members}) for line in lines])
-            return await self._post(f"bulk{query}", body, options, media=NDJSON, accept=NDJSON, key=key)
+            form = f"bulk{query}", self._lines({line.kind: line.members} for line in lines)
+            details: dict[str, Any] = {"media": NDJSON, "accept": NDJSON, "key": _key_of_request(call_key, number)}
+            if len(lines) == len(given):
+                return await self._post_or_repeat(form, first_form, **details)
+            return await self._post(*form, self._options_of_part(number, deadline_s), **details)
 
         async def send_alone(request: Request, number: int) -> Answer:
             verb = "delete" if request.kind == "delete" else "update"
@@ -577,6 +584,25 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         return await self._caller.call(
             "POST", path, options, database=self.database, is_write=True, body=body, **details
         )
+
+    async def _post_or_repeat(
+        self, form: tuple[str, bytes], first_form: Callable[[], tuple[str, bytes]], **details: Any
+    ) -> Answer:
+        """Send a write for which the client of 0.1.0 sent another request. A form is a command and a body.
+
+        A program may repeat a call after an upgrade of its client, and the cluster knows a repetition by its bytes.
+        """
+        deadline_s = asyncio.get_running_loop().time() + self._options.timeout_s
+        try:
+            return await self._post(*form, self._options, **details)
+        except RaftdocError as error:
+            is_refused = error.code == KEY_REUSED and error.outcome == "not_applied"
+            if not (is_refused and self._has_own_key) or (first := first_form()) == form:
+                raise
+        return await self._post(*first, self._options_of_part(1, deadline_s), **details)
+
+    def _lines(self, documents: Iterable[object]) -> bytes:
+        return b"\n".join([self._encode(as_dict(document)) for document in documents])
 
     async def _call(self, method: str, path: str, **details: Any) -> Answer:
         return await self._caller.call(method, path, self._options, database=self.database, **details)

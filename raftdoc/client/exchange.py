@@ -20,6 +20,8 @@ Read: TypeAlias = Callable[[Any], Any]
 """Makes what the caller wants of a value in an answer."""
 T = TypeVar("T")
 _CODING_OF_TAG: Final = re.compile(rf'-(?:{"|".join(CODINGS)})"$')
+KEY_REUSED: Final = "key_reused"
+"""The code for a key under which another request was decided."""
 
 
 def path_segment(text: str) -> str:

@@ -39,6 +39,7 @@ from raftdoc.client.errors import (
     TransactionConflict,
     missing_is_answer,
 )
+from raftdoc.client.exchange import KEY_REUSED
 from raftdoc.client.operations import DeleteOne, InsertOne, Operation, ReplaceOne, Update, UpdateOne, request_of
 from raftdoc.client.options import CallOptions
 from raftdoc.client.typed import read_typed
@@ -332,8 +333,6 @@ class AsyncTransaction:
         return self.collection(name)
 
 
-KEY_REUSED: Final = "key_reused"
-"""The code for a key under which another request was decided."""
 RETURNED: Final = "returned"
 """What is kept with a caller's key: an object with what the function returned. No other request leaves one."""
 CONFLICT_STEPS_MAX: Final = 2

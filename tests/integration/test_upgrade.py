@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from processes import FAST
 from upgrades import Run
 
-from tests.first_release import Missing, unpack_first_release
+from raftdoc.client.blocking import Client
+from raftdoc.client.errors import RaftdocError
+from raftdoc.client.generated_ids import KeySource
+from raftdoc.testing import LocalCluster
+from tests.first_release import ROOT, Missing, unpack_first_release
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -42,3 +49,20 @@ async def test_nothing_is_lost_or_done_twice_while_a_cluster_changes_its_release
         first, *others = await run.digests()
         assert others == [first, first]
         assert "n1 has format 2, this version knows 1; use the version" in run.refusal_of_first_release("n1")
+
+
+def run_keyed_program(package: Path, url: str, prefix: str) -> list[str]:
+    command = [sys.executable, str(Path(__file__).with_name("keyed_program.py")), url, prefix]
+    return subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(package)}, text=True).splitlines()
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])
+def test_the_client_of_today_can_repeat_each_write_of_the_first_one(tmp_path: Path, options: dict[str, int]) -> None:
+    prefix = KeySource().next_key()[:32]
+    with LocalCluster(1) as cluster, Client(cluster.urls) as client:
+        orders = client.create_database("shop", options)["orders"]
+        first = run_keyed_program(unpack_first_release(tmp_path), cluster.urls[0], prefix)
+        assert run_keyed_program(ROOT, cluster.urls[0], prefix) == first
+        with pytest.raises(RaftdocError) as refused:
+            orders.with_options(idempotency_key=f"{prefix}0001").insert_one({"n": "another"})
+        assert refused.value.code == "key_reused"
