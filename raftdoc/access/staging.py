@@ -6,16 +6,42 @@ Such a collection has the documents of its target, so the grants of the target h
 from __future__ import annotations
 
 import re
-from typing import Final
+from hashlib import blake2b
+from typing import Final, NamedTuple
 
-_SUFFIX: Final = re.compile(r"(\.out-[0-9]+-[0-9a-f]{12})+\Z")
+from raftdoc.document import JsonValue, encode_json
+
+_NAME: Final = re.compile(r"(.+)\.out-([0-9]+)-([0-9a-f]{8})[0-9a-f]{8}")
+EVERYTHING: Final = "0" * 8
+"""The scope of a caller who may write all documents."""
 
 
-def staging_name(target: str, document_count: int, attempt: int) -> str:
-    """The name has the count, because only that tells a whole result from one that a dead node left unfinished."""
-    return f"{target}.out-{document_count}-{attempt % 16**12:012x}"
+class Staged(NamedTuple):
+    """What the name of a staging collection says."""
+
+    target: str
+    document_count: int
+    """Only this tells a whole result from one that a dead node left unfinished."""
+    scope: str
+    """Which documents of the target the result replaces: see `scope_of`."""
+
+    def name(self, attempt: int) -> str:
+        return f"{self.target}.out-{self.document_count}-{self.scope}{attempt % 16**8:08x}"
+
+
+def scope_of(writable: JsonValue) -> str:
+    """Return a digest of the filter of a caller's right to write; `writable` is None without a filter."""
+    return EVERYTHING if writable is None else blake2b(encode_json(writable), digest_size=4).hexdigest()
+
+
+def parse_staged(collection: str) -> Staged | None:
+    """Return None for the name of an ordinary collection."""
+    match = _NAME.fullmatch(collection)
+    return None if match is None else Staged(match[1], int(match[2]), match[3])
 
 
 def granted_as(collection: str) -> str:
     """Return the name that grants have to match."""
-    return _SUFFIX.sub("", collection)
+    while (staged := parse_staged(collection)) is not None:
+        collection = staged.target
+    return collection

@@ -163,8 +163,6 @@ class CatalogBackend(CatalogStore, Protocol):
             InvalidRequest: this one cannot be called so.
         """
 
-    def collections(self, request: Request, database: str, /) -> Awaitable[list[CollectionInfo]]: ...
-
 
 class IndexBackend(IndexStore, Protocol):
     """Indexes of a collection."""

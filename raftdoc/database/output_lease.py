@@ -6,11 +6,11 @@ Without it, two requests would delete each other's documents, or keep those of b
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
-from typing import Final
+from typing import Final, TypeVar
 
 from raftdoc.database.outcomes import error_of, not_applied, result_of
 from raftdoc.database.places import Places
@@ -25,6 +25,8 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.output_leases import PASSED
+
+T = TypeVar("T")
 
 LEASE_MS: Final = 8000
 """Longer than a failover, and shorter than the usual deadline of a request that waits for a dead one."""
@@ -85,6 +87,17 @@ class OutputLease:
             with not_applied():
                 await self._renew(LEASE_MS, self._request.deadline_ns)
             self._renewed_ns = now_ns
+
+    async def kept_during(self, work: Awaitable[T]) -> T:
+        """Return the result of a read that may take longer than the lease. Raises as `keep` does, too."""
+        task, pause_s = asyncio.ensure_future(work), LEASE_MS * NS_PER_MS / NS_PER_S / RENEWALS_PER_LEASE
+        try:
+            while not task.done():
+                await self.keep()
+                await asyncio.wait([task], timeout=pause_s)
+            return task.result()
+        finally:
+            task.cancel()
 
     async def release(self) -> None:
         """Let the next request in."""

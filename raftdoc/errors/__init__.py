@@ -34,6 +34,7 @@
     ├── Conflict                        409  document, database options
     │   ├── OnePartOnly                 409  it does not work in a database with several parts
     │   ├── Unfinished                  409  the database is being restored
+    │   ├── UnfinishedOutput            409  an $out has broken off, or cannot be finished like this
     │   ├── PatchConflict               409  a JSON Patch whose test fails or whose place is missing
     │   ├── DuplicateKey                409  _id, or a unique index; carries which, and the key
     │   ├── TransactionConflict         409  carries which checks do not hold
@@ -171,6 +172,7 @@ from raftdoc.errors.state import (
     QuorumAtRisk,
     TransactionConflict,
     Unfinished,
+    UnfinishedOutput,
     UpgradeUnfinished,
 )
 from raftdoc.errors.suggestions import unknown_member
@@ -255,6 +257,7 @@ __all__ = [
     "TransactionConflict",
     "Unavailable",
     "Unfinished",
+    "UnfinishedOutput",
     "UnknownOption",
     "UnsupportedCoding",
     "UnsupportedExpectation",

@@ -39,6 +39,7 @@ from raftdoc.errors import (
     SchemaViolation,
     TooLarge,
     Unavailable,
+    UnfinishedOutput,
     UnknownOption,
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE
@@ -154,6 +155,7 @@ _CODES: Final[tuple[tuple[type[RaftdocError], int], ...]] = (
     (KeyReused, 225),
     (LimitReached, ILLEGAL_OPERATION),
     (OnePartOnly, NOT_SUPPORTED),
+    (UnfinishedOutput, ILLEGAL_OPERATION),
     (InvalidCursor, INVALID_TOKEN),
     (InvalidRequest, BAD_VALUE),
 )

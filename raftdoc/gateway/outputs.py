@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -39,13 +39,13 @@ class Outputs:
             self._database.outputs.check(command.request, output)
         return rest, output
 
-    async def write(self, command: Command, output: Output, documents: Sequence[bytes]) -> None:
-        """Write what a pipeline has returned. Raises as `database.outputs` does."""
+    async def write(self, command: Command, output: Output, pipeline: Callable[[], Awaitable[Sequence[bytes]]]) -> None:
+        """Write what a pipeline returns. Raises as `database.outputs` does."""
         write = partial(
             self._database.outputs.write,
             command.step(),
             output,
-            documents,
+            pipeline,
             new_id=partial(object_id, command),
             bytes_max=self._bytes_max,
         )

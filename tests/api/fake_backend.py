@@ -116,6 +116,9 @@ class FreeLease:
     def fenced(self, step: Request) -> Request:
         return step
 
+    def kept_during(self, work: Any) -> Any:
+        return work
+
     keep = release = give_up = take
 
 

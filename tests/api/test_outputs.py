@@ -12,6 +12,7 @@ import pytest_asyncio
 from raftdoc.database.outputs.replacing import Replacing
 
 from .conftest import Api
+from .fake_backend import FakeBackend
 from .wire import Answer, Wire
 
 SALES, REPORT = "/v1/dbs/shop/collections/sales", "/v1/dbs/shop/collections/report"
@@ -144,3 +145,30 @@ async def test_a_pipeline_that_writes_refuses_a_condition(sales: Api, stage: str
     answer = await run(sales, *TOTALS, {stage: "report"}, If_None_Match="*")
     assert await report(sales) == [{"_id": "a", "qty": 1}]
     assert (answer.status, answer.code) == (400, "unknown_option")
+
+
+@pytest.mark.parametrize("stage", ["$out", "$merge"])
+async def test_a_pipeline_that_writes_reads_no_stale_state(
+    sales: Api, stage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_query, levels = FakeBackend.run_query, set()
+
+    def noting(backend: FakeBackend, request: Any, *arguments: Any, **options: Any) -> Any:
+        levels.add(request.consistency)
+        return run_query(backend, request, *arguments, **options)
+
+    monkeypatch.setattr(FakeBackend, "run_query", noting)
+    assert (await run(sales, {stage: "sales"}, Raftdoc_Consistency="stale")).status == 200
+    assert levels == {"linearizable"}
+
+
+@pytest.mark.parametrize("target", ["sales", "report"])
+async def test_an_error_of_the_pipeline_does_not_point_to_the_last_stage(sales: Api, target: str) -> None:
+    divide = {"$set": {"share": {"$divide": [1, "$qty"]}}}
+    read, written = (await run(sales, divide)).json(), (await run(sales, divide, {"$out": target})).json()
+    assert (written["code"], written["errors"]) == (read["code"], read["errors"])
+
+
+async def test_let_cannot_hide_the_new_document(sales: Api) -> None:
+    answer = await run(sales, {"$merge": {"into": "report", "let": {"new": "$qty"}, "whenMatched": ADD}})
+    assert (answer.status, answer.json()["errors"][0]["pointer"]) == (400, "/pipeline/0/$merge/let/new")

@@ -9,6 +9,7 @@ from typing import Any
 import orjson
 import pytest
 from world import LateClock, World
+from writing_outputs import returning
 
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.database.access.accounts import UserChange
@@ -113,9 +114,9 @@ async def test_a_merge_over_parts_does_not_do_a_step_again_whose_decision_was_se
     async with World(1) as world:
         database = world.database("n1")
         await database.create_database(world.request(), "shop", {"parts": 2})
-        await database.outputs.write(world.request(), output, documents, new_id=str, bytes_max=MIB)
+        await database.outputs.write(world.request(), output, returning(documents), new_id=str, bytes_max=MIB)
         lose_next_answer(monkeypatch, to=Op.DECIDE)
-        await database.outputs.write(world.request(), output, documents, new_id=str, bytes_max=MIB)
+        await database.outputs.write(world.request(), output, returning(documents), new_id=str, bytes_max=MIB)
         merged, _ = await find(database, world.request(), "shop", "report", {})
         assert [document["n"] for document in merged] == [2] * len(documents)
 

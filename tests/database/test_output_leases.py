@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from random import Random
 from typing import Any
 
+import orjson
 import pytest
 import pytest_asyncio
 from loop_clock import LoopClock
@@ -14,11 +15,12 @@ from test_build_pace import VirtualWorld
 from world import LateClock, World
 from writing_outputs import Shaky, Stalled, write
 
+from raftdoc.database.outputs.asked import split_output
 from raftdoc.database.outputs.progress import Written
 from raftdoc.database.store import find
 from raftdoc.database.transactions.coordinator import Coordinator
 from raftdoc.errors import Cancelled, Conflict, DeadlineExceeded, NotFound, SchemaViolation
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import MIB, NS_PER_MS
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.statemachine.commands import raise_epoch
 
@@ -75,6 +77,30 @@ def test_many_outs_that_come_at_once_all_get_their_turn() -> None:
 
             outs = [write(world, OUT, result("a"), store=Stalled(database, 0, be_slow)) for _ in range(40)]
             assert await asyncio.gather(*outs, return_exceptions=True) == [Written()] * 40
+
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
+        runner.run(run())
+
+
+def test_a_pipeline_that_reads_its_target_keeps_the_lease_while_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    set_lease(monkeypatch, 200)
+    _, output = split_output([OUT], "shop", "report")
+    assert output is not None
+
+    async def run() -> None:
+        async with VirtualWorld(1, clock=LoopClock()) as world:
+            await world.create("shop")
+            await write(world, OUT, [{"_id": "a", "n": 0}])
+            database = world.database("n1")
+
+            async def add() -> list[bytes]:
+                (old,), end_ns = await report(world), database.now_ns() + 1000 * NS_PER_MS
+                await world.until("the pipeline has taken its virtual time", lambda: database.now_ns() >= end_ns)
+                return [orjson.dumps(old | {"n": old["n"] + 1})]
+
+            requests = [world.request(timeout_ms=LONG_MS) for _ in range(2)]
+            await asyncio.gather(*[database.outputs.write(r, output, add, new_id=str, bytes_max=MIB) for r in requests])
+            assert await report(world) == [{"_id": "a", "n": 2}]
 
     with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
         runner.run(run())
@@ -245,7 +271,7 @@ async def test_an_out_that_was_passed_between_its_steps_tells_what_it_has_writte
     """The other request need not replace these documents. Here, its collection only shares the slot."""
     set_lease(monkeypatch, 20)
     monkeypatch.setattr("raftdoc.statemachine.output_leases.SLOTS", 1)
-    store = Stalled(world.database("n1"), 3, lambda: write(world, {"$out": "other"}, result("x")))
+    store = Stalled(world.database("n1"), 4, lambda: write(world, {"$out": "other"}, result("x")))
     with pytest.raises(Conflict, match="went ahead") as lost:
         await write(world, OUT, result("fedcba"), store=store, key=key, source=source)
     written = sum(each["of"] == "fedcba" for each in await report(world))

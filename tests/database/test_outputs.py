@@ -13,7 +13,7 @@ import orjson
 import pytest
 import pytest_asyncio
 from world import LateClock, World
-from writing_outputs import Shaky, Stalled, write
+from writing_outputs import Shaky, Stalled, returning, write
 
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.outputs.asked import split_output
@@ -139,7 +139,13 @@ def test_only_documents_that_are_made_of_themselves_can_be_merged_on_into_what_i
 
 @pytest.mark.parametrize(
     ("stage", "at", "is_refused"),
-    [("$out", 0, False), ("$out", 4, True), ("$out", 5, False), *[("$merge", at, False) for at in range(4)]],
+    [
+        ("$out", 0, False),
+        ("$out", 1, False),
+        ("$out", 5, True),
+        ("$out", 6, False),
+        *[("$merge", at, False) for at in range(4)],
+    ],
 )
 async def test_a_pipeline_that_writes_to_what_it_reads_changes_no_document_twice(
     world: World, monkeypatch: pytest.MonkeyPatch, stage: str, at: int, is_refused: bool
@@ -158,7 +164,7 @@ async def test_a_pipeline_that_writes_to_what_it_reads_changes_no_document_twice
         if await outputs.earlier(request, output, bytes_max=MIB) is None:
             found, _ = await find(world.database("n1"), world.request(), "shop", "report", {})
             texts = [orjson.dumps(document | {"n": document["n"] + 1}) for document in found]
-            await outputs.write(request, output, texts, new_id=lambda _: "", bytes_max=MIB)
+            await outputs.write(request, output, returning(texts), new_id=lambda _: "", bytes_max=MIB)
 
     with pytest.raises(DeadlineExceeded):
         await add(Shaky(world.database("n1"), at, lose))
@@ -171,7 +177,7 @@ async def test_a_pipeline_that_writes_to_what_it_reads_changes_no_document_twice
     assert [document["n"] for document in found] == [1] * 5
 
 
-@pytest.mark.parametrize("at", [0, 1])
+@pytest.mark.parametrize("at", [0, 1, 2])
 async def test_a_step_that_its_own_node_sends_again_is_not_taken_for_that_of_another_attempt(
     world: World, monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
@@ -183,7 +189,7 @@ async def test_a_step_that_its_own_node_sends_again_is_not_taken_for_that_of_ano
     _, output = split_output([{"$out": "report"}], "shop", "report")
     assert output is not None
     texts = [orjson.dumps({"_id": id, "n": 1}) for id in "abc"]
-    await Outputs(store).write(world.request(key="k"), output, texts, new_id=lambda _: "", bytes_max=MIB)
+    await Outputs(store).write(world.request(key="k"), output, returning(texts), new_id=lambda _: "", bytes_max=MIB)
     assert [document["n"] for document in await report(world)] == [1] * 3
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any
 
+import orjson
 import pytest
 import pytest_asyncio
 from world import World
@@ -16,10 +18,22 @@ from writing_outputs import write
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
-from raftdoc.access.staging import staging_name
+from raftdoc.access.staging import EVERYTHING, Staged
+from raftdoc.database.outputs.asked import split_output
+from raftdoc.database.outputs.outputs import Outputs
 from raftdoc.database.requests import Request
 from raftdoc.database.store import find
-from raftdoc.errors import AccessDenied, DeadlineExceeded, DuplicateKey, InvalidName, OutcomeUnknown, SchemaViolation
+from raftdoc.errors import (
+    AccessDenied,
+    DeadlineExceeded,
+    DuplicateKey,
+    InvalidName,
+    OutcomeUnknown,
+    SchemaViolation,
+    TooLarge,
+    UnfinishedOutput,
+)
+from raftdoc.limits import MIB
 
 OUT = {"$out": "stock"}
 OLD = [{"_id": number, "sku": sku} for number, sku in enumerate("abcdef")]
@@ -56,8 +70,8 @@ async def reset(world: World) -> None:
     await write(world, OUT, OLD)
 
 
-def as_bob(world: World, key: str | None = None) -> Request:
-    rights = Rights("bob", [Grant("shop", "stock", {Verb.READ: {"of": None}, Verb.WRITE: {"of": None}})])
+def as_bob(world: World, key: str | None = None, of: str | None = None) -> Request:
+    rights = Rights("bob", [Grant("shop", "stock", {Verb.READ: {"of": of}, Verb.WRITE: {"of": of}})])
     return replace(world.request(key=key), caller=Caller(Identity("bob", "password"), rights, 0))
 
 
@@ -133,7 +147,7 @@ async def test_an_error_has_changed_nothing_or_names_the_saved_result(world: Wor
         else:
             (name,) = found.keys() - {"stock"}
             assert found[name] == NEW
-            assert f"saved in {name}: if that still has 6 documents" in error.detail
+            assert f"saved in {name}: if that still exists" in error.detail
         outcomes.add(error and error.outcome)
         await reset(world)
     assert outcomes >= {"not_applied", "unknown"}
@@ -150,8 +164,7 @@ async def test_the_retry_after_a_killed_node_succeeds_or_names_the_saved_result(
         error = await outcome_of(rewrite(world, OUT, NEW if before == OLD else [], key=f"k{at}"))
         found = await shop(world)
         if error is None:
-            assert found["stock"] == NEW
-            assert before == OLD or found.keys() == {"stock"}
+            assert found == {"stock": NEW}
         else:
             (name,) = found.keys() - {"stock"}
             assert found == {"stock": before, name: NEW}
@@ -217,6 +230,85 @@ async def test_a_slow_schema_sees_every_document(world: World, monkeypatch: pyte
 
 @pytest.mark.parametrize(("pattern", "is_granted"), [("stock", True), ("*k", True), ("stock.*", False), ("*1", False)])
 def test_a_staging_collection_has_the_grants_of_its_target(pattern: str, is_granted: bool) -> None:
-    rights, name = Rights("bob", [Grant("shop", pattern, {Verb.READ: None})]), staging_name("stock", 6, 1)
-    for each in (name, staging_name(name, 6, 1)):
+    rights, name = Rights("bob", [Grant("shop", pattern, {Verb.READ: None})]), Staged("stock", 6, EVERYTHING).name(1)
+    for each in (name, Staged(name, 6, EVERYTHING).name(1)):
         assert rights.may(Verb.READ, "shop", each) == rights.sees("shop", each) == is_granted
+
+
+async def broken_off(world: World, request: Request) -> str:
+    """Leave old and new documents in the target. Return the name of the staging collection."""
+    with pytest.raises(DeadlineExceeded):
+        await rewrite(world, OUT, NEW, request=request, store=Interrupted(world, 5, lose))
+    found = await shop(world)
+    assert found.pop("stock") not in (OLD, NEW)
+    (name,) = found
+    return name
+
+
+async def copy(world: World, source: str, request: Request, *, store: Any = None) -> None:
+    """Run a pipeline that has only the `$out`. As in the gateway, a missing source has no documents."""
+
+    async def pipeline() -> list[bytes]:
+        return list(map(orjson.dumps, (await find(world.database("n1"), request, "shop", source, {}))[0]))
+
+    _, output = split_output([OUT], "shop", source)
+    assert output is not None
+    await Outputs(store or world.database("n1")).write(request, output, pipeline, new_id=str, bytes_max=MIB)
+
+
+@each_key
+async def test_no_out_into_its_source_reads_what_another_has_left_half_done(world: World, key: str | None) -> None:
+    name = await broken_off(world, world.request())
+    before = await shop(world)
+    for request in (world.request(key=key), as_bob(world, key)):
+        with pytest.raises(UnfinishedOutput, match=name):
+            await copy(world, "stock", request)
+    assert await shop(world) == before
+    await copy(world, name, world.request())
+    await copy(world, "stock", world.request(key=key))
+    assert await shop(world) == {"stock": NEW}
+
+
+async def test_only_the_same_rights_finish_an_out_and_other_tenants_go_on(world: World) -> None:
+    name, own = await broken_off(world, as_bob(world)), {"_id": 99, "of": "ada"}
+    await rewrite(world, OUT, [own], request=as_bob(world, of="ada"))
+    for source in (name, "stock"):
+        with pytest.raises(UnfinishedOutput):
+            await copy(world, source, world.request())
+    await copy(world, name, as_bob(world))
+    assert await shop(world) == {"stock": [*NEW, own]}
+
+
+async def test_a_result_that_is_not_whole_replaces_nothing(world: World) -> None:
+    name = await broken_off(world, world.request())
+    with pytest.raises(UnfinishedOutput, match="5 of the 6"):
+        await write(world, OUT, NEW[1:], source=name)
+    await copy(world, name, world.request())
+    with pytest.raises(UnfinishedOutput, match="0 of the 6"):
+        await copy(world, name, world.request())
+    assert await shop(world) == {"stock": NEW}
+
+
+async def test_a_retry_finishes_wherever_the_first_attempt_at_that_broke_off(world: World) -> None:
+    for at in count():
+        name, store = await broken_off(world, world.request()), Interrupted(world, at, lose)
+        await outcome_of(copy(world, name, world.request(key=f"k{at}"), store=store))
+        await copy(world, name, world.request(key=f"k{at}"))
+        assert await shop(world) == {"stock": NEW}
+        if not store.has_happened:
+            break
+        await reset(world)
+
+
+async def test_an_out_does_not_take_the_one_before_it_for_broken(world: World) -> None:
+    await asyncio.gather(*[copy(world, "stock", world.request()) for _ in range(3)])
+    assert await shop(world) == {"stock": OLD}
+
+
+async def test_a_result_that_nobody_could_read_back_changes_nothing(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.staging.LIST_BYTES_MAX", 100)
+    with pytest.raises(TooLarge):
+        await rewrite(world, OUT, [{"sku": sku} for sku in "ABCDEF"])
+    assert await shop(world) == {"stock": OLD}

@@ -47,6 +47,13 @@ class Stalled(Shaky):
         return await self._database.write_bulk(*arguments, **options)
 
 
+def returning(texts: list[bytes]) -> Callable[[], Awaitable[list[bytes]]]:
+    async def pipeline() -> list[bytes]:
+        return texts
+
+    return pipeline
+
+
 async def write(
     world: World,
     stage: dict[str, Any],
@@ -65,5 +72,5 @@ async def write(
     earlier = await outputs.earlier(request, output, bytes_max=MIB)
     texts = [orjson.dumps(document) for document in documents]
     return earlier or await outputs.write(
-        request, output, texts, new_id=lambda _: f"new-{next(numbers)}", bytes_max=MIB
+        request, output, returning(texts), new_id=lambda _: f"new-{next(numbers)}", bytes_max=MIB
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -131,3 +132,9 @@ async def test_an_out_that_has_changed_its_own_input_does_not_advise_a_second_ru
     await prices.insert_many([{"n": n} for n in range(4)])
     with pytest.raises(OperationFailure, match="the pipeline reads prices: it cannot be continued"):
         await prices.aggregate([{"$set": {"n": {"$add": ["$n", 1]}}}, {"$out": "prices"}])
+
+
+async def test_outs_into_their_source_at_the_same_time_all_count(sales: Any) -> None:
+    add = [{"$set": {"qty": {"$add": ["$qty", 1]}}}, {"$out": "sales"}]
+    await asyncio.gather(*[sales.aggregate(add) for _ in range(8)])
+    assert (await sales.find_one(0))["qty"] == 8

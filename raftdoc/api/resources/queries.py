@@ -132,14 +132,22 @@ class Queries:
         outputs, bytes_max = self._backend.outputs, self._bytes_max
         outputs.check(call.request, output)
         stats = Stats(0, 0, None)
-        written = await outputs.earlier(call.request, output, bytes_max=bytes_max)
-        if written is None:
+        if call.request.consistency == "stale":
+            # Safety: old documents would replace acknowledged writes.
+            call.request.consistency, call.request.max_staleness_ms = "linearizable", None
+
+        async def pipeline() -> list[bytes]:
+            nonlocal stats
             answer = await self._run(call, request, answers.aggregate_work)
             stats = answer.stats
             # It goes on if its client goes.
             call.channel.watch(None)
+            return answer.documents
+
+        written = await outputs.earlier(call.request, output, bytes_max=bytes_max)
+        if written is None:
             new_id = partial(self._new_id, call, output)
-            written = await outputs.write(call.request, output, answer.documents, new_id=new_id, bytes_max=bytes_max)
+            written = await outputs.write(call.request, output, pipeline, new_id=new_id, bytes_max=bytes_max)
         reply = self._whole(call, FindAnswer([], None, stats))
         outcome = Outcome("ok", replayed=written.replayed, time_ms=written.time_ms)
         return reply._replace(fields=reply.fields + replay_fields(call, outcome, self._retention_ms))

@@ -19,4 +19,5 @@
    is late finds its next key used, and writes nothing. An attempt at `$out` says so only if no other one has done a
    step since it looked at the collection: the collection then has the result of one run of the pipeline.
 5. **Requests with `$out` into one collection follow each other**, by a lease: see `database.output_lease`.
+   A pipeline that reads that collection runs under the lease, too.
 """

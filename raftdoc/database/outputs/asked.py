@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, NamedTuple, cast, get_args
 
+from raftdoc.access.staging import parse_staged
 from raftdoc.document import JsonValue, parse_name
 from raftdoc.document.path import Path, parse_path
 from raftdoc.errors import InvalidName, InvalidQuery, escaped, shown, unknown_member
@@ -47,6 +48,13 @@ class Output:
     missing: NotMatched = "insert"
     is_fed_back: bool = False
     """The pipeline reads what is written: after a part of it, it would return something else for the rest."""
+    finishes: str | None = None
+    """The staging collection of the target, if this `$out` does nothing but copy that."""
+
+    @property
+    def reads_under_lease(self) -> bool:
+        """Whether another `$out` into the collection would change what the pipeline reads."""
+        return self.name == "$out" and (self.is_fed_back or self.finishes is not None)
 
     @property
     def is_by_id(self) -> bool:
@@ -68,6 +76,9 @@ def split_output(pipeline: Any, database: str, collection: str = "") -> tuple[An
     pointer = f"/pipeline/{len(pipeline) - 1}/{name}"
     if name == "$out":
         output = Output(name, pointer, *_target(name, spec, pointer, database))
+        staged = parse_staged(collection)
+        if not rest and staged is not None and (database, staged.target) == (output.database, output.collection):
+            output = replace(output, finishes=collection)
     else:
         output = _merge(spec, pointer, database)
     is_read = output.database == database and output.collection in (collection, *joined_by(rest))
@@ -119,6 +130,8 @@ def _change(spec: dict[str, Any], stages: list[JsonValue], pointer: str) -> Chan
     variables = spec.get("let", {})
     if not isinstance(variables, dict):
         raise _wrong(f"let must be an object, not {shown(variables)}", f"{pointer}/let")
+    if variables.get(NEW, "$$ROOT") != "$$ROOT":
+        raise _wrong(f"let cannot define {NEW}: that is the document of the pipeline", f"{pointer}/let/{NEW}")
     let = []
     for name, value in {NEW: "$$ROOT", **variables}.items():
         at = f"{pointer}/let/{escaped(name)}"

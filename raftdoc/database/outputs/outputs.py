@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from hashlib import blake2b
 from typing import Final
 
@@ -23,8 +23,18 @@ from raftdoc.database.outputs.staging import Staging
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store
 from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
-from raftdoc.errors import DuplicateKey, InvalidRequest, NotFound, PreconditionFailed, RaftdocError, TooLarge
+from raftdoc.errors import (
+    DuplicateKey,
+    InvalidRequest,
+    NotFound,
+    PreconditionFailed,
+    RaftdocError,
+    TooLarge,
+    UnfinishedOutput,
+)
 from raftdoc.limits import MIB
+
+Make = Callable[[], Awaitable[list[Made]]]
 
 MERGED_AT_ONCE: Final = 1000
 """Documents in one of several steps: with more, other writes of the database would wait, and conflicts cost more."""
@@ -66,28 +76,34 @@ class Outputs:
         self,
         request: Request,
         output: Output,
-        documents: Sequence[bytes],
+        pipeline: Callable[[], Awaitable[Sequence[bytes]]],
         *,
         new_id: Callable[[int], DocumentId],
         bytes_max: int,
     ) -> Written:
-        """Write the documents. `new_id` returns the id of one that has none, by its position.
+        """Run the pipeline, and write its documents. `new_id` returns the id of one that has none, by its position.
 
         Raises:
             DuplicateKey, UpdateRefused: a document is there, or is missing, against what the stage says.
-            RaftdocError: what refused a write. Its outcome says whether others were done.
+            RaftdocError: what refused the pipeline or a write. Its outcome says whether others were done.
         """
-        progress = Progress(self._store, request, output, bytes_max)
+        progress, is_reading = Progress(self._store, request, output, bytes_max), False
+
+        async def make() -> list[Made]:
+            nonlocal is_reading
+            is_reading = True
+            documents = await pipeline()
+            is_reading = False
+            return await _made(output, documents, new_id, bytes_max)
+
         try:
-            made = await _made(output, documents, new_id, bytes_max)
-            await progress.find()
             if output.name == "$merge":
-                await self._merge(progress, made, Merging(self._store, request, output, bytes_max))
+                await self._merge(progress, await make(), Merging(self._store, request, output, bytes_max))
             else:
-                await self._replace(progress, made, output, bytes_max)
+                await self._replace(progress, make, output, bytes_max)
             return await progress.finish()
         except RaftdocError as error:
-            if error.pointer is None or not error.pointer.startswith(output.pointer):
+            if not is_reading and not (error.pointer or "").startswith(output.pointer):
                 # It leads into a write, and the request has none.
                 error.pointer = output.pointer
             if progress.written and error.outcome == "not_applied":
@@ -102,18 +118,26 @@ class Outputs:
             error.detail += _way_to_finish(progress, output)
             raise
 
-    async def _replace(self, progress: Progress, made: list[Made], output: Output, bytes_max: int) -> None:
+    async def _replace(self, progress: Progress, make: Make, output: Output, bytes_max: int) -> None:
         staging = Staging(self._store, progress, output, bytes_max)
+        made = None if output.reads_under_lease else await make()
+        await progress.find()
         if progress.place != ALL:
             try:
                 async with progress.alone():
+                    if made is None:
+                        made = await _made_under_lease(progress, staging, make)
                     await Replacing(self._store, progress, staging, output, bytes_max).run(made)
+                    # Safety: the next owner of the lease takes a staging collection for a sign of a broken request.
+                    await staging.clear()
+                    return
             except RaftdocError as error:
                 await staging.clear_after(error)
                 raise
         await staging.clear()
 
     async def _merge(self, progress: Progress, made: list[Made], merging: Merging) -> None:
+        await progress.find()
         await merging.check_index()
         places = [each.place for each in made]
         count, count_max, refused = MERGED_AT_ONCE, MERGED_AT_ONCE, b""
@@ -153,13 +177,28 @@ class Outputs:
                 count = min(2 * count, count_max)
 
 
+async def _made_under_lease(progress: Progress, staging: Staging, make: Make) -> list[Made]:
+    """Return the documents to write, unless another attempt has done all: it shares the lease."""
+    try:
+        made = await progress.lease.kept_during(make())
+        await staging.check_source(len(made))
+    except (InvalidRequest, NotFound, DuplicateKey, UnfinishedOutput):
+        # The writes of another attempt may be the cause.
+        await progress.find()
+        if progress.place != ALL:
+            raise
+        return []
+    await progress.find()
+    return made
+
+
 def _way_to_finish(progress: Progress, output: Output) -> str:
     """Return the end of the detail of an error: where the result is, if an attempt has saved it."""
     if progress.saved is None:
         return ""
     return (
-        f". The result was saved in {progress.saved.collection}: if that still has {progress.saved.document_count} "
-        f"documents, $out from it into {output.collection} as the same user, and then drop it"
+        f". The result was saved in {progress.saved}: if that still exists, $out from it into {output.collection} as "
+        "the same user"
     )
 
 

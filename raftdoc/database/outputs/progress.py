@@ -41,13 +41,6 @@ class Written(NamedTuple):
     """When. 0: it has no key, and nobody asks."""
 
 
-class Saved(NamedTuple):
-    """A staging collection with the result of an `$out`."""
-
-    collection: str
-    document_count: int
-
-
 class Progress:
     def __init__(self, store: Store, request: Request, output: Output, bytes_max: int) -> None:
         self._store = store
@@ -62,8 +55,10 @@ class Progress:
         """All documents up to this place are done."""
         self.written = 0
         """How many writes are done."""
-        self.saved: Saved | None = None
-        """The result of the attempt that has begun to change the target."""
+        self.saved: str | None = None
+        """The staging collection of the attempt that has begun to change the target."""
+        self.announced: list[str] = []
+        """The staging collections that attempts at this request have begun to fill."""
         self._is_overtaken = False
         """Another attempt has done a step since `begin`."""
         self._has_begun = False
@@ -183,8 +178,11 @@ class Progress:
                 await self._commit_nothing(key, fate.outcome.data["answer"])
                 is_first = False
             answer = orjson.loads(fate.outcome.data["answer"])
+            if answer.get("announces"):
+                self.announced.append(answer["announces"])
+                continue
             self.place, self.written, attempt = bytes.fromhex(answer["place"]), answer["written"], answer["attempt"]
-            self.saved = Saved(*answer["saved"]) if answer.get("saved") else None
+            self.saved = answer.get("saved")
             self._is_overtaken |= attempt != self._attempt
         if self._output.is_fed_back and attempt != self._attempt and self.place != ALL:
             # The client sends it again. If the other attempt still goes on, it gets the answer of that in the end.
@@ -199,6 +197,17 @@ class Progress:
         while not is_noted and self.place != ALL:
             is_noted = await self.commit([], place)
 
+    async def announce(self, staging: str) -> None:
+        """Tell other attempts that a staging collection belongs to this request. That step overtakes none of them."""
+        is_noted = not self.has_key
+        try:
+            while not is_noted and self.place != ALL:
+                is_noted = await self.commit([], self.place, announces=staging)
+        except RaftdocError as error:
+            if not self.place:
+                error.outcome = "not_applied"
+            raise
+
     async def end(self, writes: Sequence[TransactionWrite] = ()) -> None:
         """Do the last writes, and note that all is done, unless this attempt is overtaken."""
         if not writes and not self.has_key:
@@ -207,7 +216,7 @@ class Progress:
         while self.may_go_on:
             await self.commit(writes, ALL)
 
-    async def commit(self, writes: Sequence[TransactionWrite], place: bytes) -> bool:
+    async def commit(self, writes: Sequence[TransactionWrite], place: bytes, *, announces: str | None = None) -> bool:
         """Do the writes for all documents up to a place.
 
         Return False if the key of the step was used before: then `place` says how far all attempts have come.
@@ -223,8 +232,15 @@ class Progress:
         written = self.written + len(writes)
         # Even if the client has made the key for this one request: another attempt may write in other parts.
         asked = replace(self.step(), idempotency=key)
-        saved = [*(self.saved or ())]
-        answer = encode_json({"place": place.hex(), "written": written, "attempt": self._attempt, "saved": saved})
+        answer = encode_json(
+            {
+                "place": place.hex(),
+                "written": written,
+                "attempt": self._attempt,
+                "saved": self.saved,
+                "announces": announces,
+            }
+        )
         try:
             done = await self._store.commit_transaction(
                 asked, self._output.database, [], writes, bytes_max=self._bytes_max, answer=answer if key else None

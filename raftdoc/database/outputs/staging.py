@@ -12,15 +12,19 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
-from raftdoc.access.staging import staging_name
+from raftdoc.access.grants import Verb
+from raftdoc.access.staging import EVERYTHING, Staged, parse_staged, scope_of
+from raftdoc.database.access.permits import filter_of
 from raftdoc.database.outcomes import error_of, not_applied
 from raftdoc.database.outputs.asked import Output
-from raftdoc.database.outputs.progress import BEGUN, Progress, Saved
+from raftdoc.database.outputs.progress import BEGUN, Progress
 from raftdoc.database.store import Store, unless_missing
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_text
-from raftdoc.errors import InvalidName, RaftdocError
-from raftdoc.limits import NAME_LENGTH_MAX, NS_PER_S
+from raftdoc.errors import InvalidName, RaftdocError, TooLarge, UnfinishedOutput
+from raftdoc.limits import LIST_BYTES_MAX, NAME_LENGTH_MAX, NS_PER_S
+from raftdoc.query.reads import answers, requests
+from raftdoc.query.reads.asked import Asked
 from raftdoc.statemachine.update_steps import Mode
 
 log = logging.getLogger("raftdoc.database")
@@ -38,23 +42,55 @@ class Staging:
         self._progress = progress
         self._output = output
         self._bytes_max = bytes_max
-        self._own: Saved | None = None
+        self._own: str | None = None
+
+    async def check_source(self, document_count: int) -> None:
+        """Make sure that the pipeline has read nothing that an earlier `$out` left half done. The caller has the lease.
+
+        Raises:
+            UnfinishedOutput: it may have.
+        """
+        if self._output.finishes is not None:
+            self._check_saved(self._output.finishes, document_count)
+            return
+        target, scope = self._output.collection, self._scope()
+        request = self._store.own_request(self._progress.step().deadline_ns)
+        for info in await self._store.collections(request, self._output.database):
+            staged = parse_staged(info.name)
+            if staged is None or staged.target != target:
+                continue
+            # One tenant must not hold up the others.
+            overlaps = staged.scope == scope or EVERYTHING in (staged.scope, scope)
+            if not overlaps or await self._count(info.name) != staged.document_count:
+                continue
+            # This raises if another attempt at the same request has begun to change the target.
+            await self._progress.find()
+            if info.name not in self._progress.announced:
+                raise UnfinishedOutput(
+                    f"an earlier $out may have left {target} with old and new documents. Its result is saved in "
+                    f"{info.name}: $out from there into {target}, or drop it to keep {target} as it is"
+                )
 
     async def save(self, put: Sequence[BulkItem]) -> None:
         """Write the result, and tell other attempts that the target changes from now on. The caller has the lease.
 
         Raises:
             InvalidName: the name of the target leaves no room for the suffix.
+            TooLarge: the result is.
             OutcomeUnknown: another attempt was quicker.
         """
         if put:
-            name = staging_name(self._output.collection, len(put), self._progress.lease.attempt)
+            name = Staged(self._output.collection, len(put), self._scope()).name(self._progress.lease.attempt)
             if len(name) > NAME_LENGTH_MAX:
                 raise InvalidName(
                     f"a large $out into its own source saves its result first, and the name {name} is too long for "
                     "that. Write to another collection, and then $out from there"
                 )
-            self._own = Saved(name, len(put))
+            if sum(item.byte_count for item in put) > LIST_BYTES_MAX:
+                # No pipeline could read it back.
+                raise TooLarge("the result, with the ids that its documents get,", limit=LIST_BYTES_MAX)
+            await self._progress.announce(name)
+            self._own = name
             with not_applied():
                 for start in range(0, len(put), SAVED_AT_ONCE):
                     await self._write(name, put[start : start + SAVED_AT_ONCE])
@@ -63,7 +99,7 @@ class Staging:
 
     async def clear(self) -> None:
         """Drop what any attempt has saved. Call it when the target has the whole result."""
-        for saved in dict.fromkeys([self._own, self._progress.saved]):
+        for saved in dict.fromkeys([self._own, *self._progress.announced, self._output.finishes]):
             await self._drop(saved)
         self._progress.saved = None
 
@@ -76,6 +112,31 @@ class Staging:
             progress.saved = None
         await self._drop(self._own)
 
+    def _check_saved(self, name: str, document_count: int) -> None:
+        staged = parse_staged(name)
+        assert staged is not None
+        if document_count != staged.document_count:
+            raise UnfinishedOutput(
+                f"you can read {document_count} of the {staged.document_count} documents of {name}: its $out has not "
+                "saved them all, or is finished already, or your rights hide some"
+            )
+        if staged.scope != self._scope():
+            raise UnfinishedOutput(
+                f"{name} replaces other documents of {staged.target} than those that you may write: finish it as the "
+                "user who sent the $out"
+            )
+
+    def _scope(self) -> str:
+        return scope_of(filter_of(self._progress.step(), Verb.WRITE, self._output.database, self._output.collection))
+
+    async def _count(self, name: str) -> int:
+        request = self._store.own_request(self._progress.step().deadline_ns)
+        work = Asked.of(requests.parse_count({}), answers.count_work)
+        with unless_missing():
+            answer = await self._store.run_query(request, self._output.database, name, work, max_time_ms=None)
+            return int(answer.members["count"])
+        return 0
+
     async def _write(self, name: str, items: Sequence[BulkItem]) -> None:
         await self._progress.keep_lease()
         bulk = await self._store.write_bulk(
@@ -86,19 +147,19 @@ class Staging:
                 names = {"collection": self._output.collection, "document": id_text(item.id)}
                 raise error_of(result.code, names, result.reason)
 
-    async def _drop(self, saved: Saved | None) -> None:
+    async def _drop(self, saved: str | None) -> None:
         if saved is None:
             return
         # The node drops it, because an $out needs no right to drop collections.
         request = self._store.own_request(max(self._progress.step().deadline_ns, self._store.now_ns() + DROP_NS_MIN))
         try:
             with unless_missing():
-                await self._store.drop_collection(request, self._output.database, saved.collection)
+                await self._store.drop_collection(request, self._output.database, saved)
         except RaftdocError as error:
             # The answer has to tell what became of the target, and this changes nothing of that.
             log.warning(
                 "$out could not drop a staging collection that it no longer needs database=%s collection=%s reason=%s",
                 self._output.database,
-                saved.collection,
+                saved,
                 error.code,
             )

@@ -214,9 +214,11 @@ class Reads:
             return await self._watch(command, collection, pipeline)
         pipeline, output = self._outputs.split(command, collection, pipeline)
         size = _size(command.cursor_options())
-        found = await self._aggregated(command, collection, pipeline)
-        if output is not None:
-            await self._outputs.write(command, output, found)
+        run = partial(self._aggregated, command, collection, pipeline)
+        if output is None:
+            found = await run()
+        else:
+            await self._outputs.write(command, output, run)
             # Safety: a size of 0 keeps a cursor. If the node has no room for that, a driver sends the command again.
             found, size = [], None
         namespace = command.namespace(collection or "$cmd.aggregate")

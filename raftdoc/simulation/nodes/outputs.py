@@ -92,8 +92,12 @@ class OutClient(InParts):
         outputs, request = process.database.outputs, self._request(process, key)
         _, output = split_output([stage], self.database)
         assert output is not None
+
+        async def pipeline() -> list[bytes]:
+            return list(map(orjson.dumps, documents))
+
         if await outputs.earlier(request, output, bytes_max=MIB) is None:
-            await outputs.write(request, output, list(map(orjson.dumps, documents)), new_id=str, bytes_max=MIB)
+            await outputs.write(request, output, pipeline, new_id=str, bytes_max=MIB)
 
     async def _survey(self) -> bool:
         """Read the collection. Return whether there was an answer."""
