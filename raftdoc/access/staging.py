@@ -9,7 +9,7 @@ import re
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from raftdoc.document import JsonValue, encode_json
+import orjson
 
 _NAME: Final = re.compile(r"(.+)\.out-([0-9]+)-([0-9a-f]{8})[0-9a-f]{8}")
 EVERYTHING: Final = "0" * 8
@@ -29,9 +29,9 @@ class Staged(NamedTuple):
         return f"{self.target}.out-{self.document_count}-{self.scope}{attempt % 16**8:08x}"
 
 
-def scope_of(writable: JsonValue) -> str:
+def scope_of(writable: object) -> str:
     """Return a digest of the filter of a caller's right to write; `writable` is None without a filter."""
-    return EVERYTHING if writable is None else blake2b(encode_json(writable), digest_size=4).hexdigest()
+    return EVERYTHING if writable is None else blake2b(orjson.dumps(writable), digest_size=4).hexdigest()
 
 
 def parse_staged(collection: str) -> Staged | None:
