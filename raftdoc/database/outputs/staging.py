@@ -17,7 +17,7 @@ from raftdoc.access.staging import EVERYTHING, Staged, parse_staged, scope_of
 from raftdoc.database.access.permits import filter_of
 from raftdoc.database.outcomes import error_of, not_applied
 from raftdoc.database.outputs.asked import Output
-from raftdoc.database.outputs.progress import BEGUN, Progress
+from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
 from raftdoc.database.store import Store, unless_missing
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_text
@@ -90,6 +90,8 @@ class Staging:
                 # No pipeline could read it back.
                 raise TooLarge("the result, with the ids that its documents get,", limit=LIST_BYTES_MAX)
             await self._progress.announce(name)
+            if self._progress.place == ALL:
+                return
             self._own = name
             with not_applied():
                 for start in range(0, len(put), SAVED_AT_ONCE):
