@@ -453,3 +453,21 @@ async def test_drop_database_takes_no_name(world: World, connect: Connect, value
         await shop.command({"dropDatabase": value})
     assert await shop.orders.find_one({}) == {"_id": 1}
     assert (await shop.command({"dropDatabase": 1.0}))["dropped"] == "shop"
+
+
+async def test_a_missing_right_does_not_look_like_a_missing_collection(world: World, connect: Connect) -> None:
+    """`mongodump` and `mongoexport` take an empty list for a success. The refusal does not tell what exists."""
+    await add_user(world, "ada", "root")
+    ada = await connect("ada")
+    for collection in (ada.shop.orders, ada.shop.notes, ada.bank.accounts):
+        await collection.insert_one({})
+    await add_user(world, "bob", grants=(Grant("shop", "orders*", {Verb.READ: None}),))
+    bob = await connect("bob")
+    for place in ("bank", "absent", "bank.accounts", "shop.notes", "shop.absent"):
+        database, _, name = place.partition(".")
+        with pytest.raises(OperationFailure, match=f"^bob has no right in {place},") as refused:
+            await bob[database].list_collections(filter={"name": name} if name else {})
+        assert refused.value.code == 13
+    for filter in ({}, {"name": "orders"}, {"name": {"$regex": "s$"}}):
+        assert await bob.shop.list_collection_names(filter=filter) == ["orders"]
+    assert await bob.shop.list_collection_names(filter={"name": "orders2"}) == []

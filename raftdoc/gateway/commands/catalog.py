@@ -186,6 +186,7 @@ class Catalog:
 
     async def list_collections(self, command: Command) -> Body:
         checked_namespace(command.database)
+        _check_listing(command)
         matches = _filter(command)
         documents = []
         for info in await self._collections(command):
@@ -620,6 +621,22 @@ def _shown_options(options: Mapping[str, Any]) -> Body:
 
 def _in_one_batch(documents: list[Any], namespace: str) -> Body:
     return {"cursor": {"firstBatch": documents, "id": Int64(0), "ns": namespace}, "ok": 1.0}
+
+
+def _check_listing(command: Command) -> None:
+    """Refuse to list a database, or one collection by its name, if the caller has no right there.
+
+    Tools take an empty list for proof that there is nothing to copy.
+
+    Raises:
+        AccessDenied: the same whether the place exists or not.
+    """
+    caller, wanted = command.request.caller, command.body.get("filter")
+    name = wanted.get("name") if isinstance(wanted, dict) else None
+    collection = name if isinstance(name, str) else None
+    if caller is not None and not caller.rights.sees(command.database, collection):
+        place = command.database if collection is None else command.namespace(collection)
+        raise AccessDenied(f"{caller.name} has no right in {place}")
 
 
 def _filter(command: Command) -> Any:
