@@ -80,6 +80,8 @@ class Session:
     caller: Caller | None = None
     """None: nobody has logged in."""
     login: Login | None = None
+    lockout: str | None = None
+    """Why the login is no longer valid. The connection ends then, because drivers log in only on a new one."""
     command: Command | None = None
     """What it waits for."""
     is_gone: bool = False

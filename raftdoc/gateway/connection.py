@@ -168,6 +168,10 @@ class Connection(asyncio.Protocol):
         """Send an answer, if there is one, and go on with the next message."""
         self.is_busy = False
         self.work = None
+        if self.session.lockout is not None:
+            # Without an answer, a driver drops its other connections to this node too, and sends the command again.
+            self._refuse(self.session.lockout)
+            return
         if self._transport is None:
             self._take_up()
             return

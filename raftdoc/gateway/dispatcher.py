@@ -275,7 +275,7 @@ class Dispatcher:
         """Find out who sends a command, and refuse it if he may not do this.
 
         Raises:
-            LoginRequired: nobody has logged in, and the cluster has users.
+            LoginRequired: nobody has logged in, and the cluster has users; or the login has ended.
             AccessDenied: names the right that is missing; or there are no users, and the client is on another machine.
         """
         gate, caller = self._database.access, command.session.caller
@@ -285,7 +285,11 @@ class Dispatcher:
             if self._is_exposed and not command.session.is_local:
                 raise AccessDenied(NO_USERS_YET)
             return
-        command.request.caller = caller = gate.still(caller)
+        try:
+            command.request.caller = caller = gate.still(caller)
+        except LoginRequired as error:
+            command.session.lockout = f"the login of {caller.name} has ended: {error.detail}"
+            raise
         named = command.body[command.name]
         collection = named if isinstance(named, str) and not row.is_of_database else ""
         for verb in (Verb.MONITOR,) if lists_operations(command.body) else row.needs:

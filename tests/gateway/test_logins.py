@@ -471,3 +471,33 @@ async def test_a_missing_right_does_not_look_like_a_missing_collection(world: Wo
     for filter in ({}, {"name": "orders"}, {"name": {"$regex": "s$"}}):
         assert await bob.shop.list_collection_names(filter=filter) == ["orders"]
     assert await bob.shop.list_collection_names(filter={"name": "orders2"}) == []
+
+
+async def test_a_driver_logs_in_again_after_the_password_was_set(world: World, connect: Connect) -> None:
+    await add_user(world, "ada", "root")
+    orders = (await connect("ada")).shop.orders
+    await orders.insert_one({"_id": 1})
+    await add_user(world, "ada", "root")
+    await orders.update_one({}, {"$inc": {"n": 1}})
+    assert await orders.find_one({}) == {"_id": 1, "n": 1}
+    await add_user(world, "ada", "root", password=PASSWORD.upper())
+    with pytest.raises(OperationFailure) as refused:
+        await orders.find_one({})
+    assert refused.value.code == 18
+
+
+async def test_a_connection_whose_login_has_ended_is_closed_and_its_command_is_not_done(
+    world: World, gateway: GatewayServer, connect: Connect
+) -> None:
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", "owner")
+    wire = await Wire.open(gateway.port)
+    try:
+        assert (await wire.command(find="orders"))["code"] == 13
+        assert (await wire.command(saslStart=1, mechanism="PLAIN", payload=f"\0bob\0{PASSWORD}"))["done"]
+        await world.database("n1").accounts.drop_user(by_ada(world), "bob")
+        with pytest.raises(asyncio.IncompleteReadError):
+            await wire.command(insert="orders", documents=[{}])
+    finally:
+        await wire.close()
+    assert await (await connect("ada")).shop.orders.find_one({}) is None
