@@ -501,3 +501,34 @@ async def test_a_connection_whose_login_has_ended_is_closed_and_its_command_is_n
     finally:
         await wire.close()
     assert await (await connect("ada")).shop.orders.find_one({}) is None
+
+
+async def test_a_certificate_is_no_login_for_another_user(
+    world: World, certificates: Certificates, tmp_path: Path
+) -> None:
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", "read")
+    ada, both = certificates.client("ada"), tmp_path / "ada.pem"
+    both.write_bytes(Path(f"{ada}.crt").read_bytes() + Path(f"{ada}.key").read_bytes())
+    tls = ClientTls(clients=certificates.server_tls(takes_clients=True))
+    server = GatewayServer(world.database("n1"), GatewaySettings(), Registry(), Random(1), [].append, tls)
+    await server.start("127.0.0.1", 0)
+    options: dict[str, Any] = {
+        "authMechanism": "MONGODB-X509",
+        "tlsCAFile": str(certificates.ca),
+        "tlsCertificateKeyFile": str(both),
+    }
+
+    async def read_as(user: str) -> None:
+        async with AsyncMongoClient("127.0.0.1", server.port, username=user, **options) as client:
+            await client.shop.orders.find_one({})
+
+    try:
+        for user in ("ada", "CN=ada", "O=Shop, cn=ada,C=UK"):
+            await read_as(user)
+        for user in ("bob", "CN=bob,O=ada", "CN=adam"):
+            with pytest.raises(OperationFailure, match="the certificate names 'ada'") as refused:
+                await read_as(user)
+            assert refused.value.code == 18
+    finally:
+        await server.close(drain_s=5)

@@ -65,7 +65,7 @@ class Logins:
         try:
             mechanism = asked.get("mechanism")
             if mechanism == X509:
-                return await self.authenticate(command)
+                return await self._by_certificate(command, asked.get("user"))
             payload = _payload(asked)
             if mechanism == PLAIN:
                 user, password = _plain(payload)
@@ -124,10 +124,16 @@ class Logins:
         return admitted if admitted is None or isinstance(admitted, Caller) else await admitted
 
     async def authenticate(self, command: Command) -> Body:
-        """Let in whom the certificate of the connection names."""
+        return await self._by_certificate(command, command.body.get("user"))
+
+    async def _by_certificate(self, command: Command, user: object) -> Body:
+        """Let in the user that the certificate of the connection names, unless the client asks for another one."""
         session = command.session
         if not session.certificate:
             raise self._failed(command, LoginRequired("the connection has no certificate that names a user"))
+        if user and not _is_name_of(str(user), session.certificate):
+            detail = f"the certificate names {session.certificate!r}, but the login names another user"
+            raise self._failed(command, LoginRequired(detail), str(user))
         try:
             session.caller = await self._let_in(command, Credential(certificate=session.certificate))
         except LoginRequired as error:
@@ -151,6 +157,13 @@ class Logins:
                 tried=self._gate.name_of(user),
             )
         return CommandRefused(f"Authentication failed: {error.detail}", AUTHENTICATION_FAILED)
+
+
+def _is_name_of(given: str, user: str) -> bool:
+    """Return whether a text is the name of a user, or a subject with that common name, as some drivers send it."""
+    # A subject has a backslash before a plus. No other character of a user's name needs one.
+    members = [member.strip() for member in given.replace("\\+", "+").split(",")]
+    return given == user or f"CN={user}" in members or f"cn={user}" in members
 
 
 def _payload(body: Body) -> bytes:
