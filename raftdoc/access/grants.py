@@ -11,7 +11,7 @@ the documents that match it can be read or written; `$user.name` in it is the na
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -143,6 +143,34 @@ def _parse_terms(verb: Verb, value: object, pointer: str) -> Filter:
     if not isinstance(value["filter"], dict):
         raise InvalidRequest(f"a filter must be an object, not {shown(value['filter'])}", pointer=f"{pointer}/filter")
     return value["filter"] or None
+
+
+def check_variables(grants: Sequence[Grant]) -> None:
+    """Refuse a text in a filter that looks like a variable but would not be filled in.
+
+    Raises:
+        InvalidRequest: names its place.
+    """
+    for position, grant in enumerate(grants):
+        for verb, filter_ in grant.verbs.items():
+            for text, pointer in _literal_texts(filter_, f"/grants/{position}/verbs/{verb}/filter"):
+                if "$user" in text.lower():
+                    detail = f"the only variable of a grant is {USER_NAME} as a whole value, not {shown(text)}"
+                    raise InvalidRequest(detail, pointer=pointer)
+
+
+def _literal_texts(value: object, pointer: str) -> Iterator[tuple[str, str]]:
+    """Iterate over the names and texts of a filter that stay as they are, each with its place."""
+    if isinstance(value, dict):
+        for name, member in value.items():
+            place = f"{pointer}/{escaped(name)}"
+            yield name, place
+            yield from _literal_texts(member, place)
+    elif isinstance(value, list):
+        for position, element in enumerate(value):
+            yield from _literal_texts(element, f"{pointer}/{position}")
+    elif isinstance(value, str) and value != USER_NAME:
+        yield value, pointer
 
 
 def shown_grants(grants: Sequence[Grant]) -> list[dict[str, Any]]:

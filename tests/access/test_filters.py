@@ -557,3 +557,19 @@ async def test_a_grant_does_not_choose_the_element_that_is_shown(shared: Ask) ->
     changed = await shared("POST", f"{ORDERS}/find-and-modify", {**asked, "update": {"$inc": {"qty": 1}}}, by="bob")
     assert changed.json()["document"] == shown
     assert (await shared("POST", f"{ORDERS}/query", {**asked, "filter": {}}, by="bob")).code == "invalid_query"
+
+
+async def test_the_name_of_the_user_is_the_only_variable_of_a_grant(locked: Ask) -> None:
+    """Any other would be compared as a text. Then `$ne` matches every document."""
+    for filter, place in (
+        ({"customer": "$user.id"}, "/customer"),
+        ({"$or": [{"barred": {"$ne": "$username"}}]}, "/$or/0/barred/$ne"),
+        ({"home": "homes/$user.name"}, "/home"),
+        ({"members.of-$user.name": True}, "/members.of-$user.name"),
+    ):
+        grants = [{"database": "shop", "verbs": {"read": {"filter": filter}}}]
+        answer = await locked("PUT", "/v1/roles/own", {"grants": grants}, by="ada")
+        assert answer.status == 400
+        assert answer.json()["errors"][0]["pointer"] == f"/grants/0/verbs/read/filter{place}"
+    grants = [{"database": "shop", "verbs": {"read": {"filter": {"tag": {"$in": ["$user.name", "$5"]}}}}}]
+    assert (await locked("PUT", "/v1/roles/own", {"grants": grants}, by="ada")).status == 201

@@ -6,7 +6,7 @@ import re
 from typing import Any, Final
 
 from raftdoc.access.caller import Caller
-from raftdoc.access.grants import Grant, Verb, parse_grants, shown_grants
+from raftdoc.access.grants import Grant, Verb, check_variables, parse_grants, shown_grants
 from raftdoc.access.passwords import parse_keys
 from raftdoc.access.roles import BUILT_IN, check_new_role, parse_roles
 from raftdoc.api.backend import AccessBackend
@@ -235,6 +235,7 @@ def _token_hash(body: dict[str, object]) -> bytes | None:
 def _grants(value: object) -> tuple[Grant, ...]:
     grants = parse_grants(value)
     check_filters(grants)
+    check_variables(grants)
     return grants
 
 
