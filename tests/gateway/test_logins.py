@@ -532,3 +532,20 @@ async def test_a_certificate_is_no_login_for_another_user(
             assert refused.value.code == 18
     finally:
         await server.close(drain_s=5)
+
+
+async def test_an_upsert_passes_over_a_document_that_its_user_may_only_read(world: World, connect: Connect) -> None:
+    await add_user(world, "ada", "root")
+    shop = (await connect("ada")).shop
+    await add_user(world, "bob", grants=(Grant("shop", "*", {Verb.READ: None, Verb.WRITE: {"owner": "bob"}}),))
+    bob = (await connect("bob")).shop
+    await shop.items.create_index("sku", unique=True)
+    for collection in (shop.ratings, shop.items):
+        await collection.insert_one({"_id": 1, "sku": "ink", "owner": "eve"})
+    update = {"$set": {"stars": 5}}
+    await bob.ratings.update_one({"sku": "ink"}, update, upsert=True)
+    assert await bob.ratings.distinct("owner", {"sku": "ink"}) == ["bob", "eve"]
+    for filter, code in (({"sku": "ink"}, 11000), ({"_id": 1}, 13)):
+        with pytest.raises(OperationFailure) as refused:
+            await bob.items.update_one(filter, update, upsert=True)
+        assert refused.value.code == code
