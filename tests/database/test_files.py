@@ -860,3 +860,13 @@ async def test_a_round_of_the_keeper_ends_although_more_notes_become_due(monkeyp
         await put_due(world, 0, files_id="gone")
         await world.processes[world.ids[0]].file_keeper.tidy("shop")
         assert 0 < len(numbers) < 9
+
+
+@pytest.mark.parametrize("options", [{}, {"whole": True}])
+async def test_chunks_are_unique_where_one_group_has_them_all(world: World, options: dict[str, object]) -> None:
+    database = world.database("n1")
+    await database.create_database(world.request(), "big", {"parts": 2})
+    await database.create_collection(world.request(), "big", CHUNKS, options)
+    await database.files.write(world.request(), "big", "film", pieces(SMALL), media_type="video/mp4")
+    (index,) = await database.list_indexes(world.request(), "big", CHUNKS)
+    assert index.info.definition.unique == bool(options)

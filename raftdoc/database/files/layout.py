@@ -38,7 +38,7 @@ BINARY: Final = "application/octet-stream"
 """The media type of a file of which nothing else is known."""
 
 OWN_INDEXES: Final = {FILES: {"filename": 1, "uploadDate": 1}, CHUNKS: {"files_id": 1, "n": 1}}
-"""Those that drivers make. The one of the chunks is unique where a database has one part."""
+"""Those that drivers make. The one of the chunks is unique unless they are spread over parts."""
 
 MEDIA_TYPE_CHARS_MAX: Final = 255
 

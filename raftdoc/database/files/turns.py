@@ -32,6 +32,7 @@ from raftdoc.errors import (
     KeyReused,
     LimitReached,
     NotFound,
+    OnePartOnly,
     OutcomeUnknown,
     PreconditionFailed,
     RaftdocError,
@@ -314,10 +315,12 @@ class Turns:
         if collection not in OWN_INDEXES:
             return
         index: dict[str, object] = {"fields": OWN_INDEXES[collection]}
-        if collection == CHUNKS and not has_parts:
-            index["unique"] = True
+        wanted = {**index, "unique": True} if collection == CHUNKS else index
         with suppress(Conflict):
-            await self._store.create_index(self.step(request), database, collection, index)
+            try:
+                await self._store.create_index(self.step(request), database, collection, wanted)
+            except OnePartOnly:
+                await self._store.create_index(self.step(request), database, collection, index)
 
     async def patiently(self, request: Request, act: Callable[[], Awaitable[T]]) -> T:
         """Return the result of an act that may be done twice. As long as there is time, only the moment is wrong."""
