@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 import pytest_asyncio
 from bson.int64 import Int64
+from gridfs import AsyncGridFS
+from gridfs.errors import FileExists
 from pymongo import AsyncMongoClient, DeleteOne, UpdateOne
 from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
 from world import World
@@ -206,3 +208,12 @@ async def test_a_query_that_fails_in_a_transaction_is_no_conflict(world: World, 
             await ask()
     assert refused.value.code == 2
     assert not refused.value.has_error_label("TransientTransactionError")
+
+
+@pytest.mark.parametrize("bucket", ["fs", "pictures"])
+async def test_a_second_file_with_the_same_id_leaves_the_first_one_readable(spread: Any, bucket: str) -> None:
+    files = AsyncGridFS(spread.database, bucket)
+    await files.put(b"first", _id=7, chunk_size=2)
+    with pytest.raises(FileExists):
+        await files.put(b"second", _id=7, chunk_size=2)
+    assert await (await files.get(7)).read() == b"first"

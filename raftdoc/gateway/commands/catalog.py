@@ -11,6 +11,7 @@ from bson.int64 import Int64
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
+from raftdoc.database.files.layout import CHUNKS, OWN_INDEXES
 from raftdoc.database.indexes.indexes import HIDDEN_FAILURE, IndexStatus
 from raftdoc.database.requests import Consistency
 from raftdoc.database.store import ensure_collection
@@ -321,7 +322,8 @@ class Catalog:
             }
         if is_new:
             with _one_of_several(has_changed=False):
-                await self._make(command, collection, {})
+                is_whole = any(map(_is_of_chunks, specifications)) and await self._has_parts(command)
+                await self._make(command, collection, {"whole": True} if is_whole else {})
         created = 0
         known = [status.info.definition for status in found if status.info.definition.state != "failed"]
         for specification in specifications:
@@ -338,6 +340,12 @@ class Catalog:
         if not created:
             answer["note"] = "all indexes already exist"  # type: ignore[assignment]
         return {**answer, "createdCollectionAutomatically": is_new, "ok": 1.0}
+
+    async def _has_parts(self, command: Command) -> bool:
+        try:
+            return bool((await self._database.database_info(command.step(), command.database)).parts)
+        except NotFound:
+            return False
 
     async def _create_index(
         self, command: Command, collection: str, specification: dict[str, Any]
@@ -457,6 +465,11 @@ def _rules(command: Command) -> dict[str, object]:
             raise CommandRefused(f"$jsonSchema must be an object, not {shown_bson(schema)}", TYPE_MISMATCH)
         options["schema"] = schema
     return options
+
+
+def _is_of_chunks(index: dict[str, Any] | None) -> bool:
+    """Return whether this is the unique index of GridFS. Drivers store no file without it, and parts cannot have it."""
+    return index is not None and index["fields"] == OWN_INDEXES[CHUNKS] and bool(index.get("unique"))
 
 
 def _missing(specifications: Iterable[dict[str, Any] | None], found: Iterable[IndexStatus]) -> int:
