@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
+from raftdoc.access.grants import Verb, parse_grants
+from raftdoc.access.rights import EVERYTHING, Rights
 from raftdoc.cli.commands import first_fault
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Hint, Notes
@@ -157,7 +159,8 @@ class Import:
 
         Raises:
             BadFile, OSError: the file cannot be read on; all before it is done, and counted.
-            CannotGoOn: an earlier import of the file broke off, and the caller has to say what is to be done.
+            CannotGoOn: an earlier import of the file broke off, and the caller has to say what is to be done; or the
+                user could not write all documents after the drop.
             RaftdocError: of the client.
         """
         from raftdoc.client.call import new_key
@@ -221,16 +224,35 @@ class Import:
 
     async def _drop(self) -> None:
         """Drop the collection. Its successor gets the same placement, because nobody can set that later."""
-        from raftdoc.client.call import new_key
         from raftdoc.query.rules.rules import SPREADING
 
         database = self._client.database(self._database)
         options = next((info.options for info in await database.collections() if info.name == self._collection), {})
-        # Safety: a user may have the right to drop, but not to write. This write finds that out, and changes nothing.
-        await database[self._collection].delete(new_key())
+        await self._check_may_write_all()
         await database.drop_collection(self._collection)
         if placement := {name: options[name] for name in SPREADING if name in options}:
             await database.create_collection(self._collection, placement)
+
+    async def _check_may_write_all(self) -> None:
+        """Safety: a user may have the right to drop, but not to write what comes in the place of the documents."""
+        from raftdoc.client.call import new_key
+        from raftdoc.client.errors import NotFound
+
+        # This write changes nothing.
+        await self._client.database(self._database)[self._collection].delete(new_key())
+        try:
+            me = await self._client.whoami()
+        except NotFound:
+            # A node of release 0.1.0 has no users.
+            return
+        for shown in filter(None, (me["grants"], me.get("within"))):
+            # One by one: all roles together may have more grants than one list can.
+            rights = Rights(me["user"], [grant for each in shown for grant in parse_grants([each])])
+            if rights.permit(Verb.WRITE, self._database, self._collection) is not EVERYTHING:
+                raise CannotGoOn(
+                    f"{self._collection} was not dropped, because {me['user']} may write only those of its documents "
+                    "that match a filter. Use --upsert instead of --drop, or a user who may write all documents"
+                )
 
     def _take_nothing(self, skip: int) -> None:
         """Note that there is nothing to create. A file that was to be dumped, and was not, is no reason to delete."""

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from raftdoc import Client
 from raftdoc.cli.main import main
 from raftdoc.testing import LocalCluster
 from tests.cli.access.terminal import Terminal
@@ -94,6 +95,23 @@ def test_an_import_drops_nothing_if_its_user_may_not_write(ada: Terminal) -> Non
     assert (refused.code, "access_denied" in refused.errors) == (1, True), refused.errors
     assert ada.run("export", "shop", "kept", "after.ndjson").output[:11] == "2 documents"
     assert ada.run("user", "drop", "planner").code == 0
+
+
+@pytest.mark.parametrize("roles", [None, ["owner@shop"]], ids=["own-grant", "token-within-it"])
+def test_an_import_drops_nothing_if_its_user_may_write_only_some_documents(
+    cluster: LocalCluster, terminal: Terminal, roles: list[str] | None
+) -> None:
+    (terminal.home / "some.ndjson").write_text('{"_id": "new"}\n')
+    verbs = {"read": {}, "schema": {}, "write": {"filter": {"by": "$user.name"}}}
+    with Client(cluster.urls, user="ada", password=PASSWORD) as client:
+        docs = client["shop"]["some"]
+        docs.put("old", {})
+        client.create_user("clerk", grants=[{"database": "shop", "verbs": verbs}])
+        token = client.create_token("clerk", user="clerk", roles=roles).token
+        refused = terminal.run("import", "shop", "some", "some.ndjson", "--drop", token=token)
+        client.drop_user("clerk")
+        assert docs.find().to_list() == [{"_id": "old"}]
+    assert (refused.code, "some was not dropped" in refused.errors) == (2, True), refused.errors
 
 
 def test_a_user_is_asked_for_his_password_and_it_is_no_argument(terminal: Terminal) -> None:
