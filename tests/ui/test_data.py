@@ -116,6 +116,19 @@ def test_a_deleted_document_can_be_brought_back(look: Look, raftdoc_database: An
     assert goods.get("pen") == {"_id": "pen", "name": "Pen", "stock": 7, "barcode": 12}
 
 
+def test_every_deleted_document_can_be_brought_back(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    remember = """async (database) => {
+        const { rememberDeleted } = await import("/ui/pages/data/undo.js");
+        for (let n = 0; n < 60; n++) rememberDeleted({ database, name: "goods" }, `old${n}`, "{}");
+    }"""
+    page.evaluate(remember, raftdoc_database.name)
+    page.get_by_role("button", name="More").click()
+    assert page.get_by_role("menuitem", name="Bring back").count() == 60
+    page.get_by_role("menuitem", name="Bring back old0").click()
+    expect(page.get_by_role("button", name="old0")).to_be_visible()
+
+
 def test_undo_brings_back_what_was_saved_if_it_could_not_be_read_again(
     look: Look, raftdoc_database: Any, goods: Any
 ) -> None:

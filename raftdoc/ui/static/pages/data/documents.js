@@ -148,9 +148,9 @@ class DocumentList {
       { label: "Refresh", run: () => this.refresh() },
       // On a small screen they have no buttons of their own.
       ...this.fileActions(),
-      ...deleted.slice(0, 8).map((each) => ({ label: `Bring back ${idText(each.id)}`, run: () => undoDelete(each).then(() => this.refresh(), noteProblem) })),
       { label: "Rename the collection…", run: () => place.rename() },
       { label: "Delete the collection…", run: () => place.drop().catch(noteProblem) },
+      ...deleted.map((each) => ({ label: `Bring back ${idText(each.id)}`, run: () => undoDelete(each).then(() => this.refresh(), noteProblem) })),
     ];
   }
 

@@ -3,8 +3,6 @@
 import * as api from "../../core/api.js";
 import * as store from "../../core/store.js";
 
-const KEPT_MAX = 50;
-
 /**
  * @param {import("./collection.js").Place} place
  * @param {any} id
@@ -13,7 +11,7 @@ const KEPT_MAX = 50;
  */
 export function rememberDeleted({ database, name }, id, text) {
   const deleted = { database, collection: name, id, text, atMs: Date.now() };
-  store.set({ deleted: [deleted, ...store.get().deleted].slice(0, KEPT_MAX) });
+  store.set({ deleted: [deleted, ...store.get().deleted] });
   return deleted;
 }
 
