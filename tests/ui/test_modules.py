@@ -133,6 +133,26 @@ def test_a_filter_that_cannot_be_read_says_what_is_missing(run: Any, typed: str,
     assert run("core/filter.js", read, typed) == fault
 
 
+@pytest.mark.parametrize(
+    ("typed", "type", "answer"),
+    [
+        ("a in (.5, +5, 007, -.5, 0, 5.)", "number", '{"a":{"$in":[0.5,5,7,-0.5,0,5]}}'),
+        ("a = .50", "$numberDecimal", '{"a":{"$numberDecimal":"0.50"}}'),
+        ("a = 007", None, '{"a":"007"}'),
+        ("a = True", "boolean", '{"a":true}'),
+        ("a > 5k", "number", "a has numbers, but 5k is not one. Write 12.5, or put a text in quotes."),
+        ("a > 2026", "$date", "a has dates, but 2026 is not one. Write 2026-05-01, or put a text in quotes."),
+        ("a > '5k'", "number", '{"a":{"$gt":"5k"}}'),
+    ],
+)
+def test_a_bare_value_has_the_type_of_its_field(run: Any, typed: str, type: str | None, answer: str) -> None:
+    read = """async (m, text, type) => {
+        const {write} = await import("/ui/core/json.js");
+        try { return write(m.readFilter(text, () => type)) } catch (e) { return e.message }
+    }"""
+    assert run("core/filter.js", read, typed, type) == answer
+
+
 def test_two_changes_of_one_document_become_one_where_they_do_not_meet(run: Any) -> None:
     merge = """async (m, ...texts) => {
         const {parse, write} = await import("/ui/core/json.js");
@@ -217,6 +237,12 @@ def test_the_ids_1_1_and_1_10_stay_two_ids(run: Any) -> None:
     ("text", "documents"),
     [
         ("\r\na;b\r\n1;2\r\n", ['{"a":1,"b":2}']),
+        ('"a, b, c";d\n1;2\n', ['{"a, b, c":1,"d":2}']),
+        ("a;b, c\n1;2\n3;4\n", ['{"a":1,"b, c":2}', '{"a":3,"b, c":4}']),
+        ('"a\nb";c\n1;2\n', ['{"a\\nb":1,"c":2}']),
+        ("a|b\n1|2\n", ['{"a":1,"b":2}']),
+        ("a|b,c\nx|y,2\n", ['{"a|b":"x|y","c":2}']),
+        ('a, b, c\n1, 2, "x, y"\n', ['{"a":1,"b":2,"c":"x, y"}']),
         ("No.,a..b\n1,2\n", ['{"No.":1,"a..b":2}']),
         ('a,b\r1,"x\ny"\r2,z\r', ['{"a":1,"b":"x\\ny"}', '{"a":2,"b":"z"}']),
         ('a,b\n1,"x\ry"\n', ['{"a":1,"b":"x\\ry"}']),
@@ -228,6 +254,11 @@ def test_the_names_of_a_table_are_read_as_the_command_reads_them(run: Any, text:
         return m.documentsOf(m.readRows(text), true).map(write);
     }"""
     assert run("core/tables.js", read, text) == documents
+
+
+@pytest.mark.parametrize(("text", "fields"), [("a\tb, c\nx\t1,5\n", ["x", "1,5"]), ("a\nx, y\n", ["x, y"])])
+def test_a_tsv_file_has_tabs_in_case_of_doubt(run: Any, text: str, fields: list[str]) -> None:
+    assert run("core/tables.js", "(m, text) => m.readRows(text, 'a.tsv')[1].fields", text) == fields
 
 
 def test_a_column_of_a_table_has_one_kind_of_value(run: Any) -> None:
@@ -250,6 +281,7 @@ def test_a_column_of_a_table_has_one_kind_of_value(run: Any) -> None:
         ('a,b\n1,"x\ny"\n2,"no end\n3,4\n', "Line 4: a quotation mark has no end."),
         ('a,b\n1,"no end\n2,x\n3,"y"\n', "Line 2: text follows the quotation mark that ends this field in line 4."),
         ('a\tb\n1\t"Hello" she said\n', "Line 2: text follows the quotation mark that ends this field in line 2."),
+        ("a;b, c\nx;1,5\n", "A semicolon or a comma may separate the columns. Name it in a new first line: sep=;"),
         ("a,b,a\n1,2,3\n", "Line 1: there are two columns with the name a."),
         ("a,a.b\n1,2\n", "Line 1: a cannot be a value and have members."),
     ],

@@ -33,6 +33,8 @@ const OPERATORS = /** @type {const} */ ({
 const TOKEN = /\s*(?:("(?:[^"\\]|\\.)*"?|'(?:[^'\\]|\\.)*'?)|(!=|>=|<=|[=<>(),])|([^\s=<>!(),"']+|!))/y;
 const DATE = /^\d{4}-\d\d-\d\d(?:T\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:\d\d)?)?$/;
 const NUMBER = /^-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?$/;
+/** Numbers that JSON does not have: +5, 007, .5 and 5. */
+const LOOSE_NUMBER = /^(?:\+|(-))?(?=\.?\d)0*(\d*)(?:(\.\d+)|\.)?$/;
 const BARE = /^[^\s=<>!(),"']+$/;
 const WORD = /^(?:null|true|false)$/;
 
@@ -116,7 +118,9 @@ class Reader {
       const literal = (token.kind === "quoted" ? unquoted(token) : token.text).replace(/[\\^$.*+?()[\]{}|]/g, "\\$&");
       return operator === "begins" ? new Map([["$regex", `^${literal}`]]) : new Map([["$regex", literal], ["$options", "i"]]);
     }
-    const given = this.value(name);
+    const token = this.token(name);
+    const given = this.plain(token, name);
+    if (/^[<>]/.test(operator) && token.kind === "word") checkComparable(name, this.typeAt(name), token.text);
     return operator === "=" ? given : new Map([[OPERATORS[operator][0], given]]);
   }
 
@@ -150,8 +154,8 @@ class Reader {
   /** @param {Token} token @param {string} name */
   plain(token, name) {
     if (token.kind === "quoted") return unquoted(token);
-    const { text } = token;
     const type = this.typeAt(name);
+    const text = spelledAs(type, token.text);
     if (text === "null") return null;
     if ((text === "true" || text === "false") && type !== "string") return text === "true";
     if (type === "$oid" && /^[0-9a-fA-F]{24}$/.test(text)) return new Map([["$oid", text]]);
@@ -161,6 +165,23 @@ class Reader {
     if (DATE.test(text)) return new Map([["$date", wholeDate(text)]]);
     return text;
   }
+}
+
+/** Return a bare value as JSON spells it, if it can have this type. @param {ReturnType<TypeAt>} type @param {string} text */
+function spelledAs(type, text) {
+  if (type === "boolean" && /^(?:true|false)$/i.test(text)) return text.toLowerCase();
+  return isNumeric(type) ? text.replace(LOOSE_NUMBER, (_, sign = "", whole, fraction = "") => `${sign}${whole || "0"}${fraction}`) : text;
+}
+
+/** @param {ReturnType<TypeAt>} type */
+function isNumeric(type) {
+  return type === "number" || type === "$numberDecimal";
+}
+
+/** A bound of another type would match nothing. @param {string} name @param {ReturnType<TypeAt>} type @param {string} text */
+function checkComparable(name, type, text) {
+  if (isNumeric(type) && !NUMBER.test(spelledAs(type, text))) throw new Error(`${name} has numbers, but ${text} is not one. Write 12.5, or put a text in quotes.`);
+  if (type === "$date" && !DATE.test(text)) throw new Error(`${name} has dates, but ${text} is not one. Write 2026-05-01, or put a text in quotes.`);
 }
 
 /** @param {Token} token */

@@ -8,23 +8,31 @@ const PADDED_FRACTION = /\.\d+0$/;
 /** So would 1 and 1.0. */
 const WHOLE_NUMBERS = [/^-?\d+$/, /\.0$/];
 const EXACT_CHARACTERS = 16;
+/** The more certain ones come first: texts and numbers have commas in them. @type {Record<string, string>} */
+const SEPARATORS = { ";": "semicolon", "\t": "tab", ",": "comma", "|": "bar" };
+const SAMPLE_LINES = 30;
+const SAMPLE_CHARACTERS = 1_000_000;
+const QUOTED_FIELD = /(?<=(?:^|[;\t,|\n]) ?)(?:"[^"]*(?:"|$))+/g;
 
 /** @typedef {{fields: string[], line: number}} Row */
 
 /**
- * Split a text into rows of fields: quotes, line breaks in quotes, and the separator that the first line has most of,
+ * Split a text into rows of fields: quotes, line breaks in quotes, and the separator that the first lines show,
  * or that Excel names before it (`sep=;`).
  *
  * @param {string} given
+ * @param {string} [fileName]
  * @returns {Row[]}
  */
-export function readRows(given) {
+export function readRows(given, fileName = "") {
   // Old programs of Macintosh end lines with CR only, and have LF within fields.
   const text = (/^[^\r\n]*\r(?!\r*\n)/.test(given) ? given.replace(/\r(?!\n)/g, "\n") : given).replace(/^\ufeff/, "");
   const named = /^sep=(.)\r?\n/.exec(text);
   const begin = named ? named[0].length : 0;
-  const [head] = text.slice(begin).trimStart().split("\n", 1);
-  const separator = named?.[1] ?? [",", ";", "\t"].sort((one, other) => head.split(other).length - head.split(one).length)[0];
+  const sample = text.slice(begin, SAMPLE_CHARACTERS).replace(QUOTED_FIELD, '""').split("\n").filter((each) => each.trim()).slice(0, SAMPLE_LINES);
+  const separator = named?.[1] ?? separatorOf(sample, /\.tsv$/i.test(fileName));
+  const laterNames = sample[0]?.split(separator).slice(1) ?? [];
+  const hasBlanks = laterNames.length > 0 && laterNames.every((name) => name.startsWith(" "));
   const rows = [];
   /** @type {string[]} */
   let fields = [];
@@ -33,6 +41,7 @@ export function readRows(given) {
   let at = begin;
   while (at < text.length) {
     let field = "";
+    while (hasBlanks && text[at] === " ") at++;
     const isQuoted = text[at] === '"';
     const quoted = line;
     if (isQuoted) {
@@ -61,6 +70,26 @@ export function readRows(given) {
   }
   // Excel writes rows of separators for what was deleted.
   return rows.filter((row) => row.fields.some((field) => field.trim()));
+}
+
+/**
+ * Return the separator that gives most lines as many fields as there are names. If several do, that is an error.
+ *
+ * @param {string[]} lines with nothing between their quotation marks
+ * @param {boolean} isTsv
+ */
+function separatorOf(lines, isTsv) {
+  const width = (/** @type {string} */ separator, line = lines[0] ?? "") => line.split(separator).length;
+  const inNames = Object.keys(SEPARATORS).filter((each) => width(each) > 1);
+  if (isTsv && (inNames.includes("\t") || !inNames.length)) return "\t";
+  const fitting = inNames.filter((each) => 2 * lines.filter((line) => width(each, line) === width(each)).length > lines.length);
+  // A bar is rarely a separator, and often part of a text.
+  const found = fitting.length > 1 ? fitting.filter((each) => each !== "|") : fitting;
+  if (found.length > 1) {
+    const advice = found[0] === "\t" ? "If it is a tab, end the name of the file with .tsv. Else add a first line: sep=," : "Name it in a new first line: sep=;";
+    throw new Error(`A ${found.map((each) => SEPARATORS[each]).join(" or a ")} may separate the columns. ${advice}`);
+  }
+  return found[0] ?? [",", ";", "\t"].sort((one, other) => width(other) - width(one))[0];
 }
 
 /**

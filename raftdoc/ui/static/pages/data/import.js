@@ -91,7 +91,7 @@ async function offerFile(place, file, done) {
     try {
       const text = textOf();
       word.textContent = tellingWord(text);
-      lines = linesOf(text, isTable, isTyped.checked);
+      lines = isTable ? documentsOf(readRows(text, file.name), isTyped.checked).map(write) : linesOf(text);
       told.textContent = lines.length ? `${things(lines.length, "document")} for ${place.name}. The first one:` : "There is nothing in this file.";
       example.replaceChildren(...(lines.length ? [jsonView(parse(lines[0]))] : []));
     } catch (error) {
@@ -149,11 +149,8 @@ async function offerFile(place, file, done) {
  * Return one JSON document a line. Lines of NDJSON stay as they are, to the last digit.
  *
  * @param {string} text
- * @param {boolean} isTable
- * @param {boolean} isTyped
  */
-function linesOf(text, isTable, isTyped) {
-  if (isTable) return documentsOf(readRows(text), isTyped).map(write);
+function linesOf(text) {
   if (/^\s*\[/.test(text)) return parse(text).map(write);
   const lines = text.split(/\r?\n/).filter((line) => line.trim());
   try {
