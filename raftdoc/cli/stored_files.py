@@ -64,7 +64,7 @@ file, also if the program before the pipe has failed.
 
 With --recursive, SOURCE is a folder, and NAME stands for it in the names of its files. Files that are stored already,
 and are the same, are not sent again: so the same command goes on after an interruption. Links to folders are not
-followed; they are named.
+followed; they are named. With the NAME /, the files are stored without a folder before their names.
 
 Exit code 1: a file was left out because of its name, or the cluster refused or was lost. 2: a file cannot be read. 77:
 it needs a login.
@@ -161,11 +161,12 @@ def _standard_input() -> Iterator[bytes]:
 def _put_folder(database: Database, source: Path, name: str | None) -> int:
     if not source.is_dir():
         raise CannotRun(f"{source} is not a folder")
-    prefix = (name or source.resolve().name).strip("/")
+    folder = (name or source.resolve().name).strip("/")
+    prefix = f"{folder}/" if folder else ""
     found, others = files_in(source)
     _tell_left_out("there is no file behind the name, or a link to a folder", others)
-    stored = {info.name: info for info in database.files(f"{prefix}/")}
-    targets = {path: f"{prefix}/{path.relative_to(source).as_posix()}" for path in found}
+    stored = {info.name: info for info in database.files(prefix)}
+    targets = {path: f"{prefix}{path.relative_to(source).as_posix()}" for path in found}
     unfit = [os.fsencode(path).decode(errors="backslashreplace") for path in found if not _can_be_name(targets[path])]
     _tell_left_out(f"a name must be UTF-8, of at most {FILE_NAME_BYTES_MAX} bytes", unfit)
     found = [path for path in found if _can_be_name(targets[path])]
@@ -376,6 +377,9 @@ def _time(ms: int) -> str:
 
 
 def run_rm(database: Database, arguments: argparse.Namespace) -> int:
+    # Safety: this is what "$FOLDER/" becomes if the variable has no value.
+    if arguments.recursive and not all(name.strip("/") for name in arguments.names):
+        raise CannotRun("rm does not delete all files of a database at once: name the folders, which `files ls` shows")
     missing = False
     for name in arguments.names:
         names = [name]

@@ -252,3 +252,19 @@ def test_a_database_without_files_is_told_in_a_whole_sentence(capsys: pytest.Cap
 def test_a_slash_alone_is_not_fetched_as_a_file() -> None:
     with pytest.raises(CannotRun, match="use --recursive"):
         run_get(fake("a"), argparse.Namespace(name="/", target=None, recursive=False))
+
+
+def test_a_slash_is_the_folder_of_all_files(shop: Database, tmp_path: Path) -> None:
+    (tmp_path / "b").mkdir()
+    for name in ("a", "b/c"):
+        (tmp_path / name).write_text(name)
+    assert _put_folder(shop, tmp_path, "/") == 0
+    assert [info.name for info in shop.files()] == ["a", "b/c"]
+
+
+@pytest.mark.parametrize("name", ["", "/", "//"])
+def test_a_variable_without_a_value_deletes_no_files(shop: Database, name: str) -> None:
+    shop.upload("a/b", b"")
+    with pytest.raises(CannotRun, match="name the folders"):
+        run_rm(shop, argparse.Namespace(names=["a", name], recursive=True))
+    assert [info.name for info in shop.files()] == ["a/b"]
