@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
@@ -13,6 +14,8 @@ from raftdoc.cli.commands import table
 from raftdoc.cli.shell_words import BadLine, Json, Word
 from raftdoc.cli.status import describe
 from raftdoc.client.blocking import Client, Collection, Database
+from raftdoc.document import parse_json
+from raftdoc.errors import MalformedJson
 
 SHOWN_MAX: Final = 20
 """Documents that `find` shows; `--limit` asks for more."""
@@ -99,9 +102,10 @@ def dbs(session: ShellSession) -> str:
 
 
 def create(session: ShellSession, name: str, options: object = None) -> str:
+    was_there = name in session.client.list_database_names()
     session.client.create_database(name, None if options is None else _object(options, "the options"))
     session.database_name = name
-    return f"created {name}, and selected it"
+    return f"{name} exists already; selected it" if was_there else f"created {name}, and selected it"
 
 
 def collections(session: ShellSession) -> str:
@@ -249,9 +253,11 @@ def _id(value: object) -> Any:
     """Return an id: a word is a string, unless it begins with `=`. In quotation marks, `=` is a letter like others."""
     if isinstance(value, Word) and value.startswith("="):
         try:
-            return orjson.loads(value[1:])
-        except ValueError:
-            raise BadLine(f"{value[1:]} is not valid JSON; an id that is a string is written without `=`") from None
+            return parse_json(os.fsencode(value[1:]))
+        except MalformedJson as error:
+            raise BadLine(
+                f"{value[1:]} is not a valid id ({error.detail}); an id that is a string is written without `=`"
+            ) from None
     return value
 
 

@@ -274,3 +274,20 @@ def test_a_filter_that_names_a_field_twice_does_not_lose_a_condition() -> None:
 def test_a_write_to_the_first_match_is_not_called_the_same_as_one_to_all(call: str, *, is_warned: bool) -> None:
     done = raftdoc("shell", "-c", f"db.orders.{call}")
     assert (done.returncode, "ALL documents that match" in done.stderr) == (1, is_warned)
+
+
+def test_an_id_is_not_rounded_to_that_of_another_document() -> None:
+    deleted: list[object] = []
+    session: Any = SimpleNamespace(collection=lambda name: SimpleNamespace(delete=deleted.append))
+    with pytest.raises(BadLine, match="not a valid id"):
+        run_line(session, cut(f"delete orders ={2**64 + 1}"))
+    assert deleted == []
+
+
+@pytest.mark.processes
+def test_create_says_that_a_database_was_there(raftdoc_cluster: LocalCluster) -> None:
+    done = shell(
+        raftdoc_cluster, "create again", "create again", "insert a {}", "find a {} {} 1", "drop-database again"
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.splitlines()[:2] == ["created again, and selected it", "again exists already; selected it"]
