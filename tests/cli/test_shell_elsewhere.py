@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdoc.cli.shell_elsewhere import METHODS, OF_DATABASES, OF_PSQL, OF_SQL, SHOWN, here
+from raftdoc.cli.shell_elsewhere import METHODS, OF_DATABASES, OF_PSQL, OF_SQL, SHOWN, here, hint
 from raftdoc.cli.shell_session import COMMANDS
 from raftdoc.cli.shell_words import cut
 
@@ -16,7 +16,20 @@ from raftdoc.cli.shell_words import cut
         ("SHOW TABLES;", "collections"),
         ("db.orders.find()", "find orders"),
         ("db.orders.find({qty: {$gt: 3}, 'a.b': 'x'})", 'find orders {"qty": {"$gt": 3}, "a.b": "x"}'),
-        ("db.orders.find({qty: 3}).limit(5);", 'find orders {"qty": 3}'),
+        ("db.orders.find({qty: 3}).limit(5);", 'find orders {"qty": 3} {} 5'),
+        ("db.orders.find({qty: 3}).count()", 'count orders {"qty": 3}'),
+        ("db.orders.find().sort({qty: -1}).pretty()", 'find orders {} {"qty": -1}'),
+        ("db.orders.findOne()", "find orders {} {} 1"),
+        ("db.orders.distinct('a', {b: 1,})", 'distinct orders "a" {"b": 1}'),
+        ("db.orders.find({$or: [{a: 1}, {b: 2}]})", 'find orders {"$or": [{"a": 1}, {"b": 2}]}'),
+        ("""db.orders.insertOne({a: "it's, b: (ü)"})""", """insert orders {"a": "it's, b: (ü)"}"""),
+        ("db.orders.updateMany({}, [], {upsert: true})", "update orders {} [] upsert"),
+        ("SELECT COUNT(*) FROM orders", "count COLLECTION FILTER"),
+        ("delete from orders;", "delete COLLECTION FILTER"),
+        ("drop table orders", "drop COLLECTION"),
+        ("delete from 7", None),
+        ("insert into {}", None),
+        ("drop table", None),
         ("db.getCollection('my.orders').countDocuments()", "count my.orders"),
         ('db.orders.updateOne({a: 1}, {"$set": {b: 2}})', 'update orders {"a": 1} {"$set": {"b": 2}}'),
         ("db.orders.insertMany([{a: 1}, {a: 2}])", 'insert orders [{"a": 1}, {"a": 2}]'),
@@ -36,6 +49,21 @@ def test_a_line_of_another_shell_has_its_command(line: str, command: str | None)
     assert here(line) == command
     if command is not None:
         cut(command)
+
+
+@pytest.mark.parametrize(
+    ("call", "command"),
+    [
+        ("find({}, {qty: 1})", "find"),
+        ("find().skip(5)", "find"),
+        ("find({a: /x/})", "find"),
+        ("remove({}, true)", "delete"),
+        ("deleteMany({a: 1, a: 2})", "delete"),
+        ("createIndex({a: 1}, {unique: true})", "index"),
+    ],
+)
+def test_no_command_is_offered_that_does_something_else(call: str, command: str) -> None:
+    assert hint(f"db.orders.{call}") == f"this line cannot be translated; for the nearest command, type: help {command}"
 
 
 def test_every_command_that_is_named_exists() -> None:
