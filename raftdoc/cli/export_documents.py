@@ -101,6 +101,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None) -> int:
+    from raftdoc.cli.export_fields import looked_for, tell_missing
     from raftdoc.cli.files.outputs import open_output, write_documents
     from raftdoc.client.options import CallOptions
 
@@ -119,8 +120,7 @@ def _to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None)
             return _with_all_fields(file, documents, SEPARATORS[kind], plain=arguments.plain)
         missing = set(fields or ())
         count = write_documents(file, kind, looked_for(missing, documents), fields, plain=arguments.plain)
-    if count and missing:
-        complain(f"no document has a value in {', '.join(sorted(missing))}")
+    tell_missing(missing, count)
     return count
 
 
@@ -160,6 +160,7 @@ def _to_folder(arguments: argparse.Namespace, fields: list[str] | None) -> int:
         collection=arguments.collection,
         filter=json.loads(arguments.filter or "{}"),
         projection=projection_of(fields) if fields else None,
+        fields=tuple(fields or ()),
     )
     with open_folder(arguments.file) as folder, Progress("documents") as shown:
         return export_folder(selection, folder, shown)
@@ -195,16 +196,6 @@ def projection_of(fields: Sequence[str]) -> list[str]:
         paths.append(steps[:place])
     whole = [path for path in paths if not any(path[:length] in paths for length in range(1, len(path)))]
     return list(dict.fromkeys(".".join(path) for path in whole))
-
-
-def looked_for(names: set[str], documents: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Hand documents on, and take away from `names` what has a value in one of them."""
-    from raftdoc.cli.files.table_output import value_at
-
-    for document in documents:
-        if names:
-            names -= {name for name in names if value_at(document, name.split(".")) is not None}
-        yield document
 
 
 def _counted(cursor: Cursor[dict[str, Any]], progress: Progress, total: int | None) -> Iterator[dict[str, Any]]:

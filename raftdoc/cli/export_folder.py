@@ -15,8 +15,9 @@ from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass
 from multiprocessing import get_context, parent_process
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from raftdoc.cli.export_fields import looked_for, tell_missing
 from raftdoc.cli.files.column_types import NULL, Kind, merged
 from raftdoc.cli.files.columnar import check_installed, store, write_stored
 from raftdoc.cli.progress import Progress
@@ -42,6 +43,8 @@ class Selection:
     collection: str
     filter: dict[str, Any]
     projection: list[str] | None
+    fields: tuple[str, ...] = ()
+    """As the user has named them."""
 
     def open(self) -> Client:
         return Client(self.urls, self.options, self.call_options)
@@ -55,6 +58,15 @@ class Selection:
         """Return the documents whose `_id` meets a condition."""
         found = {"$and": [{"_id": ids}, self.filter]} if self.filter else {"_id": ids}
         return client[self.database][self.collection].find(found, self.projection)
+
+
+class _Range(NamedTuple):
+    """What a process has stored."""
+
+    document_count: int
+    kind: Kind
+    missing: set[str]
+    """The fields in which none of these documents has a value."""
 
 
 def export_folder(
@@ -99,13 +111,11 @@ def _ranges(selection: Selection, client: Client, range_documents: int) -> Itera
         yield rest
 
 
-def _write_all(
-    pool: ProcessPoolExecutor, stored: dict[Path, Future[tuple[int, Kind]]], folder: Path, progress: Progress
-) -> int:
+def _write_all(pool: ProcessPoolExecutor, stored: dict[Path, Future[_Range]], folder: Path, progress: Progress) -> int:
     count, whole = 0, NULL
     full = []
     for path, future in stored.items():
-        found, kind = future.result()
+        found, kind, _ = future.result()
         whole = merged(whole, kind)
         if found:
             full.append(path)
@@ -123,6 +133,8 @@ def _write_all(
     ]
     for done in written:
         done.result()
+    progress.say("")
+    tell_missing(set.intersection(*[future.result().missing for future in stored.values()]), count)
     return count
 
 
@@ -142,14 +154,15 @@ def _end_with_parent() -> None:
     threading.Thread(target=wait, daemon=True).start()
 
 
-def _store(selection: Selection, created_ms: int | None, ids: dict[str, Any], path: Path) -> tuple[int, Kind]:
+def _store(selection: Selection, created_ms: int | None, ids: dict[str, Any], path: Path) -> _Range:
     with selection.open() as client, path.open("wb") as file:
-        stored = store(selection.find(client, ids), file)
+        missing = set(selection.fields)
+        count, kind = store(looked_for(missing, selection.find(client, ids)), file)
         # Safety: a cursor notices another collection only between its own pages, and each range has its own cursor.
         if selection.created_ms(client) != created_ms:
             name = f"{selection.collection} of {selection.database}"
             raise Conflict(f"the collection {name} was replaced during the export: run the command again")
-        return stored
+        return _Range(count, kind, missing)
 
 
 def _write(stored: Path, kind: Kind, path: Path) -> None:

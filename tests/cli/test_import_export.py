@@ -448,6 +448,14 @@ def test_a_folder_of_parquet_has_every_document_once_and_one_type_a_column(
     assert found == [(len(ids), len(ids), 500 * 499 / 2 + 0.5 * (len(ids) - 500), "Ulm")]
 
 
+def test_an_export_to_a_folder_names_the_fields_that_no_document_has(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
+) -> None:
+    client[DATABASE]["misspelt"].insert_many([{"_id": 1, "a": 1}, {"_id": "1", "b": 1}])
+    done = raftdoc(raftdoc_cluster, "export", DATABASE, "misspelt", f"{tmp_path}/a/", "--fields", "a,b,c")
+    assert (done.returncode, done.stderr) == (0, "raftdoc: no document has a value in c\n")
+
+
 def test_a_folder_that_is_exported_can_be_imported(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
