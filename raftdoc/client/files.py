@@ -33,6 +33,7 @@ from raftdoc.client.errors import (
 )
 from raftdoc.client.exchange import if_match
 from raftdoc.client.options import CallOptions
+from raftdoc.threads import finished
 
 PIECE_BYTES: Final = 256 * 1024
 ATTEMPTS_MAX: Final = 5
@@ -156,18 +157,8 @@ class Body:
 
     async def rewind(self) -> None:
         """Do `put_back` in a thread. A cancellation is raised when that is done."""
-        if self._lent is None:
-            return
-        work = asyncio.get_running_loop().run_in_executor(None, self.put_back)
-        cancellation = None
-        while not work.done():
-            try:
-                await asyncio.shield(work)
-            except asyncio.CancelledError as error:
-                # A cancel scope of anyio cancels every await, also this one.
-                cancellation = error
-        if cancellation is not None:
-            raise cancellation
+        if self._lent is not None:
+            await finished(asyncio.get_running_loop().run_in_executor(None, self.put_back))
 
     def put_back(self) -> None:
         """Put an open file of the caller back to where it was, and never touch it again. This waits for a read."""

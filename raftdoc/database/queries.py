@@ -28,7 +28,6 @@ from raftdoc.document.key import decode_key
 from raftdoc.errors import DeadlineExceeded, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
-from raftdoc.node.beside import finished
 from raftdoc.node.node import Node
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.plans.brevity import is_brief
@@ -39,6 +38,7 @@ from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.transaction_commands import Transaction
+from raftdoc.threads import finished
 
 Answer = TypeVar("Answer")
 Ts = TypeVarTuple("Ts")

@@ -34,9 +34,9 @@ from raftdoc.errors import NoLeader, NotFound, NotHosted, NotLeader, OnePartOnly
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.limits import QUERY_PARSED_AT_ONCE_BYTES_MAX
-from raftdoc.node.beside import finished
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
+from raftdoc.threads import finished
 
 Act = Callable[..., Any]
 """`act(request, database, *arguments)`: does an operation on this node's own replica, at once or later."""

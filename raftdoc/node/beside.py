@@ -46,19 +46,3 @@ class Beside:
         self._queries.shutdown(wait=False, cancel_futures=True)
         self._hasher.shutdown(wait=False, cancel_futures=True)
         self._applier.shutdown(wait=True, cancel_futures=True)
-
-
-async def finished(future: asyncio.Future[T]) -> T:
-    """Return the result of work that runs in a thread. A caller that is cancelled still waits until the thread is
-    done."""
-    try:
-        return await asyncio.shield(future)
-    except asyncio.CancelledError:
-        while not future.done():
-            try:
-                await asyncio.wait([future])
-            except asyncio.CancelledError:
-                continue
-        if not future.cancelled():
-            future.exception()  # taken note of: nobody waits for it
-        raise

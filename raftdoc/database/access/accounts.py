@@ -17,13 +17,13 @@ from raftdoc.document import encode_json
 from raftdoc.errors import Conflict, InvalidQuery, NotFound, PreconditionFailed, UpgradeUnfinished
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import CATALOG_GROUP, Index, NodeId
-from raftdoc.node.beside import finished
 from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import is_portable
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.access_records import RoleRecord, TokenRecord, UserRecord
 from raftdoc.statemachine.commands import AccessKind
+from raftdoc.threads import finished
 
 ACCESS_SINCE: Final = 2
 """The level of the cluster from which on there are users."""

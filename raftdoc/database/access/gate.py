@@ -27,9 +27,9 @@ from raftdoc.database.router import Router
 from raftdoc.errors import LoginRequired, NoLeader, OverBudget
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.limits import NS_PER_MS
-from raftdoc.node.beside import finished
 from raftdoc.node.node import Node
 from raftdoc.statemachine.access_records import AccessState
+from raftdoc.threads import finished
 
 PASSWORD_KEPT_MS: Final = 5 * 60 * 1000
 """How long a password that was right is remembered."""

@@ -15,9 +15,9 @@ from raftdoc.database.diagnostics.nodes import Nodes
 from raftdoc.database.index_uses import IndexUses
 from raftdoc.database.requests import Request
 from raftdoc.ids import GroupId, Index, NodeId
-from raftdoc.node.beside import finished
 from raftdoc.node.node import Node
 from raftdoc.statemachine.reader import CollectionReader, DatabaseReader
+from raftdoc.threads import finished
 
 INDEXES: Final = "indexes"
 STATES: Final = ("failed", "building", "ready")

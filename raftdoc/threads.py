@@ -1,0 +1,24 @@
+"""Waits for work in a thread, which a cancellation cannot stop."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+async def finished(future: asyncio.Future[T]) -> T:
+    """Return the result of work that runs in a thread. A caller that is cancelled still waits until the thread is
+    done."""
+    try:
+        return await asyncio.shield(future)
+    except asyncio.CancelledError:
+        while not future.done():
+            try:
+                await asyncio.wait([future])
+            except asyncio.CancelledError:
+                continue
+        if not future.cancelled():
+            future.exception()  # taken note of: nobody waits for it
+        raise
