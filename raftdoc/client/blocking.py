@@ -26,7 +26,7 @@ from contextlib import closing, suppress
 from functools import update_wrapper
 from os import PathLike
 from types import AsyncGeneratorType, TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from raftdoc.client.client import AsyncClient, AsyncClientView
 from raftdoc.client.collection import AsyncCollection, Filter
@@ -192,6 +192,28 @@ def _blocking(method: Callable[Concatenate[Inner, P], Awaitable[T]]) -> Callable
         given = [_at_hand(value) for value in args]
         return self._portal.run(act(self._inner, *given, **{name: _at_hand(kwargs[name]) for name in kwargs}))
 
+    return _named_as(method, call)
+
+
+def _blocking_upload(
+    method: Callable[Concatenate[Inner, P], Awaitable[T]],
+) -> Callable[Concatenate[Facade[Inner], P], T]:
+    """Do as `_blocking`, but leave the content unread, and put an open file back after a failure."""
+    act: Callable[..., Awaitable[T]] = method
+
+    def upload(self: Facade[Inner], /, name: str, content: Content, **options: object) -> T:
+        with closing(Body(content)) as body:
+            try:
+                return self._portal.run(act(self._inner, name, body, **options))
+            except BaseException:
+                # Safety: after Ctrl-C, the call ends later in its own thread. The caller may repeat it before that.
+                body.put_back()
+                raise
+
+    return _named_as(method, upload)
+
+
+def _named_as(method: Callable[..., object], call: Callable[..., T]) -> Callable[..., T]:
     # `help` and editors follow __wrapped__ to the arguments there are; a wrapper's own would be *args and **kwargs.
     update_wrapper(call, method, assigned=("__name__", "__doc__"), updated=())
     call.__qualname__ = method.__qualname__.removeprefix("Async")
@@ -478,27 +500,7 @@ class Database(NamesElsewhere):
         while (page := self._portal.run(_next(pages))) is not None:
             yield from page
 
-    def upload(
-        self,
-        name: str,
-        content: Content,
-        *,
-        content_type: str | None = None,
-        if_revision: str | None = None,
-        create: bool = False,
-    ) -> FileInfo:
-        with closing(Body(content)) as body:
-            call = self._inner.upload(
-                name, cast("Content", body), content_type=content_type, if_revision=if_revision, create=create
-            )
-            try:
-                return self._portal.run(call)
-            except BaseException:
-                # Safety: after Ctrl-C, the call ends later in its own thread. The caller may repeat it before that.
-                body.put_back()
-                raise
-
-    upload.__doc__ = AsyncDatabase.upload.__doc__
+    upload = _blocking_upload(AsyncDatabase.upload)
     file_info = _blocking(AsyncDatabase.file_info)
     delete_file = _blocking(AsyncDatabase.delete_file)
 

@@ -174,6 +174,10 @@ class Body:
         if self._file is not None:
             self._file.close()
 
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        """A body is `Content` itself, so a caller can make it before the upload."""
+        return self.open()
+
     async def open(self) -> AsyncIterator[bytes]:
         """Yield the bytes.
 
@@ -247,7 +251,7 @@ def _next(pieces: Iterator[bytes]) -> bytes:
 
 
 @asynccontextmanager
-async def _body_of(content: Content | Body) -> AsyncIterator[Body]:
+async def _body_of(content: Content) -> AsyncIterator[Body]:
     """Yield what an upload sends.
 
     Safety: if the caller repeats a call that has failed, the unread rest must not be stored as the whole file.
