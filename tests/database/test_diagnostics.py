@@ -8,6 +8,7 @@ import pytest
 from world import World
 
 from raftdoc.cli.quorum_recovery import LOST_MAX
+from raftdoc.database.calls.values import _costs_of
 from raftdoc.database.diagnostics.activity import Doing
 from raftdoc.database.requests import Request
 from raftdoc.errors import NotFound
@@ -179,6 +180,8 @@ def test_what_a_request_reads_for_joins_is_part_of_its_costs() -> None:
     request = Request(deadline_ns=0, work=Budget(costs=Counters(documents_examined=7), joined_count=420_000))
     doing = Doing("aggregate_documents", "127.0.0.1", "shop", "orders", 1, request)
     assert doing.told(NodeId("n1"), 0)["docs_examined"] == 420_007
+    # Also in the answer to the node that has sent the request on.
+    assert _costs_of(request) == (420_007, 0, None)
 
 
 async def test_a_node_whose_disk_hangs_is_named() -> None:

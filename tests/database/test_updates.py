@@ -727,3 +727,11 @@ async def test_a_change_of_many_does_not_follow_steady_inserts(
     assert changed.modified >= MANY
     if key is not None:
         assert (await change(world, key=key, filter={}, multi=True, **wanted)).modified == changed.modified
+
+
+@pytest.mark.parametrize("on", ["n1", "n2"])
+async def test_the_costs_of_an_update_have_the_documents_of_its_scan(world: World, on: str) -> None:
+    await fill(world, SLICE_DOCUMENTS + 1)
+    request, wanted = world.request(), Wanted(filter={"n": 0}, update={"$set": {"a": 1}}, multi=True)
+    await world.database(on).change_documents(request, "shop", "c", wanted)
+    assert request.work.costs.documents_examined == SLICE_DOCUMENTS + 1

@@ -375,12 +375,12 @@ class ToldCosts(NamedTuple):
 
 
 def _costs_of(request: Request) -> Plain:
-    costs = None if request.work is None else request.work.costs
-    if costs is None:
+    work = request.work
+    if work is None or (costs := work.costs) is None:
         return None
-    is_much = costs.documents_examined + costs.keys_examined >= MUCH_EXAMINED
-    plan = costs.plan if is_much else None
-    return costs.documents_examined, costs.keys_examined, None if plan is None else plan.describe()
+    document_count = costs.documents_examined + work.joined_count
+    plan = costs.plan if document_count + costs.keys_examined >= MUCH_EXAMINED else None
+    return document_count, costs.keys_examined, None if plan is None else plan.describe()
 
 
 def _pack(value: Plain) -> bytes:

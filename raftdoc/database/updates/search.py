@@ -75,6 +75,8 @@ class Search:
         self._plan = plan
         self.placed_by = placed_by
         self._ids: _Ids | None = None
+        self._counters = Counters()
+        """Of the query for the ids, and of the scan after it. The slow log shows them."""
         self._life: tuple[GroupId, int] | None = None
         """The group and the id of the collection of the first batch."""
         self._last: bytes | None = None
@@ -133,6 +135,8 @@ class Search:
         document_bytes = key_bytes = 0
         while True:
             slice_, following = self._slice(replica, keys, after)
+            if keys is None:
+                self._counters.documents_examined += len(slice_)
             for found in await self._judge_all(slice_):
                 document_bytes += found.size + self._plan.change_size
                 key_bytes += len(found.key)
@@ -210,7 +214,8 @@ class Search:
 
     def _id_work(self, reader: DocumentReader, context: Context) -> Generator[_Ids | None, None, None]:
         context.now, seed = self._plan.context.now, context.seed
-        plan, rows = rows_of(Selection(filter=self._plan.filter), reader, context, Counters(budget=context.budget))
+        self._counters = Counters(budget=context.budget)
+        plan, rows = rows_of(Selection(filter=self._plan.filter), reader, context, self._counters)
         if plan.is_full_scan:
             yield _Ids(None, reader.document_count)
             return
