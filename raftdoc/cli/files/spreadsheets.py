@@ -93,6 +93,8 @@ def _first_time(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes]]) ->
 
 
 def _chosen(book: Any, sheet: str | None, notes: Notes) -> tuple[str, list[list[Any]]]:
+    from python_calamine import SheetVisibleEnum
+
     names = book.sheet_names
     if sheet is not None:
         if sheet not in names:
@@ -100,7 +102,11 @@ def _chosen(book: Any, sheet: str | None, notes: Notes) -> tuple[str, list[list[
         return sheet, list(book.get_sheet_by_name(sheet).to_python(skip_empty_area=False))
     full = {name: rows for name in names if (rows := book.get_sheet_by_name(name).to_python(skip_empty_area=False))}
     tables = [name for name, rows in full.items() if any(sum(cell != "" for cell in cells) > 1 for cells in rows)]
-    chosen = next(iter(tables or full), "")
+    visible = {each.name for each in book.sheets_metadata if each.visible == SheetVisibleEnum.Visible}
+    if visible.isdisjoint(tables):
+        # Only beside a table that the user sees is a single column likely to be notes.
+        tables = list(full)
+    chosen = next(iter(tables), "")
     if len(tables) > 1:
         notes.ask(f"the sheets {', '.join(tables)} have tables", "--sheet", chosen)
     elif len(full) > 1:
@@ -117,9 +123,11 @@ def _value(cell: Any) -> Any:
             return {"$date": cell.isoformat(timespec="milliseconds" if cell.microsecond else "seconds") + "Z"}
         case datetime.date():
             return {"$date": f"{cell.isoformat()}T00:00:00Z"}
-        case "":
-            return None
-        case datetime.time() | datetime.timedelta():
+        case datetime.time():
             return str(cell)
+        case datetime.timedelta():
+            # Python writes -0:30:00 as "-1 day, 23:30:00".
+            hours, rest = divmod(abs(cell), datetime.timedelta(hours=1))
+            return f"{'-' if cell.days < 0 else ''}{hours}{str(rest).removeprefix('0')}"
         case _:
-            return cell
+            return None if cell == "" else cell

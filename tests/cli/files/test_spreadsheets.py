@@ -20,13 +20,15 @@ DOCUMENT = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
 PACKAGE = "http://schemas.openxmlformats.org/package/2006"
 DATE_STYLE = 1
 """The second format of `styles.xml` is number 22, a date with its time."""
+DURATION_STYLE = 2
 
 
 def workbook(**sheets: list[list[str]]) -> bytes:
     """Return an .xlsx; `_cell` says how its cells are written."""
     numbers = list(enumerate(sheets, 1))
     listed = "".join(f'<sheet name="{name}" sheetId="{number}" r:id="r{number}"/>' for number, name in numbers)
-    formats = '<cellXfs><xf numFmtId="0"/><xf numFmtId="22"/></cellXfs>'
+    listed = listed.replace('name="hidden"', 'name="hidden" state="hidden"')
+    formats = '<cellXfs><xf numFmtId="0"/><xf numFmtId="22"/><xf numFmtId="46"/></cellXfs>'
     parts = {
         "[Content_Types].xml": f'<Types xmlns="{PACKAGE}/content-types"/>',
         "_rels/.rels": relationships([("b", "officeDocument", "xl/workbook.xml")]),
@@ -71,6 +73,8 @@ def _cell(place: str, cell: str) -> str:
             return f'<c r="{place}" t="e">{formula and f"<f>{formula}</f>"}<v>{error}</v></c>'
         case "@":
             return f'<c r="{place}" s="{DATE_STYLE}"><v>{cell[1:]}</v></c>'
+        case "~":
+            return f'<c r="{place}" s="{DURATION_STYLE}"><v>{cell[1:]}</v></c>'
         case _:
             return f'<c r="{place}" t="inlineStr"><is><t>{cell}</t></is></c>'
 
@@ -101,6 +105,17 @@ def test_one_of_several_sheets_has_to_be_named(tmp_path: Path) -> None:
     assert read(path, sheet="prices") == [{"a": 1, "b": 2}]
     with pytest.raises(BadFile, match="no sheet 'x'; there are orders, prices"):
         read(path, sheet="x")
+
+
+@pytest.mark.parametrize("other", [{"more": [["mail"], ["b"]]}, {"hidden": ORDERS}])
+def test_a_list_counts_as_a_table_if_no_wider_one_is_visible(tmp_path: Path, other: dict[str, list[list[str]]]) -> None:
+    with pytest.raises(BadFile, match="have tables: --sheet mails"):
+        read(written(tmp_path, "a.xlsx", workbook(mails=[["mail"], ["a"]], **other)))
+
+
+def test_a_duration_is_read_in_hours_as_the_sheet_shows_it(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.xlsx", workbook(s=[["took"], ["~0.0625"], ["~1.0625"], ["~-0.0625"]]))
+    assert [each["took"] for each in read(path)] == ["1:30:00", "25:30:00", "-1:30:00"]
 
 
 def test_a_sheet_of_notes_is_no_table(tmp_path: Path) -> None:
