@@ -293,3 +293,15 @@ def test_a_rebalance_says_that_it_adds_or_deletes_a_copy(look: Look) -> None:
     page.get_by_role("button", name="Rebalance").click()
     told = ["n2 gets a copy", "n3 loses its copy", "a copy moves from n1 to n2"]
     expect(page.get_by_role("dialog").get_by_role("listitem")).to_contain_text(told)
+
+
+def test_a_page_that_cannot_be_refreshed_says_so(look: Look) -> None:
+    page = look.at("members")
+    expect(page.get_by_role("region", name="Nodes")).to_be_visible()
+    problem = {"code": "no_leader", "status": 503, "detail": "the catalog has no leader"}
+    page.route("**/cluster/members", lambda route: route.fulfill(status=503, json=problem))
+    expect(page.get_by_text("This page shows an earlier state")).to_be_visible()
+    page.unroute("**/cluster/members")
+    expect(page.get_by_text("This page shows an earlier state")).to_have_count(0)
+    page.route("**/v1/**", lambda route: route.abort())
+    expect(page.locator("header .health")).to_have_text("No connection")

@@ -54,7 +54,7 @@ export async function openShell(body) {
     h("div", { class: "banner", role: "alert" }),
     main,
   );
-  store.watch(["isConnected", "cluster"], null, (state) => drawBanner(/** @type {Element} */ (frame.querySelector(".banner")), state));
+  store.watch(["isConnected", "staleReason", "cluster"], null, (state) => drawBanner(/** @type {Element} */ (frame.querySelector(".banner")), state));
   const forever = new AbortController().signal;
   api.poll(CLUSTER_MS, forever, async () => store.set({ cluster: await api.get("/v1/cluster", { silenceMs: SILENCE_MS }) }));
   api.poll(HEALTH_MS, forever, askForHealth);
@@ -147,7 +147,7 @@ function topBar() {
   const health = h("div", { class: "health" });
   const user = h("div", { class: "user" });
   store.watch(["cluster"], null, ({ cluster }) => show(name, cluster?.cluster_id ?? ""));
-  store.watch(["health", "cluster"], null, (state) => show(health, healthLink(state)));
+  store.watch(["health", "cluster", "isConnected"], null, (state) => show(health, healthLink(state)));
   store.watch(["me"], null, ({ me }) =>
     show(
       user,
@@ -159,12 +159,18 @@ function topBar() {
 }
 
 /** @param {Readonly<store.State>} state */
-function healthLink({ health, cluster }) {
+function healthLink({ health, cluster, isConnected }) {
+  if (!isConnected) return stateLink("warning", "No connection");
   if (!health && !cluster) return null;
   const lost = cluster?.members.filter((/** @type {any} */ member) => !member.alive).length;
   const status = health?.status ?? (lost ? "warning" : "ok");
   const worst = health?.findings.find((/** @type {any} */ finding) => finding.severity !== "notice");
   const text = status === "ok" ? (health ? "All is well" : "All nodes answer") : (worst?.text ?? `${lost} of ${cluster?.members.length} nodes do not answer`);
+  return stateLink(status, text);
+}
+
+/** @param {string} status @param {string} text */
+function stateLink(status, text) {
   return h("a", { href: link("cluster"), class: `state state-${status}` }, h("span", { class: "dot" }), h("span", { class: "state-text" }, text));
 }
 
@@ -172,10 +178,11 @@ function healthLink({ health, cluster }) {
  * @param {Element} banner
  * @param {Readonly<store.State>} state
  */
-function drawBanner(banner, { isConnected, cluster }) {
+function drawBanner(banner, { isConnected, staleReason, cluster }) {
   const others = (cluster?.members ?? []).filter((/** @type {any} */ member) => member.id !== cluster.node && member.alive && member.http);
   show(
     banner,
+    isConnected && staleReason && h("span", null, `This page shows an earlier state: ${staleReason}`),
     !isConnected && [
       h("span", null, `${cluster?.node ?? "This node"} does not answer. The page goes on as soon as it does.`),
       others.length > 0 && h("span", null, " This page is also at ", others.map((/** @type {any} */ member, /** @type {number} */ index) => [index ? ", " : "", h("a", { href: `${member.http}/ui/${location.hash}` }, member.id)]).flat(), "."),

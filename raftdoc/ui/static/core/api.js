@@ -311,6 +311,7 @@ export async function poll(ms, signal, look) {
 
 /**
  * Call `look` now, and again as `poll` does. The caller waits for the first time only, and shows its error.
+ * The banner shows later errors.
  *
  * @param {number} ms
  * @param {AbortSignal} signal
@@ -318,8 +319,18 @@ export async function poll(ms, signal, look) {
  */
 export async function lookAndPoll(ms, signal, look) {
   await look();
+  signal.addEventListener("abort", () => store.set({ staleReason: null }));
+  const refresh = async () => {
+    try {
+      await look();
+      store.set({ staleReason: null });
+    } catch (error) {
+      if (error instanceof Problem && error.status && !signal.aborted) store.set({ staleReason: error.message });
+      throw error;
+    }
+  };
   sleep(ms, signal).then(
-    () => poll(ms, signal, look),
+    () => poll(ms, signal, refresh),
     () => {},
   );
 }

@@ -25,11 +25,12 @@
  * @property {any} cluster the last answer of /v1/cluster
  * @property {any} health the last answer of /v1/diagnostics/health; null: not asked yet, or not allowed
  * @property {boolean} isConnected whether this node answers
+ * @property {string | null} staleReason why the open page could not be refreshed; null: it was
  * @property {Deleted[]} deleted newest first
  */
 
 /** @type {State} */
-let state = { me: null, cluster: null, health: null, isConnected: true, deleted: [] };
+let state = { me: null, cluster: null, health: null, isConnected: true, staleReason: null, deleted: [] };
 const changed = new EventTarget();
 
 /** @returns {Readonly<State>} */
