@@ -15,7 +15,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdoc.cli.export_documents import fields_advice, looked_for, projection_of
+from raftdoc.cli.export_documents import fields_advice, projection_of
+from raftdoc.cli.export_fields import looked_for
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.columnar import store
 from raftdoc.cli.files.names import format_of
