@@ -241,7 +241,7 @@ class Raft:
         self._state.is_disk_stalled = stalled
 
     def on_disk_full(self, full: bool, now_ns: int) -> None:
-        """Refuse proposals and entries, hand leadership over once with the next tick, still vote.
+        """Refuse proposals and entries, still vote, and hand over once, when a living quorum has the whole log.
 
         A full node leads where nobody else can: it serves reads until there is space.
         """

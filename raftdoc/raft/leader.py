@@ -112,7 +112,7 @@ class Leader:
     def tick(self, now_ns: int) -> None:
         if now_ns >= self._quorum_deadline_ns and not self._check_quorum(now_ns):
             return
-        if self._state.is_disk_full and not self._state.has_handed_over:
+        if self._state.is_disk_full and not self._state.has_handed_over and self.transfer.keeps_reads(now_ns):
             self._state.has_handed_over = True
             self.transfer.begin(None, now_ns)
         if self._replication.is_holding:

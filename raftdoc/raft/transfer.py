@@ -14,6 +14,7 @@ from raftdoc.ids import NodeId
 from raftdoc.raft.lease import Lease
 from raftdoc.raft.messages import TimeoutNow
 from raftdoc.raft.progress import Progress, ProgressState
+from raftdoc.raft.quorum import has_quorum
 from raftdoc.raft.ready import Rejection, RejectReason
 from raftdoc.raft.state import State
 
@@ -52,6 +53,16 @@ class Transfer:
         heir = self._heir(unfit, now_ns)
         if heir is not None:
             self.begin(heir, now_ns)
+
+    def keeps_reads(self, now_ns: int) -> bool:
+        """Return whether a living quorum has the whole log, so that the next term has reads even if all disks are full.
+
+        A leader serves reads once its no-op is committed. A full follower takes a no-op, but no commands before it.
+        """
+        state = self._state
+        whole = [peer for peer, progress in self._progress.items() if progress.match_index == state.log.last_index]
+        living = [peer for peer in whole if self._is_heard(peer, now_ns)]
+        return has_quorum(state.configuration, [state.settings.node, *living])
 
     def leave(self, now_ns: int) -> None:
         """Hand over to the best voter, and lead no more: the group goes on without this node (dissertation 4.2.2)."""

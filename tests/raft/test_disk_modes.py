@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftdoc.raft import RejectReason, Role
 from raftdoc.raft.messages import AppendResponse, HeartbeatResponse, TimeoutNow, VoteResponse
 
-from .lone import HEARTBEAT_MS, N1, N2, W_MS, Lone, entries
+from .lone import HEARTBEAT_MS, N1, N2, N3, W_MS, Lone, entries
 
 
 def full(node: Lone, *, is_full: bool = True) -> Lone:
@@ -95,3 +95,30 @@ def test_node_recovers_by_itself_when_space_returns() -> None:
     node.append_from(N2, 1, entries(1, 1))
     node.persist()
     assert node.core.durable_index == 1
+
+
+def test_full_leader_keeps_its_lease_until_a_quorum_has_its_whole_log() -> None:
+    """Full followers refuse the entry. They could not take the no-op of another term behind it either."""
+    node = Lone().elect()
+    node.propose()
+    node.persist()
+    full(node)
+    for _ in range(3 * W_MS // HEARTBEAT_MS):
+        node.beat_of(N2, sent_ns=node.now_ns)
+        node.tick(HEARTBEAT_MS)
+        assert node.lease_valid
+    assert node.propose().reason is RejectReason.DISK
+    node.ack_of(N2, node.core.last_index)
+    node.tick()
+    assert len(node.sent_of(TimeoutNow)) == 1
+
+
+def test_full_leader_keeps_its_lease_if_only_a_dead_peer_has_its_whole_log() -> None:
+    node = Lone().elect()
+    node.propose()
+    node.persist()
+    node.ack_of(N3, node.core.last_index)
+    for _ in range(2 * W_MS // HEARTBEAT_MS):
+        node.beat_of(N2, sent_ns=node.now_ns)
+        node.tick(HEARTBEAT_MS)
+    assert full(node).lease_valid
