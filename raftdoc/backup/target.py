@@ -45,6 +45,8 @@ class Folder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._used: set[Path] = set()
+        """The folders of the databases whose backups were read or written. `delete` leaves such a folder."""
 
     def __str__(self) -> str:
         return str(self.path)
@@ -71,7 +73,10 @@ class Folder:
         return dict(sorted(found.items()))
 
     def read(self, name: str) -> bytes:
-        return (self.path / name).read_bytes()
+        path = self.path / name
+        data = path.read_bytes()
+        self._used.add(path.parent.parent)
+        return data
 
     def write(self, name: str, data: bytes) -> None:
         try:
@@ -88,6 +93,9 @@ class Folder:
         for folder in (path.parent.parent, path.parent):
             # Never the target itself: a share that is not mounted must not become a folder of this machine.
             if folder != self.path and not folder.is_dir():
+                if folder in self._used:
+                    # Safety: a share that goes away can leave an empty folder of this machine in its place.
+                    raise FileNotFoundError(f"the folder {folder} is gone: if it is on a share, mount that again")
                 folder.mkdir(exist_ok=True)
                 _give_to_owner(folder)
         other = self._named_alike(name)
@@ -109,6 +117,7 @@ class Folder:
             raise
         finally:
             part.unlink(missing_ok=True)
+        self._used.add(path.parent.parent)
         for folder in path.parents:
             # It may be new, and its name is in the one above it.
             sync_folder(folder)

@@ -116,6 +116,8 @@ class Keeping:
                 # A place that is gone, or empty, must not count as a backup, also while nothing changes.
                 self._is_in_doubt = False
                 chain, listing = await asyncio.to_thread(self._archive.to_go_on)
+                if chain is None:
+                    await self._check_place(was_empty=not listing.files)
                 self._is_overtaken = chain is not None and listing.lost_behind(chain) is not None
                 verified = self._status.verified_name
                 # The last writer may have had a folder of its own. Without a chain there is nothing to verify yet.
@@ -131,9 +133,26 @@ class Keeping:
             self._chain = Chain((await self._take_all(),))
             self._note(until_ms=self._chain.until_ms)
 
+    async def _check_place(self, *, was_empty: bool = False) -> None:
+        """Raise ArchiveFault if backups were written, and the place has none of their files, or had none just now.
+
+        Safety: a share that is not mounted looks like that. New backups would go to the disk of this machine. If the
+        share came back while all documents are read, no backup would have the moments since the last one.
+        """
+        target, database = self._archive.target, self._archive.database
+        if self._status.until_ms is None:
+            return
+        if was_empty or not await asyncio.to_thread(target.files, f"{database}/"):
+            raise ArchiveFault(
+                f"the backups of {database} are gone from {target}, so no new ones are written. If that is a share, "
+                f"mount it again. To begin anew, run `raftdoc backup schedule {database} --off` and set the schedule "
+                "again, or restart `raftdoc backup keep`"
+            )
+
     async def _store_access(self) -> None:
         access = self._access()
         if access is not None and access is not self._stored_access:
+            await self._check_place()
             await asyncio.to_thread(store_access, self._archive.target, access, _now_ms())
             self._stored_access = access
 

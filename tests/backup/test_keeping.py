@@ -12,7 +12,7 @@ import pytest
 from raftdoc.backup.access import FOLDER, access_at, store_access
 from raftdoc.backup.chains import Chain
 from raftdoc.backup.manifest import MANIFEST, ArchiveFault, Manifest
-from raftdoc.backup.schedule import Schedule
+from raftdoc.backup.schedule import Schedule, Status
 from raftdoc.backup.target import Folder, Target
 from raftdoc.backup.verify import verify
 from raftdoc.cli import backup_keeping
@@ -287,3 +287,42 @@ async def test_the_moments_stay_in_which_the_share_was_away(tmp_path: Path, monk
     away.rename(share)
     await keeping._write()
     assert archive.restored(3) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("is_next_leader", [False, True])
+async def test_a_schedule_writes_nothing_to_the_empty_folder_that_a_share_leaves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_next_leader: bool
+) -> None:
+    share, away = tmp_path / "share", tmp_path / "away"
+    share.mkdir()
+    archive = SmallArchive(Folder(share))
+    chain = Chain((archive.add(0, 1),))
+    if is_next_leader:
+        archive = SmallArchive(Folder(share))
+    keeping = _keeping_at_rest(archive, monkeypatch)
+    keeping._status, keeping._access = Status(until_ms=1), lambda: {"users": []}
+    keeping._chain = None if is_next_leader else chain
+    share.rename(away)
+    share.mkdir()
+    for step in (keeping._write, keeping._store_access):
+        with pytest.raises(ArchiveFault, match=r"backups of shop are gone from .* --off"):
+            await step()
+    assert (list(share.iterdir()), keeping._status) == ([], Status(until_ms=1))
+    away.replace(share)
+    await keeping._write()
+    assert archive.restored(3) == [1, 2, 3]
+
+
+def test_a_backup_that_is_under_way_does_not_go_on_in_the_empty_folder_that_a_share_leaves(tmp_path: Path) -> None:
+    """A schedule would then take that folder for the share."""
+    share = tmp_path / "share"
+    share.mkdir()
+    writer, reader = SmallArchive(Folder(share)), SmallArchive(Folder(share))
+    writer.add(0, 1)
+    reader.listing()
+    share.rename(tmp_path / "away")
+    share.mkdir()
+    for archive in (writer, reader):
+        with pytest.raises(FileNotFoundError, match="shop is gone"):
+            archive.add(0, 2)
+    assert list(share.iterdir()) == []

@@ -111,6 +111,10 @@ def test_backups_that_are_gone_do_not_count_while_nothing_changes(client: Client
     place.rename(folder / "gone")
     assert "there is no folder" in until(client, "quiet", lambda backup: backup["fault"] is not None)["fault"]
     place.mkdir()
+    until(client, "quiet", lambda backup: "are gone" in (backup["fault"] or ""))
+    assert list(place.iterdir()) == []
+    client.end_backup("quiet")
+    client.schedule_backup("quiet", str(place), every="1s")
     until(client, "quiet", lambda backup: backup["fault"] is None)
     until(client, "quiet", lambda backup: (backup["verified_until_ms"] or 0) > verified_ms)
     archive = Archive(Folder(place), "quiet")
@@ -118,7 +122,9 @@ def test_backups_that_are_gone_do_not_count_while_nothing_changes(client: Client
     # Another disk takes the place of this one, between two looks at it.
     place.rename(folder / "gone too")
     place.mkdir()
-    wait_until(lambda: archive.listing().chains, "a backup on the new disk")
+    until(client, "quiet", lambda backup: "are gone" in (backup["fault"] or ""))
+    (folder / "gone too").replace(place)
+    until(client, "quiet", lambda backup: backup["fault"] is None)
     client.end_backup("quiet")
 
 
@@ -134,7 +140,8 @@ def test_the_backups_of_a_locked_cluster_go_on_if_a_node_leads_for_a_year(tmp_pa
             until(client, "shop", lambda backup: backup["verified_until_ms"] is not None)
             clock.write_text(f'{{"offset_ms": {PROOF_MS}, "rate": 1.0}}')
             # The clock of a client is now too far behind for a write. A lost backup makes work as well.
-            (tmp_path / "shop").rename(tmp_path / "gone")
+            for manifest in list(tmp_path.glob("shop/*/manifest.json")):
+                manifest.unlink()
             wait_until(lambda: Archive(Folder(tmp_path), "shop").listing().chains, "a new backup")
 
 
