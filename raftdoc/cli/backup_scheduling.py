@@ -47,6 +47,9 @@ def schedule(arguments: argparse.Namespace) -> int:
             begun = client.schedule_backup(arguments.database, arguments.place, **periods)
             return _tell_start(_first_news(client, begun), arguments.place)
         found = [each for each in client.backups() if arguments.database in (None, each["database"])]
+        if not found and arguments.database is not None and arguments.database not in client.list_database_names():
+            complain(f"there is no database {arguments.database!r}")
+            return EXIT_BAD_NEWS
     print(table(("database", "to", "keep", "up to", "verified up to", "node"), [_row(each) for each in found]))
     faults = [f"{each['database']}: {each['fault']}" for each in found if each["fault"]]
     complain(*faults)

@@ -48,3 +48,14 @@ def test_an_empty_place_does_not_only_show_the_schedules(tmp_path: Path, monkeyp
     monkeypatch.setattr(Client, "backups", lambda _: [])
     with pytest.raises(SystemExit, match="2"):
         main(["backup", "schedule", "shop", ""])
+
+
+@pytest.mark.parametrize(("database", "code"), [("shop", 0), ("nosuch", 1)])
+def test_to_show_the_schedule_of_an_unknown_database_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], database: str, code: int
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setattr(Client, "backups", lambda _: [])
+    monkeypatch.setattr(Client, "list_database_names", lambda _: ["shop"])
+    assert main(["backup", "schedule", database]) == code
+    assert ("there is no database" in capsys.readouterr().err) == bool(code)
