@@ -185,7 +185,9 @@ class Archive:
             state = "may be a backup that cannot be read" if unusable.keys() - set(broken) else "is missing"
             reason = f"{self.database}/{loose[0].name} cannot be used{more}: {before} {state}"
             unusable |= {backup.name: reason for backup in loose}
-        faults = [*dict.fromkeys(unusable.values()), *[f"{self.database}: {fault}" for fault in rivals(chains)]]
+        shared = _shared_faults(dict(zip(names, read, strict=True)))
+        faults = [*dict.fromkeys(shared.get(reason, reason) for reason in unusable.values())]
+        faults += [f"{self.database}: {fault}" for fault in rivals(chains)]
         locked = next((str(found) for found in read if isinstance(found, Locked)), None)
         return Listing(chains, faults, backups, loose, broken, unusable, files, locked)
 
@@ -399,6 +401,18 @@ class Archive:
 
     def _path(self, backup: Manifest, file: StoredFile) -> str:
         return f"{self.database}/{backup.name}/{file.name}"
+
+
+def _shared_faults(manifests: dict[str, Manifest | ArchiveFault]) -> dict[str, str]:
+    """Return one message for all faults that have one cause, such as a missing key, by the message of each."""
+    # If the key opens another manifest, this one may be damaged, and has to be named.
+    kinds = (Locked,) if any(isinstance(each, Manifest) for each in manifests.values()) else (Locked, Unread)
+    by_cause: dict[str, list[str]] = {}
+    for name, found in manifests.items():
+        if isinstance(found, kinds):
+            by_cause.setdefault(str(found).removeprefix(name), []).append(str(found))
+    groups = [group for group in by_cause.values() if len(group) > 1]
+    return {fault: f"{group[0]} ({len(group)} backups are like this)" for group in groups for fault in group}
 
 
 def _counting(records: Iterable[Record], backup: Manifest, until: Moment) -> Iterator[Record]:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.backup.manifest import Manifest, shown_time
+from raftdoc.backup.sealed import KEY_BYTES, Sealed, make_key
 from raftdoc.backup.target import Folder
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Database
@@ -66,3 +67,18 @@ def test_a_restore_names_a_moment_that_the_next_attempt_brings_back(
     assert main([*command, "--at", moment]) == 0
     with Client(raftdoc_cluster.urls) as client:
         assert client[name]["c"].find().to_list() == [{"_id": 1}, {"_id": 2}]
+
+
+@pytest.mark.parametrize("action", ["list", "show", "verify"])
+@pytest.mark.parametrize("has_key", [False, True])
+def test_a_missing_or_wrong_key_is_told_once(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], action: str, *, has_key: bool
+) -> None:
+    archive = SmallArchive(Sealed(Folder(tmp_path), bytes(KEY_BYTES)))
+    for until in (1, 2, 3):
+        archive.add(0, until)
+    make_key(tmp_path / "key")
+    assert main(["backup", action, str(tmp_path), "shop", *[f"--key-file={tmp_path / 'key'}"] * has_key]) == 1
+    (line,) = capsys.readouterr().err.splitlines()
+    assert ("another key" if has_key else "--key-file") in line
+    assert line.endswith("(3 backups are like this)")
