@@ -442,6 +442,7 @@ class AsyncClient(NamesElsewhere):
         *,
         is_write: bool = False,
         silence_s: float | None = None,
+        is_endless: bool = False,
         on_head: Callable[[Head], None] | None = None,
         **details: Any,
     ) -> AsyncIterator[bytes]:
@@ -452,9 +453,11 @@ class AsyncClient(NamesElsewhere):
         deadline_s = asyncio.get_running_loop().time() + options.timeout_s
         retrier = await self._ready(deadline_s)
         call = self._make(method, path, options, is_write=is_write, **details)
-        async for piece in retrier.stream(call, deadline_s, silence_s=silence_s, on_head=on_head):
+        async for piece in retrier.stream(
+            call, deadline_s, silence_s=silence_s, is_endless=is_endless, on_head=on_head
+        ):
             if self._is_closed:
-                # `aclose` leaves a connection to its call, and a feed would never give it back.
+                # `aclose` leaves a connection to its call, and a stream may keep it for long.
                 raise InvalidUse("the client is closed")
             yield piece
 

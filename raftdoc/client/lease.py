@@ -201,6 +201,10 @@ class Lease:
             self._timer.cancel()
         self._timer = None if silence_s == math.inf else self._loop.call_later(silence_s, self._expire)
 
+    def set_aside(self) -> None:
+        """Keep the connection for an answer without an end; see `Pool.set_aside`."""
+        self._pool.set_aside(self._connection)
+
     def _give_back(self) -> None:
         self._end()
         self._pool.give_back(self._connection)

@@ -28,7 +28,7 @@ class ClientOptions:
     balance: Balance = "leader"
     """Which node is asked first. `leader`: the one that led the database's group last; saves a hop."""
     connections_max: int = 64
-    """Open to each node; a call waits for one within its deadline."""
+    """Open to each node; a call waits for one within its deadline. Those of watches do not count."""
     connect_timeout_s: float = 2.0
     """One attempt to reach a node: then the next one's turn."""
     discover: bool = True

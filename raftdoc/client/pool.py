@@ -31,6 +31,8 @@ class Pool:
         self._trust = Trust(options) if node.is_tls else None
         self._resting: deque[Connection] = deque()
         self._open_count = 0
+        self._aside: set[Connection] = set()
+        """Those with an answer that has no end. They are not in `_open_count`."""
         self._waiters: deque[asyncio.Future[Connection | None]] = deque()
         """Each gets a connection that was given back, or None: the place of one that has ended."""
         self._is_closed = False
@@ -67,9 +69,16 @@ class Pool:
         left_s = max(0.001, until_s - self._loop.time())
         return connection or await self._open(min(left_s, self._options.connect_timeout_s))
 
+    def set_aside(self, connection: Connection) -> None:
+        """Give the place of a connection to other calls: its answer has no end, so they would wait in vain."""
+        self._aside.add(connection)
+        self._free()
+
     def give_back(self, connection: Connection) -> None:
         """Take a connection back whose answer was read; one that cannot be used again, or is one too many, is ended."""
-        if connection.is_usable and not self._is_closed and self._open_count <= self._options.connections_max:
+        if connection in self._aside:
+            self.drop(connection)
+        elif connection.is_usable and not self._is_closed and self._open_count <= self._options.connections_max:
             connection.idle_since_s = self._loop.time()
             if not self._serve(connection):
                 self._resting.append(connection)
@@ -90,12 +99,17 @@ class Pool:
     def drop(self, connection: Connection) -> None:
         """End a connection in whatever state it is."""
         connection.abort()
-        self._free()
+        if connection in self._aside:
+            self._aside.remove(connection)
+        else:
+            self._free()
 
     def close(self) -> None:
-        """End the connections at rest, and the others when they are given back."""
+        """End the connections at rest and those set aside, and the others when they are given back."""
         self._is_closed = True
         self._dialler.close()
+        for connection in self._aside:
+            connection.abort(InvalidUse("the client is closed"))
         while self._resting:
             # Over TLS, to close one politely takes an answer of the node, and the loop may end before.
             end = self._discard if self._trust is None else self.drop

@@ -80,18 +80,21 @@ class Retrier:
         deadline_s: float,
         *,
         silence_s: float | None = None,
+        is_endless: bool = False,
         on_head: Callable[[Head], None] | None = None,
     ) -> AsyncIterator[bytes]:
         """Yield the body of an answer as it arrives. Attempts are repeated until a body begins, not after.
 
         With `silence_s` the deadline ends then: each piece has to come so soon after the one before. `on_head` is
-        given the head of the answer.
+        given the head of the answer. With `is_endless` its connection does not count for `connections_max`.
 
         Raises:
             InvalidAnswer: the body ended early.
         """
         self.budget.on_call()
         head, lease = await self.journey(call, deadline_s).go()
+        if is_endless:
+            lease.set_aside()
         if on_head is not None:
             on_head(head)
         async for piece in lease.pieces(head, silence_s=silence_s):

@@ -127,6 +127,7 @@ class AsyncWatch(Generic[DocumentT]):
             database=self._database,
             accept=NDJSON,
             silence_s=SILENCE_S,
+            is_endless=True,
         )
         rest = b""
         async for piece in stream:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
 from typing import Any, TypeVar
 
 import pytest
@@ -12,8 +13,9 @@ import pytest
 from raftdoc.client import errors
 from raftdoc.client.blocking import Client, Portal, _end, _next
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.watch import AsyncWatch, Change
-from tests.client.scripted import Received, ScriptedServer, problem, running
+from raftdoc.client.options import ClientOptions
+from raftdoc.client.watch import SILENCE_S, AsyncWatch, Change
+from tests.client.scripted import Received, ScriptedServer, answer, problem, running
 
 HEAD = (
     b"HTTP/1.1 200 OK\r\nRaftdoc-Node: n1\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -124,6 +126,35 @@ async def test_a_watch_ends_when_its_client_is_closed() -> None:
         with pytest.raises(errors.InvalidUse, match="the client is closed"):
             await anext(changes)
     assert watch.token == "t1"
+
+
+async def test_a_closed_client_does_not_wait_for_the_next_line_of_a_watch() -> None:
+    async with running(ScriptedServer(Script([HEAD, chunk(insert(1))]))) as urls:
+        async with AsyncClient(urls) as client:
+            changes = aiter(client["d"]["c"].watch())
+            await anext(changes)
+        with pytest.raises(errors.InvalidUse, match="the client is closed"):
+            await asyncio.wait_for(anext(changes), SILENCE_S - 1)
+
+
+@pytest.mark.parametrize("end", [END, None], ids=["ended", "broken"])
+async def test_watches_neither_take_nor_add_connections_for_other_calls(end: bytes | None) -> None:
+    feeds = Script([HEAD, chunk(insert(1)), end], [HEAD, chunk(insert(2))], [HEAD, chunk(insert(3))])
+    used: set[asyncio.StreamWriter] = set()
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        if "/changes" in request.path:
+            await feeds(request, writer)
+        else:
+            used.add(writer)
+            writer.write(answer(200, b'{"_id":"a"}', fields='ETag: "1"\r\n'))
+
+    async with running(ScriptedServer(act)) as urls, AsyncClient(urls, ClientOptions(connections_max=1)) as client:
+        docs = client["d"]["c"]
+        async with aclosing(aiter(docs.watch())) as one, aclosing(aiter(docs.watch())) as other:
+            assert [(await anext(changes)).token for changes in (one, one, other)] == ["t1", "t2", "t3"]
+            assert list(await asyncio.gather(docs.get("a"), docs.get("a"))) == [{"_id": "a"}] * 2
+    assert len(used) == 1
 
 
 async def test_the_blocking_client_watches_too() -> None:
