@@ -92,7 +92,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             stream.reconfigure(errors="backslashreplace")
     argv = sys.argv[1:] if argv is None else argv
     parser = build_parser(argv[:1] if argv and argv[0] in COMMANDS else COMMANDS)
-    arguments, unknown = parser.parse_known_args(argv)
+    arguments, unknown = parser.parse_known_args(_with_joined_tokens(argv))
     if unknown:
         _refuse(unknown[0], getattr(arguments, "command_parser", parser))
     if arguments.command is None:
@@ -152,6 +152,20 @@ def _open_closed_streams() -> None:
             stream = open(os.devnull, mode, encoding="utf-8")  # noqa: SIM115  # until the process ends
             os.set_inheritable(stream.fileno(), True)
             setattr(sys, name, stream)
+
+
+def _with_joined_tokens(argv: Sequence[str]) -> list[str]:
+    """Return the arguments with `--since=TOKEN` for `--since TOKEN`, if the token begins with a dash.
+
+    One of 64 does, and argparse would take it for an option. No option of `watch` is as long as a token.
+    """
+    joined: list[str] = []
+    for argument in argv:
+        if joined[-1:] == ["--since"] and re.fullmatch(r"-[\w-]{20,}", argument):
+            joined[-1] += f"={argument}"
+        else:
+            joined.append(argument)
+    return joined
 
 
 def _refuse(argument: str, parser: argparse.ArgumentParser) -> NoReturn:

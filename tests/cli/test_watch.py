@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ import pytest
 from raftdoc.cli.main import main
 from raftdoc.cli.watch import as_json, as_text, print_changes
 from raftdoc.client.watch import Change
+from tests.client.scripted import Received, ScriptedServer, problem, running
 
 PAID = Change("enter", "t1", "orders", "42", {"_id": "42", "state": "paid"}, '"3e0"', 1_763_680_000_000, 1)
 GONE = Change("delete", "t2", "orders", 7, None, None, 1_763_680_000_000, 1)
@@ -70,3 +72,16 @@ def test_a_filter_that_names_a_field_twice_is_refused(capsys: pytest.CaptureFixt
     # In a list, so that the command asks no node if it overlooks the name.
     assert main(["watch", "shop", "orders", "--filter", '[{"qty": 1, "qty": 2}]']) == 2
     assert 'the name "qty" stands twice' in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("start", ["-A", "-h", "--"])
+async def test_a_token_that_begins_with_a_dash_is_not_an_option(start: str) -> None:
+    token, asked = start + "k0Zr_6yQ-7" * 4, []
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        asked.append(request.path)
+        writer.write(problem(410, "compacted"))
+
+    async with running(ScriptedServer(act)) as urls:
+        assert await asyncio.to_thread(main, ["watch", "shop", "--since", token, "--url", urls[0]]) == 1
+    assert asked == [f"/v1/dbs/shop/changes?since={token}"]
