@@ -8,7 +8,7 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -129,7 +129,10 @@ def _moment(text: str) -> int:
     try:
         moment = datetime.fromisoformat(text)
         # A float can lose the millisecond that names a manual backup.
-        return int(moment.replace(microsecond=0).timestamp()) * 1000 + moment.microsecond // 1000
+        seconds = int(moment.replace(microsecond=0).timestamp())
+        # Messages show it in UTC, where its year may be out of range.
+        datetime.fromtimestamp(seconds, UTC)
+        return seconds * 1000 + moment.microsecond // 1000
     except ValueError:
         raise argparse.ArgumentTypeError(f"{text!r} is not a time such as 2026-12-19T22:15:00Z") from None
 
