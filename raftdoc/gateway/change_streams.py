@@ -281,6 +281,18 @@ class ChangeStream:
         return "$changes", self._name
 
 
+def refuse_start_time(pipeline: object) -> None:
+    """Refuse a stream that is to begin at a time. `pipeline` is still BSON, because JSON has no such time.
+
+    Raises:
+        CommandRefused: it has `startAtOperationTime`.
+    """
+    match pipeline:
+        case [{"$changeStream": {"startAtOperationTime": _}}, *_]:
+            detail = "a change stream cannot begin at a time: give a token as resumeAfter, not startAtOperationTime"
+            raise CommandRefused(detail, BAD_VALUE)
+
+
 def _head(event: Event, token: dict[str, str], operation: str) -> dict[str, Any]:
     """Return the members that every event has."""
     return {

@@ -157,7 +157,7 @@ class Collation:
         if self.is_simple:
             return pipeline
         for stage in pipeline:
-            if not stage.keys() <= _STAGES and stage != {"$group": counts}:
+            if not stage.keys() <= {*_STAGES, "$changeStream"} and stage != {"$group": counts}:
                 _refuse(f"with a collation, a pipeline can only have {', '.join(sorted(_STAGES))}")
         return [{name: self.filter(spec) if name == "$match" else spec for name, spec in s.items()} for s in pipeline]
 

@@ -219,6 +219,20 @@ async def test_what_a_stream_cannot_be_is_refused(client: Any, orders: Any) -> N
         await client.watch()
 
 
+async def test_a_stream_that_is_to_begin_at_a_time_is_told_to_use_a_token(orders: Any) -> None:
+    with pytest.raises(OperationFailure, match=r"cannot begin at a time.*resumeAfter"):
+        await orders.watch(start_at_operation_time=bson.Timestamp(1, 1))
+
+
+async def test_the_filter_of_a_stream_follows_its_collation(orders: Any) -> None:
+    # `watch` of pymongo takes a collation, but does not send it.
+    pipeline = [{"$changeStream": {}}, {"$match": {"fullDocument.name": "ADA"}}]
+    async with await orders.aggregate(pipeline, collation={"locale": "en", "strength": 2}) as stream:
+        for name in ("bob", "Ada", "ADA"):
+            await orders.insert_one({"name": name})
+        assert [event["fullDocument"]["name"] for event in await take(stream, 1)] == ["Ada"]
+
+
 async def test_a_reader_sees_only_his_documents_and_no_longer_than_he_may(
     client: Any, orders: Any, world: World
 ) -> None:

@@ -15,7 +15,7 @@ from raftdoc.database.database import Database
 from raftdoc.document import DocumentId, JsonValue, encode_json
 from raftdoc.errors import AccessDenied, InvalidCursor, NotFound
 from raftdoc.errors.mongo_codes import INVALID_NAMESPACE, TYPE_MISMATCH
-from raftdoc.gateway.change_streams import STAGE, ChangeStream
+from raftdoc.gateway.change_streams import STAGE, ChangeStream, refuse_start_time
 from raftdoc.gateway.command import Answer, Command, Row, checked_namespace, integer_of, shown_bson
 from raftdoc.gateway.commands.operations import lists_operations, of_stage, source_of
 from raftdoc.gateway.cursors import BATCH_BYTES, Batch, Cursors
@@ -205,6 +205,7 @@ class Reads:
     # aggregate, count, distinct -------------------------------------------------------------------
 
     async def aggregate(self, command: Command) -> Body:
+        refuse_start_time(command.body.get("pipeline"))
         pipeline = command.variables(self._database.wall_ms()).in_pipeline(command.json("pipeline"))
         if not isinstance(pipeline, list) or not all(isinstance(stage, dict) for stage in pipeline):
             raise CommandRefused("'pipeline' option must be specified as an array of objects", TYPE_MISMATCH)
