@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Callable
+from contextvars import ContextVar
 from typing import Final
 
 from raftdoc.client.answers import check_origin
@@ -18,6 +19,8 @@ from raftdoc.wire.codings import CODINGS, CodingError, Unpacker
 
 GRACE_S: Final = 0.25
 """How long the client waits beyond the deadline that it sent: the node's own answer says more than ours."""
+IN_UPLOAD: Final = ContextVar("in_upload", default=False)
+"""Whether the content of an upload makes this call. It must not wait for a connection: uploads may have them all."""
 
 
 class Overtaken(Lost):
@@ -133,6 +136,7 @@ class Lease:
             await asyncio.wait((sending,))
 
     async def _send_pieces(self, source: Source, silence_s: float) -> None:
+        IN_UPLOAD.set(True)
         is_chunked = source.length is None
         async for piece in source.open():
             if piece:

@@ -53,7 +53,8 @@ class Pool:
     async def acquire(self, timeout_s: float, *, is_bounded: bool = True) -> Connection:
         """Return a connection: one at rest, a new one, or the next that is given back.
 
-        `is_bounded` is False for a question about the node itself: it does not wait until others have their answers.
+        `is_bounded` is False for a call that others wait for, such as a question about the node itself: it does not
+        wait until they have their answers.
 
         Raises:
             Unreachable: the node does not take one, none was given back in time, or the node fell silent.
@@ -78,6 +79,8 @@ class Pool:
         """Take a connection back whose answer was read; one that cannot be used again, or is one too many, is ended."""
         if connection in self._aside:
             self.drop(connection)
+            # The node stops, and one of another cluster may take its address.
+            self.node.is_checked = False
         elif connection.is_usable and not self._is_closed and self._open_count <= self._options.connections_max:
             connection.idle_since_s = self._loop.time()
             if not self._serve(connection):

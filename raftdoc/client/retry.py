@@ -17,7 +17,7 @@ from raftdoc.client.backoff import RetryBudget, final_error, is_move, may_repeat
 from raftdoc.client.call import Answer, Call
 from raftdoc.client.connection import Head
 from raftdoc.client.errors import DeadlineExceeded, InvalidAnswer, RaftdocError, TimedOut, Unreachable, Untrusted
-from raftdoc.client.lease import Lease, Overtaken
+from raftdoc.client.lease import IN_UPLOAD, Lease, Overtaken
 from raftdoc.client.nodes import Balancer, NodeState
 from raftdoc.client.pool import Pool
 from raftdoc.client.vigil import Vigil, patience_s
@@ -248,7 +248,9 @@ class Journey(Generic[T]):
             connection = pool.take() if node.is_checked else None
             if not node.is_checked:
                 await cluster.check(node, deadline_s)
-            connection = connection or await pool.acquire(max(0.001, deadline_s - retrier.loop.time()))
+            connection = connection or await pool.acquire(
+                max(0.001, deadline_s - retrier.loop.time()), is_bounded=not IN_UPLOAD.get()
+            )
         except Unreachable:
             retrier.note_failure(node)
             raise

@@ -566,3 +566,18 @@ async def test_an_open_file_is_put_back_only_once() -> None:
 def test_a_file_that_hands_on_its_methods_is_an_open_file(tmp_path: Path) -> None:
     with NamedTemporaryFile(dir=tmp_path) as file:
         assert Body(file).is_repeatable
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_an_upload_that_has_the_last_connection_can_read_a_download(is_blocking: bool) -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(STORED if request.method == "PUT" else answer(200, b"ink", fields='ETag: "1"\r\n'))
+
+    def copy(urls: list[str]) -> None:
+        with Client(urls, options) as client:
+            client["d"].upload("b", client["d"].download("a"))
+
+    server, options = ScriptedServer(act), ClientOptions(connections_max=1)
+    async with running(server) as urls, AsyncClient(urls, options) as client:
+        await (asyncio.to_thread(copy, urls) if is_blocking else client["d"].upload("b", client["d"].download("a")))
+    assert server.received[-1].body == b"ink"

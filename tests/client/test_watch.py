@@ -233,3 +233,15 @@ async def test_wrong_arguments_are_refused_before_anything_is_sent(arguments: di
     async with AsyncClient(["http://127.0.0.1:1"]) as client:
         with pytest.raises(errors.InvalidUse):
             client.database("d").collection("c").watch(**arguments)
+
+
+async def test_a_node_that_has_ended_a_watch_and_its_connection_is_asked_for_its_cluster_again() -> None:
+    script = Script([HEAD, chunk(insert(1)), END], [HEAD, chunk(insert(2))])
+    server = ScriptedServer(script)
+    async with running(server) as urls, AsyncClient(urls) as client:
+        async with aclosing(aiter(client["d"]["c"].watch())) as changes:
+            await anext(changes)
+            asked_count = server.cluster_asked_count
+            await server.end()
+            await anext(changes)
+        assert server.cluster_asked_count > asked_count
