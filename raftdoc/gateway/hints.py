@@ -10,6 +10,7 @@ from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.command import Command, shown_bson
 from raftdoc.gateway.failures import CommandRefused
+from raftdoc.gateway.index_names import stored_name
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.plans.bounds import conjunction_of
@@ -61,7 +62,7 @@ class Hints:
         if not hint or hint == ID_INDEX_NAME:
             return None
         if isinstance(hint, str):
-            return hint
+            return stored_name(hint)
         if not isinstance(hint, dict):
             raise CommandRefused(f"hint must be a string or an object, not {shown_bson(hint)}", BAD_VALUE)
         if hint.keys() <= {NATURAL, "_id"}:

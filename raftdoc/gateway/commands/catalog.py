@@ -40,6 +40,7 @@ from raftdoc.gateway.failures import (
     CommandRefused,
 )
 from raftdoc.gateway.framing import Body
+from raftdoc.gateway.index_names import shown_name, stored_name, with_stored_name
 from raftdoc.gateway.sizes import collection_stats, listed
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of, json_of
@@ -531,9 +532,9 @@ def _names(wanted: object, found: Sequence[IndexDefinition]) -> list[str]:
         raise CommandRefused("cannot drop _id index", INVALID_OPTIONS)
     known = {each.name for each in found}
     for name in names:
-        if name not in known:
+        if stored_name(name) not in known:
             raise CommandRefused(f"index not found with name [{name}]", INDEX_NOT_FOUND)
-    return names
+    return [*map(stored_name, names)]
 
 
 def _specification(given: Any) -> dict[str, Any] | None:
@@ -570,7 +571,7 @@ def _specification(given: Any) -> dict[str, Any] | None:
             specification[name] = flag_of(given, name)
     if isinstance(specification.get("expire_after_s"), float):
         specification["expire_after_s"] = int(specification["expire_after_s"])
-    return specification
+    return with_stored_name(specification)
 
 
 def _partial_filter(given: Any) -> Any:
@@ -613,7 +614,7 @@ def _fields(key: dict[str, Any]) -> dict[str, int]:
 
 
 def _shown_index(definition: IndexDefinition) -> Body:
-    shown: Body = {"v": 2, "key": dict(definition.fields), "name": definition.name}
+    shown: Body = {"v": 2, "key": dict(definition.fields), "name": shown_name(definition)}
     if definition.unique:
         shown["unique"] = True
     if definition.sparse:

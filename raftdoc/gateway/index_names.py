@@ -1,0 +1,42 @@
+"""The names that drivers make from the fields of an index, such as `número_1`.
+
+A field can have any name, but an index cannot. Such an index is stored under a substitute, and its fields tell the
+driver's name again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable
+from typing import Any
+
+from raftdoc.document.document import parse_name
+from raftdoc.errors import InvalidName
+from raftdoc.query.indexes.definition import IndexDefinition
+
+
+def name_by_driver(fields: Iterable[tuple[str, object]]) -> str:
+    """Return the name that a driver gives an index if the program chooses none."""
+    return "_".join(f"{path}_{direction}" for path, direction in fields)
+
+
+def stored_name(name: str) -> str:
+    """Return a name if it is valid, else its substitute. Indexes are stored under it, so it must never change."""
+    try:
+        return parse_name(name)
+    except InvalidName:
+        readable = re.sub(r"[^A-Za-z0-9]", "_", name[:64])
+        return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:12]}"
+
+
+def with_stored_name(specification: dict[str, Any]) -> dict[str, Any]:
+    """Return a specification with the substitute of its name, if a driver has made that from its fields."""
+    name = name_by_driver(specification["fields"].items())
+    return {**specification, "name": stored_name(name)} if specification.get("name") == name else specification
+
+
+def shown_name(index: IndexDefinition) -> str:
+    """Return the name by which a driver knows an index."""
+    name = name_by_driver(index.fields)
+    return name if stored_name(name) == index.name else index.name
