@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from prompt_toolkit.completion import Completer, Completion
 
-from raftdoc.cli.shell_session import COMMANDS, ENDS, ShellSession
+from raftdoc.cli.shell_session import COMMANDS, ENDS, LEVELS, ShellSession
 from raftdoc.client.errors import RaftdocError
 
 if TYPE_CHECKING:
@@ -44,9 +44,11 @@ class ShellCompleter(Completer):
         if kind == "COMMAND":
             ends = dict.fromkeys(ENDS, "end the shell") if not line.startswith("help ") else {}
             return {name: command.help for name, command in COMMANDS.items()} | ends
+        if kind == "LEVEL":
+            return dict.fromkeys(LEVELS, "")
         # If the cluster does not answer, nothing is offered; the command itself will report the reason.
         with contextlib.suppress(RaftdocError):
-            if kind == "NAME" and line.startswith("use "):
+            if kind == "NAME" and line.startswith(("use ", "drop-database ")):
                 return self._session.database_names()
             if kind == "COLLECTION":
                 return self._session.collection_names()

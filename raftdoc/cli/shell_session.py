@@ -49,7 +49,8 @@ class ShellSession:
 
     def database_names(self) -> dict[str, str]:
         """Return the databases there are, and how many replicas each has, for completion."""
-        return {info.name: f"{len(info.replicas)} replicas" for info in self.client.databases()}
+        infos = self.client.with_options(timeout_s=COMPLETION_S_MAX).databases()
+        return {info.name: f"{len(info.replicas)} replicas" for info in infos}
 
     def collection_names(self) -> dict[str, str]:
         """Return the collections there are, and how many documents each has, for completion."""

@@ -646,3 +646,5 @@ class ClientView(NamesElsewhere):
 
     def __getitem__(self, name: str) -> Database:
         return self.database(name)
+
+    databases = _blocking(AsyncClientView.databases)

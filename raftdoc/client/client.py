@@ -151,8 +151,7 @@ class AsyncClient(NamesElsewhere):
         return False
 
     async def databases(self) -> list[DatabaseInfo]:
-        answer = await self.call("GET", path_of("dbs"), self._options)
-        return answer.each("databases", database_info)
+        return await self.with_options().databases()
 
     async def list_database_names(self) -> list[str]:
         return [info.name for info in await self.databases()]
@@ -507,6 +506,10 @@ class AsyncClientView(NamesElsewhere):
 
     def __getitem__(self, name: str) -> AsyncDatabase:
         return self.database(name)
+
+    async def databases(self) -> list[DatabaseInfo]:
+        answer = await self._client.call("GET", path_of("dbs"), self._options)
+        return answer.each("databases", database_info)
 
 
 def database_info(info: dict[str, Any]) -> DatabaseInfo:

@@ -13,10 +13,12 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from prompt_toolkit.completion import CompleteEvent
+from prompt_toolkit.document import Document
 
 from raftdoc.cli.shell import history
-from raftdoc.cli.shell_completion import wanted
-from raftdoc.cli.shell_session import COMMANDS, run_line
+from raftdoc.cli.shell_completion import ShellCompleter, wanted
+from raftdoc.cli.shell_session import COMMANDS, COMPLETION_S_MAX, ShellSession, run_line
 from raftdoc.cli.shell_words import BadLine, Json, cut, is_open
 from raftdoc.testing import LocalCluster
 
@@ -291,3 +293,13 @@ def test_create_says_that_a_database_was_there(raftdoc_cluster: LocalCluster) ->
     )
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.splitlines()[:2] == ["created again, and selected it", "again exists already; selected it"]
+
+
+@pytest.mark.parametrize(
+    ("line", "word"), [("use s", "shop"), ("drop-database s", "shop"), ("consistency st", "stale")]
+)
+def test_tab_offers_names_and_waits_only_briefly_for_them(line: str, word: str) -> None:
+    views = {COMPLETION_S_MAX: SimpleNamespace(databases=lambda: [SimpleNamespace(name="shop", replicas=())])}
+    client: Any = SimpleNamespace(with_options=lambda timeout_s: views[timeout_s])
+    offers = ShellCompleter(ShellSession(client)).get_completions(Document(line), CompleteEvent())
+    assert [offer.text for offer in offers] == [word]
