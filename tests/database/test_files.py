@@ -33,6 +33,7 @@ from raftdoc.database.writes.bulk_writes import BulkResult
 from raftdoc.document import encode_json, parse_document
 from raftdoc.errors import (
     AccessDenied,
+    Conflict,
     DeadlineExceeded,
     DuplicateKey,
     KeyReused,
@@ -789,6 +790,26 @@ async def test_an_upload_makes_the_indexes_again_after_a_driver_has_dropped_the_
         await put(world, "logo", content)
         for collection in (FILES, CHUNKS):
             assert len(await database.list_indexes(world.request(), "shop", collection)) == 1
+
+
+@pytest.mark.parametrize("dropped", [(CHUNKS,), (FILES, CHUNKS)])
+async def test_an_upload_fails_if_its_first_chunks_were_dropped(dropped: tuple[str, ...]) -> None:
+    async with World(1) as world:
+        await world.create("shop")
+        database = world.database("n1")
+
+        async def content() -> AsyncIterator[bytes]:
+            yield 2 * LARGE
+            for collection in dropped:
+                await database.drop_collection(world.request(), "shop", collection)
+            yield LARGE
+
+        with pytest.raises(Conflict, match="send the file again"):
+            await database.files.write(world.request(), "shop", "film", content(), media_type="video/mp4")
+        assert await documents(world, FILES) == []
+        assert len(await notes(world)) == 1
+        await put(world, "film", LARGE)
+        assert await content_of(world, "film") == LARGE
 
 
 async def test_an_upload_that_breaks_off_leaves_no_collection_without_its_index(

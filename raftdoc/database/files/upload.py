@@ -29,10 +29,10 @@ from raftdoc.database.files.layout import (
 from raftdoc.database.files.rights import check_rights
 from raftdoc.database.files.turns import Condition, Turns, Written, delete, insert, note_of
 from raftdoc.database.requests import Request
-from raftdoc.database.store import Store, fate_of, get
+from raftdoc.database.store import Store, fate_of, find, get
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.document import DocumentId
-from raftdoc.errors import DeadlineExceeded, OverBudget, PreconditionFailed, RaftdocError
+from raftdoc.errors import Conflict, DeadlineExceeded, OverBudget, PreconditionFailed, RaftdocError
 from raftdoc.limits import FILE_CHUNKS_SENT_MAX, FILE_KEPT_MS, FILE_UPLOADS_MAX, NS_PER_S
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
@@ -75,6 +75,7 @@ class Uploads:
             PreconditionFailed: see `Condition`.
             OverBudget: this node has too many uploads.
             DeadlineExceeded: the upload stood still for so long that it was taken for lost.
+            Conflict: somebody dropped the chunks meanwhile.
         """
         check_name(name)
         check_rights(request, Verb.WRITE, database)
@@ -166,6 +167,7 @@ class _Upload:
             # The first attempt was refused. Nobody else changes the note but to delete the chunks.
             await self._note(FILE_KEPT_MS)
         self._is_ended = True
+        await self._check_not_dropped()
         return [delete(UPKEEP, self.id, revision=self._revision)]
 
     async def give_up(self) -> None:
@@ -179,6 +181,19 @@ class _Upload:
             self._request = replace(self._request, deadline_ns=self._store.now_ns() + LAST_WORD_NS)
             with suppress(RaftdocError):
                 await self._note(LATE_MS)
+
+    async def _check_not_dropped(self) -> None:
+        """Raise Conflict if the oldest chunks are gone. After a drop, the next chunk creates its collection again."""
+        # They were sent at once, so each of them may have been stored first.
+        ids = [chunk_id(self.id, n) for n in range(min(self._count, SENT_MAX))]
+        body = {"filter": {"_id": {"$in": ids}}, "projection": {"_id": 1}}
+        # The caller may write chunks, but need not be allowed to read them.
+        request = self._store.own_request(self._request.deadline_ns)
+        found, _ = await find(self._store, request, self._database, CHUNKS, body)
+        if len(found) < len(ids):
+            # If the keeper has deleted them, this tells the reason.
+            await self._note(FILE_KEPT_MS)
+            raise Conflict(f"{CHUNKS} was dropped or emptied during the upload: send the file again")
 
     async def _take(self, data: bytes) -> None:
         self._count += 1
