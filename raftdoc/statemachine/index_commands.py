@@ -24,9 +24,10 @@ from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.document_writes import delete_document
-from raftdoc.statemachine.index_maintenance import add_document
+from raftdoc.statemachine.index_maintenance import add_document, is_indexable
 from raftdoc.statemachine.index_records import CollectionIndex, new_index, parse_entry
 from raftdoc.statemachine.index_room import has_index_room
+from raftdoc.statemachine.locks import locks_in
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.storage.keyspace import prefix_stop
 
@@ -57,7 +58,8 @@ def create_index(target: DatabaseSlice, command: Command) -> Outcome:
 
 def add_index(target: DatabaseSlice, collection: Collection, definition: IndexDefinition) -> None:
     """Add an index that the collection does not have. It is built by later commands, if there are documents."""
-    state: IndexState = "building" if collection.document_count else "ready"
+    has_documents = collection.document_count or _prepared_documents(target, collection)
+    state: IndexState = "building" if has_documents else "ready"
     definition = definition._replace(id=collection.next_index_id, state=state)
     collection.next_index_id += 1
     staged = target.staged
@@ -95,9 +97,20 @@ def build_index(target: DatabaseSlice, command: Command) -> Outcome:
     if collection is None or index is None:
         return Outcome(OK, time_ms=time_ms)
     # The leader proposes a step again if it has done nothing.
-    if index.built_to == start and has_index_room(target.staged):
+    is_due = index.built_to == start and has_index_room(target.staged)
+    if is_due and (stop is not None or _may_end(target, collection, index)):
         _build(target, collection, index, start, stop)
     return Outcome(OK, data=index.definition.state, time_ms=time_ms)
+
+
+def _may_end(target: DatabaseSlice, collection: Collection, index: CollectionIndex) -> bool:
+    """Return whether no open transaction can make an index fail. A part has no unique index, so keys cannot collide."""
+    return all(is_indexable(target.staged, index, document) for document in _prepared_documents(target, collection))
+
+
+def _prepared_documents(target: DatabaseSlice, collection: Collection) -> list[bytes]:
+    """Return the documents that open transactions store if they commit. No index can refuse them any more."""
+    return [lock.document for _, lock in locks_in(target.staged, collection.name) if lock.document is not None]
 
 
 def _build(

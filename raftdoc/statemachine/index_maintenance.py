@@ -60,7 +60,8 @@ def maintain(
 ) -> None:
     """Replace the entries of the stored value `old` of a document by those of the body `new`.
 
-    If the write was decided by an earlier entry, an index that became ready since then and cannot take it fails.
+    A write that an earlier entry has decided is not refused. Each ready index has accepted it, at the vote or at the
+    end of its build, so their steps are not counted again.
 
     Raises:
         Refused: another document has the key in a unique index, or an index cannot take the document.
@@ -77,8 +78,9 @@ def maintain(
     for index in collection.indexes:
         if not index.holds(id_key):
             continue
+        is_accepted = is_decided and index.definition.state == "ready"
         try:
-            plan = _plan(index, before, after, removing, making)
+            plan = _plan(index, before, after, removing, DocumentWork(None) if is_accepted else making)
             if index.definition.unique:
                 _check_unique(target, id_key, plan)
         except (NotIndexable, DuplicateKey) as fault:
@@ -163,6 +165,16 @@ def add_document(
     if index.note_arrays(multikey_paths):
         collection.is_described_anew = True
     return ""
+
+
+def is_indexable(staged: Staged, index: CollectionIndex, document: bytes) -> bool:
+    """Return whether a build could make the entries of a document (normal JSON)."""
+    staged.spend(_effort(document, [index]))
+    try:
+        index.maker.entries(orjson.loads(document), DocumentWork(len(document)))
+    except NotIndexable:
+        return False
+    return True
 
 
 def _effort(document: bytes, indexes: list[CollectionIndex]) -> int:

@@ -325,8 +325,41 @@ def test_an_index_that_came_after_the_vote_and_cannot_take_the_document_fails_an
     build(runner)
     assert runner.one(commands.finish(T, is_committed=True)).is_ok
     assert runner.machine.get("stock", id_key("pen")) is not None
+    build(runner)
     (info,) = runner.machine.index_infos("stock")
     assert (info.definition.state, "pen" in info.failure) == ("failed", True)
+    assert is_sound(runner)
+
+
+def index_states(runner: Runner) -> list[str]:
+    return [info.definition.state for info in runner.machine.index_infos("stock")]
+
+
+@pytest.mark.parametrize(("is_committed", "state"), [(True, "failed"), (False, "ready")])
+@pytest.mark.parametrize("vote", ["before the index", "during the build", "in an empty collection"])
+def test_an_index_is_not_ready_while_a_prepared_document_can_make_it_fail(
+    runner, vote: str, is_committed: bool, state: str
+) -> None:
+    if vote == "in an empty collection":
+        runner.one(commands.delete("stock", "ink"))
+    both = [prepare(writes=[insert("pen", qty="x" * 10_000)]), commands.create_index("stock", INDEX)]
+    runner.run(*(reversed(both) if vote == "during the build" else both))
+    build(runner)
+    assert index_states(runner) == ["building"]
+    runner.one(commands.finish(T, is_committed=is_committed))
+    build(runner)
+    assert index_states(runner) == [state]
+    assert is_sound(runner)
+
+
+def test_a_prepared_document_has_the_steps_of_a_build_in_each_index(runner, monkeypatch) -> None:
+    monkeypatch.setattr("raftdoc.query.indexes.work.INDEX_WORK_MAX", 0)
+    runner.one(prepare(writes=[insert("pen", tags=[1] * 100)]))
+    for name in "abcd":
+        runner.one(commands.create_index("stock", parse_index_definition({"fields": {"tags": 1, name: 1}})))
+        build(runner)
+    runner.one(commands.finish(T, is_committed=True))
+    assert index_states(runner) == ["ready"] * 4
     assert is_sound(runner)
 
 
