@@ -62,6 +62,8 @@ class OutputLease:
         """The database whose home has granted the lease."""
         self._epoch = 0
         self._renewed_ns = 0
+        self._is_shared = False
+        """Another attempt of this request has had the lease at the same time."""
 
     async def take(self) -> None:
         """Wait until no other request has the lease, and take it.
@@ -100,18 +102,25 @@ class OutputLease:
             task.cancel()
 
     async def release(self) -> None:
-        """Let the next request in."""
-        await self._end(self._request.deadline_ns)
+        """Let the next request in. Call it when no attempt of this one has anything left to write."""
+        deadline_ns = self._request.deadline_ns
+        await self._try_renewal(0, deadline_ns)
+        if self._is_shared:
+            # Only the attempt that has asked last can end a lease.
+            await self._try_renewal(1, deadline_ns)
+            await self._try_renewal(0, deadline_ns)
 
     async def give_up(self) -> None:
         """Release the lease after an error, if that is quick."""
-        await self._end(min(self._request.deadline_ns, self._now_ns() + GIVE_UP_NS))
+        # Safety: the other attempt may be between two steps, and the next request would break it off.
+        if not self._is_shared:
+            await self._try_renewal(0, min(self._request.deadline_ns, self._now_ns() + GIVE_UP_NS))
 
-    async def _end(self, deadline_ns: int) -> None:
+    async def _try_renewal(self, lease_ms: int, deadline_ns: int) -> None:
         if self._record is not None:
             # A failure changes nothing of what the request has done, and the lease then ends by itself.
             with suppress(RaftdocError):
-                await self._renew(0, deadline_ns)
+                await self._renew(lease_ms, deadline_ns)
 
     async def _take(self) -> None:
         deadline_ns, collection = self._request.deadline_ns, self._holder[0]
@@ -159,4 +168,5 @@ class OutputLease:
     async def _send(self, group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
         # Each of these commands may be done twice.
         outcome = await self._router.write(group, command, deadline_ns, has_key=True)
-        return result_of(outcome, {"database": self._database})
+        self._is_shared |= result_of(outcome, {"database": self._database}).data["is_shared"]
+        return outcome

@@ -558,7 +558,8 @@ def set_fence(attempt: str, time_ms: int, position: int) -> bytes:
 def take_lease(collection: str, owner: str, attempt: int, lease_ms: int, stale_version: int | None = None) -> bytes:
     """Take the lease on a collection if it is free, has this owner, or still has the stale version.
 
-    Outcome: ok with `epoch` and `version`. The epoch is nil if another owner keeps the lease.
+    Outcome: ok with `epoch` and `version`. The epoch is nil if another owner keeps the lease. `is_shared` says that
+    another attempt of this owner had asked last, and that its time has not expired.
     """
     return _encode(Op.TAKE_LEASE, None, collection, owner, attempt, lease_ms, stale_version, needs=2)
 

@@ -43,7 +43,7 @@ def take_lease(target: DatabaseSlice, command: Command) -> Outcome:
         return _outcome(target, old, is_granted=False)
     new = _Lease(owner, attempt, old.epoch + (owner != old.owner), old.version + 1, now_ms + lease_ms)
     target.staged.put_meta(key, msgpack.packb(new))
-    return _outcome(target, new, is_granted=True)
+    return _outcome(target, new, is_granted=True, is_shared=owner == old.owner and _is_shared(target, old, attempt))
 
 
 def renew_lease(target: DatabaseSlice, command: Command) -> Outcome:
@@ -52,11 +52,12 @@ def renew_lease(target: DatabaseSlice, command: Command) -> Outcome:
     key, lease = _stored(target, collection)
     if (owner, epoch) != (lease.owner, lease.epoch):
         return _outcome(target, lease, is_granted=False)
+    is_shared = _is_shared(target, lease, attempt)
     # An attempt that gives up must leave the lease to its retry.
     if lease_ms or attempt == lease.attempt:
         lease = _Lease(owner, attempt, epoch, lease.version + 1, target.staged.time_ms + lease_ms)
         target.staged.put_meta(key, msgpack.packb(lease))
-    return _outcome(target, lease, is_granted=True)
+    return _outcome(target, lease, is_granted=True, is_shared=is_shared)
 
 
 def raise_epoch(target: DatabaseSlice, command: Command) -> Outcome:
@@ -85,6 +86,11 @@ def _stored(target: DatabaseSlice, collection: str) -> tuple[bytes, _Lease]:
     return key, _Lease() if stored is None else _Lease(*msgpack.unpackb(stored))
 
 
-def _outcome(target: DatabaseSlice, lease: _Lease, *, is_granted: bool) -> Outcome:
-    data = {"epoch": lease.epoch if is_granted else None, "version": lease.version}
+def _is_shared(target: DatabaseSlice, lease: _Lease, attempt: int) -> bool:
+    """Return whether another attempt of the owner may still work under a lease."""
+    return attempt != lease.attempt and target.staged.time_ms < lease.until_ms
+
+
+def _outcome(target: DatabaseSlice, lease: _Lease, *, is_granted: bool, is_shared: bool = False) -> Outcome:
+    data = {"epoch": lease.epoch if is_granted else None, "version": lease.version, "is_shared": is_shared}
     return Outcome(OK, data=data, time_ms=target.staged.time_ms)

@@ -305,6 +305,39 @@ async def test_an_out_does_not_take_the_one_before_it_for_broken(world: World) -
     assert await shop(world) == {"stock": OLD}
 
 
+async def test_a_refused_retry_leaves_the_lease_to_the_attempt_that_writes(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.output_lease.LEASE_MS", 600_000)
+    is_reading, has_written, retries = asyncio.Event(), asyncio.Event(), list[asyncio.Task[Any]]()
+    _, output = split_output([OUT], "shop", "stock")
+    assert output is not None
+
+    async def slow_pipeline() -> list[bytes]:
+        is_reading.set()
+        await has_written.wait()
+        return []
+
+    async def pipeline() -> list[bytes]:
+        retries.append(asyncio.create_task(attempt(world.database("n1"), slow_pipeline)))
+        await is_reading.wait()
+        return list(map(orjson.dumps, NEW))
+
+    async def attempt(store: Any, run: Callable[[], Awaitable[list[bytes]]]) -> None:
+        await Outputs(store).write(world.request(key="k"), output, run, new_id=str, bytes_max=MIB)
+
+    async def meanwhile() -> None:
+        has_written.set()
+        with pytest.raises(OutcomeUnknown):
+            await retries[0]
+        with pytest.raises((DeadlineExceeded, UnfinishedOutput)):
+            await copy(world, "stock", world.request(timeout_ms=100))
+
+    await attempt(Interrupted(world, 9, meanwhile), pipeline)
+    assert await shop(world) == {"stock": NEW}
+    await copy(world, "stock", world.request())
+
+
 async def test_a_result_that_nobody_could_read_back_changes_nothing(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
