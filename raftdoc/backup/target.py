@@ -46,7 +46,7 @@ class Folder:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._used: set[Path] = set()
-        """The folders of the databases whose backups were read or written. `delete` leaves such a folder."""
+        """The folders of the databases whose backups were read or written, unless `delete` has emptied them."""
 
     def __str__(self) -> str:
         return str(self.path)
@@ -143,6 +143,10 @@ class Folder:
         with suppress(OSError):
             # It is not empty, or somebody else has just deleted it.
             path.parent.rmdir()
+            with os.scandir(path.parent.parent) as others:
+                if not any(others):
+                    # A first backup was given up, perhaps for lack of room. The next one may go to another disk.
+                    self._used.discard(path.parent.parent)
 
 
 def _give_to_owner(path: Path) -> None:

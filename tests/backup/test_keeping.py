@@ -326,3 +326,16 @@ def test_a_backup_that_is_under_way_does_not_go_on_in_the_empty_folder_that_a_sh
         with pytest.raises(FileNotFoundError, match="shop is gone"):
             archive.add(0, 2)
     assert list(share.iterdir()) == []
+
+
+def test_a_first_backup_that_was_given_up_begins_again_on_another_disk(tmp_path: Path) -> None:
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    place = Folder(disk)
+    place.write("shop/first/records", b"{}")
+    place.delete("shop/first/records")
+    disk.rename(tmp_path / "too small")
+    disk.mkdir()
+    archive = SmallArchive(place)
+    archive.add(0, 1)
+    assert archive.restored(1) == [1]
