@@ -24,6 +24,8 @@ from raftdoc.client.values import DocumentId, DocumentT, encode
 
 SILENCE_S: Final = 15.0
 """A node tells every 5 s how far a feed is. After this long without a word, the client asks another node."""
+TARGET_BYTES_MAX: Final = 8000
+"""Of a URL with a token. Above that, the token is sent as a header: a node or a proxy may refuse the longer URL."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,13 +121,17 @@ class AsyncWatch(Generic[DocumentT]):
 
     async def _lines(self) -> AsyncIterator[dict[str, Any]]:
         """Yield the lines of one stream, up to its end or its first fault."""
-        parameters = {"since": self.token, "snapshot": self._snapshot or None, "filter": self._filter}
+        parameters = {"snapshot": self._snapshot or None, "filter": self._filter}
+        target, fields = self._path + query_of({"since": self.token, **parameters}), []
+        if self.token and len(target) > TARGET_BYTES_MAX:
+            target, fields = self._path + query_of(parameters), [("Last-Event-ID", self.token)]
         stream = self._caller.stream(
             "GET",
-            self._path + query_of(parameters),
+            target,
             self._options,
             database=self._database,
             accept=NDJSON,
+            conditions=fields,
             silence_s=SILENCE_S,
             is_endless=True,
         )

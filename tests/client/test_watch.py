@@ -245,3 +245,19 @@ async def test_a_node_that_has_ended_a_watch_and_its_connection_is_asked_for_its
             await server.end()
             await anext(changes)
         assert server.cluster_asked_count > asked_count
+
+
+async def test_a_token_that_has_no_room_beside_the_filter_is_sent_as_a_header() -> None:
+    token, requests = "t" * 3000, []
+    script = Script([HEAD, chunk({**insert(1), "token": token}), END], [HEAD, chunk(insert(2)), END])
+
+    async def serve(request: Received, writer: asyncio.StreamWriter) -> None:
+        requests.append(request)
+        await script(request, writer)
+
+    async with running(ScriptedServer(serve)) as urls, AsyncClient(urls) as client:
+        async for change in client["d"]["c"].watch({"note": "x" * 8000}):
+            if change.id == "2":
+                break
+    first, second = requests
+    assert (second.path, second.fields.get("last-event-id")) == (first.path, token)
