@@ -1,6 +1,7 @@
 """Cells of an .xlsx that its reader takes for empty ones: errors, and formulas that nobody has computed.
 
-Programs that write one mostly leave its formulas to Excel. The reader also loses the days of a negative date.
+Programs that write one mostly leave its formulas to Excel. The reader also loses the days of a negative date,
+and the leading zeros that a format shows.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Final, NamedTuple
 from xml.etree import ElementTree
 
 BOOK: Final = "xl/workbook.xml"
+STYLES: Final = "xl/styles.xml"
 LINKS: Final = "xl/_rels/workbook.xml.rels"
 # A cell with a formula: its attributes, and its result. Names of XML may have a prefix.
 FORMULA: Final = re.compile(
@@ -25,6 +27,11 @@ _UP_TO_VALUE: Final = rb"\s*(?:<(?:\w+:)?f\b[^>]*?(?:/>|>[^<]*</(?:\w+:)?f>)\s*)
 ERROR: Final = re.compile(rb'<(?:\w+:)?c\b([^>]*\bt="e"[^>]*)>' + _UP_TO_VALUE + rb"([^<]+)")
 # A cell with a negative number: its column and its row. It may have a formula.
 NEGATIVE: Final = re.compile(rb'<(?:\w+:)?c\b[^>]*\br="([A-Z]+)(\d+)"[^>]*>' + _UP_TO_VALUE + rb"-")
+# A cell with a style: the number of that, its column and its row.
+STYLED: Final = re.compile(rb'<(?:\w+:)?c\b(?=[^>]*\bs="(\d+)")[^>]*\br="([A-Z]+)(\d+)"')
+# In a format: a language, the section for texts, and the dashes and blanks between digits.
+DECORATION: Final = re.compile(r'^\[\$-\w+\]|;@$|"[- ]+"|\\?[- ]')
+PADDING: Final = re.compile(r"0[0#]{1,254}")
 PLACE: Final = re.compile(rb'\br="(\w+)"')
 TEXT: Final = re.compile(rb'\bt="str"')
 
@@ -42,6 +49,8 @@ class Gaps(NamedTuple):
     """Such as `#N/A in B2`."""
     negative: tuple[tuple[bytes, bytes], ...] = ()
     """The column and the row of each negative number, which may be shown as a date."""
+    padded: tuple[tuple[bytes, bytes, int], ...] = ()
+    """The column, the row and the number of digits of each cell with a format such as `00000`."""
 
 
 def gaps_in(workbook: bytes, sheet: str) -> Gaps:
@@ -66,7 +75,20 @@ def _gaps_in(workbook: bytes, sheet: str) -> Gaps:
         # A path begins with a slash, or in the folder of the book.
         paths = [target[1:] if target.startswith("/") else f"xl/{target}" for target in targets]
         cells = b"".join(archive.read(parts[path.lower()]) for path in paths if path.lower() in parts)
-    return Gaps(_first_without_result(book, cells), _errors(cells), tuple(NEGATIVE.findall(cells)))
+        padded: tuple[tuple[bytes, bytes, int], ...] = ()
+        # Styles that are missing or damaged must not hide the other gaps.
+        with suppress(KeyError, *STRICTER):
+            padded = _padded(ElementTree.fromstring(archive.read(parts[STYLES])), cells)
+    return Gaps(_first_without_result(book, cells), _errors(cells), tuple(NEGATIVE.findall(cells)), padded)
+
+
+def _padded(styles: ElementTree.Element, cells: bytes) -> tuple[tuple[bytes, bytes, int], ...]:
+    formats = {each.get("numFmtId"): each.get("formatCode", "") for each in styles.findall("{*}numFmts/{*}numFmt")}
+    codes = [DECORATION.sub("", formats.get(each.get("numFmtId"), "")) for each in styles.findall("{*}cellXfs/{*}xf")]
+    widths = {b"%d" % style: len(code) for style, code in enumerate(codes) if PADDING.fullmatch(code)}
+    if not widths:
+        return ()
+    return tuple((found[2], found[3], widths[found[1]]) for found in STYLED.finditer(cells) if found[1] in widths)
 
 
 def _first_without_result(book: ElementTree.Element, cells: bytes) -> str | None:

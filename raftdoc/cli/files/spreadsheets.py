@@ -53,7 +53,7 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
         if not is_panic(error):
             raise
         raise BadFile(f"the spreadsheet cannot be read ({error}): save it as .xlsx or CSV UTF-8") from None
-    place, errors, negative = gaps_in(data, name)
+    place, errors, negative, padded = gaps_in(data, name)
     if place:
         raise BadFile(
             f"the formula in {place} of the sheet {name} has no result in the file: open it with a spreadsheet "
@@ -64,8 +64,10 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
             f"{lost} of the sheet {name} has a date before 1900, or a negative time, which would be read wrongly: "
             "save the sheet as CSV UTF-8"
         )
+    file_name = f" of {notes.file}" if notes.file else ""
+    if example := _pad(rows, padded):
+        notes.guess(f"read numbers in the sheet {name}{file_name} with the leading zeros of their format: {example}")
     if errors:
-        file_name = f" of {notes.file}" if notes.file else ""
         notes.guess(f"read {counted(len(errors), 'error')} in the sheet {name}{file_name} as null, such as {errors[0]}")
     # A table may begin further to the right.
     left = min((column for cells in rows for column, cell in enumerate(cells) if cell != ""), default=0)
@@ -83,13 +85,36 @@ def _marked_as_unicode(data: bytes) -> bytes:
 def _first_time(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes]]) -> str | None:
     """Return the first of these cells that was read as a time of day. A place is a column and a row: B and 2."""
     for letters, digits in places:
-        column = 0
-        for letter in letters:
-            column = 26 * column + letter - ord("A") + 1
         with suppress(IndexError):
-            if isinstance(rows[int(digits) - 1][column - 1], datetime.time):
+            if isinstance(rows[int(digits) - 1][_offset_of(letters)], datetime.time):
                 return (letters + digits).decode()
     return None
+
+
+def _pad(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes, int]]) -> str | None:
+    """Make texts with leading zeros of the numbers in these cells. Return an example, or None if there is no number."""
+    numbers = []
+    for letters, digits, width in places:
+        with suppress(IndexError):
+            if type(value := _value(rows[int(digits) - 1][_offset_of(letters)])) in (int, float):
+                numbers.append((letters, digits, str(value).zfill(width)))
+    # A column with a fraction or a negative number has amounts, not codes.
+    amounts = {letters for letters, _, text in numbers if not text.isdigit()}
+    codes = [each for each in numbers if each[0] not in amounts]
+    if not codes:
+        return None
+    for letters, digits, text in codes:
+        rows[int(digits) - 1][_offset_of(letters)] = text
+    letters, digits, text = min(codes, key=lambda each: each[2])
+    return f"{text!r} in {(letters + digits).decode()}"
+
+
+def _offset_of(letters: bytes) -> int:
+    """Return the offset of a column: 0 for A."""
+    column = 0
+    for letter in letters:
+        column = 26 * column + letter - ord("A") + 1
+    return column - 1
 
 
 def _chosen(book: Any, sheet: str | None, notes: Notes) -> tuple[str, list[list[Any]]]:

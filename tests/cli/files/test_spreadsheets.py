@@ -6,6 +6,7 @@ import io
 import struct
 import zipfile
 from pathlib import Path
+from xml.sax.saxutils import quoteattr
 
 import pytest
 
@@ -21,14 +22,18 @@ PACKAGE = "http://schemas.openxmlformats.org/package/2006"
 DATE_STYLE = 1
 """The second format of `styles.xml` is number 22, a date with its time."""
 DURATION_STYLE = 2
+OWN_STYLE = 3
 
 
-def workbook(**sheets: list[list[str]]) -> bytes:
+def workbook(own_format: str = "0", /, **sheets: list[list[str]]) -> bytes:
     """Return an .xlsx; `_cell` says how its cells are written."""
     numbers = list(enumerate(sheets, 1))
     listed = "".join(f'<sheet name="{name}" sheetId="{number}" r:id="r{number}"/>' for number, name in numbers)
     listed = listed.replace('name="hidden"', 'name="hidden" state="hidden"')
-    formats = '<cellXfs><xf numFmtId="0"/><xf numFmtId="22"/><xf numFmtId="46"/></cellXfs>'
+    formats = (
+        f'<numFmts><numFmt numFmtId="164" formatCode={quoteattr(own_format)}/></numFmts>'
+        '<cellXfs><xf numFmtId="0"/><xf numFmtId="22"/><xf numFmtId="46"/><xf numFmtId="164"/></cellXfs>'
+    )
     parts = {
         "[Content_Types].xml": f'<Types xmlns="{PACKAGE}/content-types"/>',
         "_rels/.rels": relationships([("b", "officeDocument", "xl/workbook.xml")]),
@@ -73,6 +78,8 @@ def _cell(place: str, cell: str) -> str:
             return f'<c r="{place}" t="e">{formula and f"<f>{formula}</f>"}<v>{error}</v></c>'
         case "@":
             return f'<c r="{place}" s="{DATE_STYLE}"><v>{cell[1:]}</v></c>'
+        case "^":
+            return f'<c s="{OWN_STYLE}" r="{place}"><v>{cell[1:]}</v></c>'
         case "~":
             return f'<c r="{place}" s="{DURATION_STYLE}"><v>{cell[1:]}</v></c>'
         case _:
@@ -366,3 +373,26 @@ def test_a_tab_in_the_value_of_a_cell_of_an_ods_stays_a_tab(tmp_path: Path, quot
     cell = '<table:table-cell office:value-type="string" office:string-value="{}"/>'.replace('"', quote).format
     data = open_document(cell("name") + cell("item"), cell("ada") + cell("a\nb\tc"))
     assert read(written(tmp_path, "a.ods", data)) == [{"name": "ada", "item": "a\nb\tc"}]
+
+
+@pytest.mark.parametrize(
+    ("own_format", "value"),
+    [
+        ("00000", "01067"),
+        ("[$-407]00000;@", "01067"),
+        (r"00000\-0000", "000001067"),
+        ('0#" "##" "##', "001067"),
+        *[(other, 1067) for other in ("0", "00000.00", "#,##0", "00%", "00E+00", '00" kg"')],
+    ],
+)
+def test_a_number_keeps_the_leading_zeros_of_its_format(tmp_path: Path, own_format: str, value: object) -> None:
+    path = written(tmp_path, "a.xlsx", workbook(own_format, s=[["", "zip", "n"], ["", "^1067", "#5"]]))
+    assert read(path) == read(path, infer=True) == [{"zip": value, "n": 5}]
+    assert read(path, types={"zip": "number"}) == [{"zip": 1067, "n": 5}]
+    assert any("leading zeros" in guess for guess in noted(path).guesses) == isinstance(value, str)
+
+
+@pytest.mark.parametrize(("other", "values"), [("12", ["07", "12"]), ("-1", [7, -1]), ("1.5", [7, 1.5])])
+def test_numbers_with_leading_zeros_have_one_type_in_a_column(tmp_path: Path, other: str, values: list[object]) -> None:
+    path = written(tmp_path, "a.xlsx", workbook("00", s=[["n"], ["^7"], [f"^{other}"]]))
+    assert [each["n"] for each in read(path)] == values
