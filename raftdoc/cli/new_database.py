@@ -133,11 +133,11 @@ class NewDatabase:
         """
         from raftdoc.client.errors import Conflict, NotFound
 
-        with suppress(NotFound):
+        with suppress(NotFound), self._naming_roles():
             await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
             raise Conflict(f"there is a database {self.name}: choose another name for the new one")
         self._holder = NO_ATTEMPT
-        with suppress(NotFound):
+        with suppress(NotFound), self._naming_roles():
             answer = await self._client.call("GET", self._path, self._options)
             info = answer.object()
             self._created_ms = info.get("created_ms")
@@ -152,6 +152,21 @@ class NewDatabase:
             self._last_note = note
             return note
         return None
+
+    @contextmanager
+    def _naming_roles(self) -> Iterator[None]:
+        """Add to a refusal which roles are needed: the user has not chosen the name that it complains about."""
+        from raftdoc.client.errors import AccessDenied
+
+        try:
+            yield
+        except AccessDenied as error:
+            error.detail += (
+                f". The new database is called {self.stored_name} until it is complete, so this command needs "
+                f"the roles owner@{self.name} and owner@{self.stored_name}"
+            )
+            error.args = (error.detail,)
+            raise
 
     def refuse_to_replace(self, reason: str) -> NoReturn:
         """Raise ArchiveFault in the place of `create`: a copy with all documents is there, and cannot go on.
@@ -173,7 +188,7 @@ class NewDatabase:
         """
         from raftdoc.client.errors import NotFound
 
-        with suppress(NotFound):
+        with suppress(NotFound), self._naming_roles():
             await self._send_call("DELETE", "")
         # Safety: what this command has sent to the deleted database is of another attempt too.
         self._attempt, self._holder = secrets.token_hex(8), None

@@ -219,3 +219,16 @@ def test_the_secret_of_the_cluster_helps_when_every_password_is_lost(terminal: T
     other.write_text("that of another cluster\n")
     refused = terminal.run("user", "list", "--secret-file", str(other))
     assert (refused.code, "is not that of this cluster" in refused.errors) == (NEEDS_LOGIN, True)
+
+
+def test_a_restore_names_the_role_that_the_owner_of_its_database_lacks(cluster: LocalCluster, ada: Terminal) -> None:
+    assert ada.run("backup", "create", "shop", "saved").code == 0
+    restore = ("backup", "restore", "shop", "saved", "--as", "mine")
+    with Client(cluster.urls, user="ada", password=PASSWORD) as client:
+        refused = ada.run(*restore, token=client.create_token("less", roles=["owner@mine"]).token)
+        assert "the roles owner@mine and owner@mine.restoring" in refused.errors
+        done = ada.run(*restore, token=client.create_token("more", roles=["owner@mine", "owner@mine.restoring"]).token)
+        assert done.code == 0, done.errors
+        client.drop_database("mine")
+        for name in ("less", "more"):
+            client.drop_token(name)
