@@ -6,6 +6,7 @@ only a position; one over a pipeline holds the documents that are left.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from random import Random
@@ -57,7 +58,26 @@ class Cursor:
     transaction: str | None
     """The one in which it was opened. It ends with that: what it shows may never be committed."""
     held_bytes: int = 0
-    is_busy: bool = False
+    wait: asyncio.Timeout | None = None
+    """Set while a command fetches a batch. It expires only when the cursor is closed."""
+
+    @property
+    def is_busy(self) -> bool:
+        return self.wait is not None
+
+    async def next_batch(self, command: Command, size: int | None) -> Batch:
+        """Return the next batch, or an empty one as soon as the cursor is closed."""
+        wait = self.wait = asyncio.timeout(None)
+        try:
+            async with wait:
+                return await self.fetch(command, size)
+        except TimeoutError:
+            if not wait.expired():
+                raise
+            # Safety: it is not the last one. If the client asks for more, it learns that the cursor is gone.
+            return Batch([], is_last=False)
+        finally:
+            self.wait = None
 
 
 class Cursors:
@@ -103,16 +123,13 @@ class Cursors:
             raise CommandRefused(detail, CURSOR_FROM_OUTSIDE)
         if cursor.is_busy:
             raise CommandRefused(f"cursor id {id} is already in use", CURSOR_NOT_FOUND)
-        cursor.is_busy = True
         try:
-            batch = await cursor.fetch(command, size or None)
+            batch = await cursor.next_batch(command, size or None)
         except BaseException as error:
             # What will pass is no reason to begin anew: a driver may ask for the same batch again.
             if not isinstance(error, RaftdocError) or not error.retryable:
                 self._close(id)
             raise
-        finally:
-            cursor.is_busy = False
         cursor.idle_since_ns = self._now_ns()
         if batch.is_last:
             self._close(id)
@@ -161,6 +178,8 @@ class Cursors:
         cursor = self._open.pop(id, None)
         if cursor is not None:
             self._held_bytes -= cursor.held_bytes + cursor.command_bytes
+            if cursor.wait is not None:
+                cursor.wait.reschedule(0)
 
 
 def _answer(name: str, batch: Batch, id: int, namespace: str) -> dict[str, Any]:

@@ -353,3 +353,20 @@ async def test_a_stream_that_is_resumed_waits_for_a_leader_as_long_as_it_may(
     resumed = await wire.command(aggregate="orders", pipeline=pipeline, cursor={})
     assert (late["ok"], resumed["ok"]) == (0, 1), resumed
     await wire.close()
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_closing_a_stream_ends_its_wait(world: World, gateway: GatewayServer, client: Any, parts: int) -> None:
+    await world.database("n1").create_database(world.request(), "store", {"parts": parts})
+    wire = await Wire.open(gateway.port)
+    id = (await wire.command("store", aggregate="goods", pipeline=[{"$changeStream": {}}], cursor={}))["cursor"]["id"]
+    more = {"getMore": id, "collection": "goods", "maxTimeMS": 600_000}
+    waiting = asyncio.ensure_future(wire.command("store", **more))
+    while not await (await client.admin.aggregate([{"$currentOp": {}}, {"$match": {"ns": "store.goods"}}])).to_list():
+        assert not waiting.done()
+    await client.store.command("killCursors", "goods", cursors=[id, id])
+    await client.store.goods.insert_one({"_id": "too late"})
+    cursor = (await waiting)["cursor"]
+    assert (cursor["nextBatch"], cursor["id"]) == ([], id)
+    assert (await wire.command("store", **more))["codeName"] == "CursorNotFound"
+    await wire.close()
