@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final
 
 import orjson
 
+from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import (
     AccessDenied,
     Cancelled,
@@ -212,7 +213,7 @@ def name_of(number: int) -> str:
 def describe(error: RaftdocError, command: Body, *, is_feed: bool = False) -> Body:
     """Return the answer to a command that failed. `is_feed`: it was about a change stream."""
     number = number_of(error)
-    message = _message(error)
+    message = _message(error, _written_by(command))
     if next(iter(command), "") in OF_CATALOG and "autocommit" not in command:
         message += OUTCOMES.get(error.outcome, "")
     answer = {"ok": 0.0, "errmsg": message, "code": number, "codeName": name_of(number), **_details(error)}
@@ -222,12 +223,12 @@ def describe(error: RaftdocError, command: Body, *, is_feed: bool = False) -> Bo
     return {**answer, "errorLabels": labels} if labels else answer
 
 
-def describe_write(error: RaftdocError, position: int) -> Body:
+def describe_write(error: RaftdocError, position: int, namespace: str) -> Body:
     """Return what is told of one of several writes."""
     # Safety: only the numbers of timeouts tell that the write may be done. Any error can end a later attempt at it.
     is_in_doubt = error.outcome == "unknown" and not isinstance(error, DeadlineExceeded)
     number = NETWORK_TIMEOUT if is_in_doubt else number_of(error)
-    return {"index": position, "code": number, "errmsg": _message(error), **_details(error)}
+    return {"index": position, "code": number, "errmsg": _message(error, namespace), **_details(error)}
 
 
 def is_for_all(error: RaftdocError) -> bool:
@@ -244,13 +245,46 @@ def is_transient(error: RaftdocError) -> bool:
     return error.retryable or TRANSIENT in getattr(error, "labels", ())
 
 
-def _message(error: RaftdocError) -> str:
+def _written_by(command: Body) -> str:
+    """Return the namespace in which a command can meet a duplicate. Empty: the command does not name it first."""
+    name = next(iter(command), "")
+    is_named = name in ("insert", "update", "findAndModify", "findandmodify", "createIndexes")
+    database = command.get("$db")
+    return f"{database}.{command[name]}" if is_named and type(database) is type(command[name]) is str else ""
+
+
+def _message(error: RaftdocError, namespace: str) -> str:
     if isinstance(error, DuplicateKey):
-        # Programs look for this text, and for the name of the index in it. `$merge` knows only the fields.
-        index = error.index or ("_id_" if _key_of(error).keys() <= {"_id"} else None)
-        named = "" if index is None else f" index: {index} dup key"
-        return f"E11000 duplicate key error{named}: {error.detail}"
+        return _duplicate_message(error, namespace)
     return f"{error.detail} (at {error.pointer})" if error.pointer else error.detail
+
+
+def _duplicate_message(error: DuplicateKey, namespace: str) -> str:
+    """Return the text in which programs look for the collection, the index and the key, as far as they are known."""
+    key = _key_of(error)
+    # `$merge` knows only the fields.
+    index = error.index or ("_id_" if key.keys() <= {"_id"} else None)
+    place = (f" collection: {namespace}" if namespace else "") + (f" index: {index}" if index else "")
+    message = f"E11000 duplicate key error{place} dup key: {_shell_text(key) if key else error.detail}"
+    # Only the detail tells what has gone wrong in a pipeline or a commit.
+    return f"{message}; {error.detail}" if key and not namespace else message
+
+
+def _shell_text(value: Any) -> str:
+    """Return a JSON value as the messages of MongoDB show it: `{ name: "tea" }`."""
+    match value:
+        case {"$oid": digits}:
+            return f"ObjectId('{digits}')"
+        case {"$date": _}:
+            return f"new Date({date_ms_of(value)})"
+        case {"$numberDecimal": digits}:
+            return str(digits)
+        case dict() if value:
+            return "{ " + ", ".join([f"{name}: {_shell_text(member)}" for name, member in value.items()]) + " }"
+        case list() if value:
+            return f"[ {', '.join(map(_shell_text, value))} ]"
+        case _:
+            return orjson.dumps(value).decode()
 
 
 def _details(error: RaftdocError) -> Body:

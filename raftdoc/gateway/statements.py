@@ -44,12 +44,12 @@ def error_in(result: Result) -> RaftdocError | None:
     return result.errors[0].error if result.refused else None
 
 
-def describe_failure(result: Result, position: int) -> Body | None:
+def describe_failure(result: Result, position: int, namespace: str) -> Body | None:
     """Return what is told of a statement that failed; None: it did not."""
     error = error_in(result)
     if error is None:
         return None
-    told = describe_write(error, position)
+    told = describe_write(error, position, namespace)
     if isinstance(result, Changed):
         # For `update_many`, drivers show the error without the counts.
         told["errmsg"] += f"; {result.refused} documents did not take the update, {result.modified} were changed"

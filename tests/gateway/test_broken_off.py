@@ -139,4 +139,4 @@ async def test_the_error_of_a_change_of_collections_or_indexes_says_whether_it_w
 
 @pytest.mark.parametrize(("outcome", "code"), [("not_applied", 14031), ("unknown", 89)])
 def test_a_write_that_may_be_done_has_the_code_of_a_timeout_whatever_ended_it(outcome: Any, code: int) -> None:
-    assert describe_write(DiskFull("the disk is full", outcome=outcome), 1)["code"] == code
+    assert describe_write(DiskFull("the disk is full", outcome=outcome), 1, "shop.orders")["code"] == code

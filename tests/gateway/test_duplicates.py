@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import re
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+from bson import ObjectId
 from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
 from world import World
 
 
 def indexes_in(message: str) -> list[str]:
-    return re.findall(r"^E11000 duplicate key error index: (\S+) dup key: ", message)
+    return re.findall(r"^E11000 duplicate key error collection: \w+\.\w+ index: (\S+) dup key: ", message)
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
@@ -66,3 +68,17 @@ async def test_a_failed_build_reports_a_duplicate_only_if_there_is_one(
     with pytest.raises(OperationFailure) as refused:
         await orders.create_index(["a", "b"], unique=True)
     assert refused.value.code == code
+
+
+async def test_the_text_of_a_duplicate_has_the_form_of_mongodb(client: Any, orders: Any) -> None:
+    document = {"a": {"b": "té"}, "by": ObjectId("ab" * 12), "at": datetime.fromtimestamp(1, UTC), "o": {"n": [1, 2]}}
+    await orders.create_index(["a.b", "by", "at", "o", "none"], unique=True, name="all")
+    await orders.insert_one({**document})
+    single = await client.shop.command("insert", "orders", documents=[document])
+    operation = {"insert": 0, "document": document}
+    bulk = await client.admin.command("bulkWrite", ops=[operation], nsInfo=[{"ns": "shop.orders"}])
+    for (error,) in (single["writeErrors"], bulk["cursor"]["firstBatch"]):
+        assert error["errmsg"] == (
+            'E11000 duplicate key error collection: shop.orders index: all dup key: { a.b: "té", '
+            "by: ObjectId('abababababababababababab'), at: new Date(1000), o: { n: [ 1, 2 ] }, none: null }"
+        )

@@ -128,7 +128,7 @@ class BulkWrites:
 
 def _line(operation: Operation, result: Result) -> Body:
     """Return what is told of one operation."""
-    told = describe_failure(result, operation.position)
+    told = describe_failure(result, operation.position, f"{operation.database}.{operation.collection}")
     if told is not None:
         counts = {"n": result.matched, "nModified": result.modified} if isinstance(result, Changed) else {"n": 0}
         return {"ok": 0.0, "idx": told.pop("index"), **counts, **told}

@@ -15,7 +15,7 @@ from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.gateway.collations import Collation
 from raftdoc.gateway.command import Command, Row, flag_of, integer_of
 from raftdoc.gateway.documents import changed_document
-from raftdoc.gateway.failures import MISSING_FIELD, UNKNOWN_FIELD, CommandRefused, describe_write
+from raftdoc.gateway.failures import MISSING_FIELD, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.hints import in_order
 from raftdoc.gateway.inserts import Inserts
@@ -64,7 +64,7 @@ class Writes:
         results = await self._inserts.run(
             command, command.collection(), command.list_of("documents"), is_ordered=command.is_ordered
         )
-        errors = [describe_write(error, position) for position, error in enumerate(results) if error is not None]
+        errors = _errors_of(command, results)
         return _written({"n": len(results) - len(errors)}, errors)
 
     # update and delete ----------------------------------------------------------------------------
@@ -82,13 +82,13 @@ class Writes:
             "n": sum(changed.matched for changed in done.values()) + len(upserted),
             "nModified": sum(changed.modified for changed in done.values()),
         }
-        return _written({**totals, "upserted": upserted} if upserted else totals, _errors_of(results))
+        return _written({**totals, "upserted": upserted} if upserted else totals, _errors_of(command, results))
 
     async def delete(self, command: Command) -> Body:
         want = partial(wanted_deletion, command.variables(self._database.wall_ms()))
         results = await self._run(command, "deletes", want)
         count = sum(result.modified for result in results if isinstance(result, Changed))
-        return _written({"n": count}, _errors_of(results))
+        return _written({"n": count}, _errors_of(command, results))
 
     async def _run(self, command: Command, name: str, want: Want) -> list[Result]:
         return await self._statements.run(
@@ -206,8 +206,9 @@ def check_members(place: str, asked: Body, known: Collection[str], needed: Seque
             raise CommandRefused(f"BSON field '{place}.{name}' is missing but a required field", MISSING_FIELD)
 
 
-def _errors_of(results: Sequence[Result]) -> list[Body]:
-    told = [describe_failure(result, position) for position, result in enumerate(results)]
+def _errors_of(command: Command, results: Sequence[Result | None]) -> list[Body]:
+    namespace = command.namespace(command.body[command.name])
+    told = [describe_failure(each, position, namespace) for position, each in enumerate(results) if each is not None]
     return [each for each in told if each is not None]
 
 
