@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftdoc.database.database import Database
+from raftdoc.database.files.layout import CHUNKS
 from raftdoc.database.outcomes import error_of
 from raftdoc.database.requests import Request
 from raftdoc.database.transactions.asked import TransactionWrite
@@ -22,6 +23,7 @@ from raftdoc.gateway.failures import CommandRefused, is_for_all
 from raftdoc.gateway.held_writes import HeldWrites
 from raftdoc.gateway.retries import ends_command, keyed_request, object_id
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.spread_chunks import taken_chunks
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX
 from raftdoc.node.parser import Parser
@@ -55,6 +57,11 @@ class Inserts:
         """
         convert = partial(_items, command, documents, self._bytes_max, first, is_ordered=is_ordered)
         items, failed = await self._parser.run(convert, command.size, command.request.deadline_ns)
+        # A transaction may have deleted the chunks that the check would find.
+        if collection == CHUNKS and not command.is_in_transaction:
+            failed = failed | await taken_chunks(self._database, command, documents, items)
+            stop = min(failed) if is_ordered and failed else len(documents)
+            items = {position: item for position, item in items.items() if position < stop and position not in failed}
         if items:
             failed = failed | await self._create(command, collection, items, first, is_ordered=is_ordered)
         results = [failed.get(position) for position in range(len(documents))]

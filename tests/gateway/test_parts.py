@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from random import Random
 from typing import Any
 
@@ -217,3 +218,41 @@ async def test_a_second_file_with_the_same_id_leaves_the_first_one_readable(spre
     with pytest.raises(FileExists):
         await files.put(b"second", _id=7, chunk_size=2)
     assert await (await files.get(7)).read() == b"first"
+
+
+@pytest_asyncio.fixture
+async def with_spread_chunks(world: World, spread: Any) -> Any:
+    """A database whose first file has come over HTTP."""
+
+    async def content() -> AsyncIterator[bytes]:
+        yield b"logo"
+
+    await world.database("n1").files.write(world.request(), "spread", "logo", content(), media_type="image/png")
+    return spread.database
+
+
+async def test_spread_chunks_refuse_a_second_file_with_the_same_id(with_spread_chunks: Any) -> None:
+    files = AsyncGridFS(with_spread_chunks)
+    await files.put(b"first", _id=7, chunk_size=2)
+    logo = await with_spread_chunks.fs.files.find_one({"filename": "logo"})
+    for id, content in ((7, b"first"), (logo["_id"], b"logo")):
+        with pytest.raises(FileExists):
+            await files.put(b"a longer one", _id=id, chunk_size=2)
+        assert await (await files.get(id)).read() == content
+        await files.delete(id)
+        await files.put(b"again", _id=id)
+        assert await (await files.get(id)).read() == b"again"
+
+
+@pytest.mark.parametrize(("is_ordered", "count"), [(True, 1), (False, 2)])
+async def test_spread_chunks_that_are_sent_again_have_the_same_answer(
+    with_spread_chunks: Any, is_ordered: bool, count: int
+) -> None:
+    await with_spread_chunks.fs.chunks.insert_one({"files_id": 1, "n": 0})
+    chunks = [{"_id": file, "files_id": file, "n": 0} for file in range(3)]
+    async with with_spread_chunks.client.start_session() as session:
+        command = {"insert": "fs.chunks", "documents": chunks, "ordered": is_ordered, "txnNumber": Int64(99)}
+        for _ in range(2):
+            answer = await with_spread_chunks.command(command, session=session)
+            assert (answer["n"], [error["index"] for error in answer["writeErrors"]]) == (count, [1])
+    assert await with_spread_chunks.fs.chunks.count_documents({"_id": {"$lt": 3}}) == count
