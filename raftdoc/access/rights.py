@@ -14,6 +14,8 @@ from raftdoc.access.staging import granted_as
 from raftdoc.errors import AccessDenied
 
 PERMITS_KEPT: Final = 1024
+INDEXED_PLACES_MIN: Final = 16
+"""The grants of a caller who has asked about fewer places are not worth the memory of an index."""
 
 
 class Everything(NamedTuple):
@@ -29,7 +31,7 @@ Permit: TypeAlias = "Everything | dict[str, Any] | None"
 class Rights:
     """The rights of one caller: of a user, or of a token that may do less than its user."""
 
-    __slots__ = ("_known", "_seen", "grants", "has_filters", "name", "passed", "within")
+    __slots__ = ("__weakref__", "_index", "_known", "_seen", "grants", "has_filters", "name", "passed", "within")
 
     def __init__(self, name: str, grants: Sequence[Grant], within: Rights | None = None) -> None:
         """`name` is the user's. With `within`, what is allowed must be allowed there as well."""
@@ -43,11 +45,14 @@ class Rights:
         """Whether there may be documents that the caller must not see, beside others of their collection."""
         self._known: dict[tuple[Verb, str, str], Permit] = {}
         self._seen: dict[tuple[str, str | None], bool] = {}
+        self._index: _GrantIndex | None = None
         self.passed: set[tuple[str, str, str]] = set()
         """Operations, with database and collection, that were compared with these rights and may be done."""
 
     def are_those_of(self, other: Rights) -> bool:
         """Return whether both allow the same, for the same reasons."""
+        if self is other:
+            return True
         if self.name != other.name or not is_written_alike(self.grants, other.grants):
             return False
         if self.within is None or other.within is None:
@@ -91,10 +96,19 @@ class Rights:
             is_seen = self._seen[place] = self._sees(database, collection and granted_as(collection))
             return is_seen
 
+    def _candidates(self, database: str, collection: str | None) -> Sequence[Grant]:
+        """Return the grants that may be for a place, in their order. A list asks this for each of its collections."""
+        if not collection or len(self._known) + len(self._seen) < INDEXED_PLACES_MIN:
+            return self.grants
+        index = self._index
+        if index is None or index.database != database:
+            index = self._index = _GrantIndex(database, self.grants)
+        return [self.grants[position] for position in index.positions(collection)]
+
     def _sees(self, database: str, collection: str | None) -> bool:
         is_seen = any(
-            fnmatchcase(database, grant.database) and (collection is None or fnmatchcase(collection, grant.collection))
-            for grant in self.grants
+            _matches(database, grant.database) and (collection is None or _matches(collection, grant.collection))
+            for grant in self._candidates(database, collection)
             if grant.database
         )
         return is_seen and (self.within is None or self.within.sees(database, collection))
@@ -107,11 +121,11 @@ class Rights:
 
     def _own(self, verb: Verb, database: str, collection: str) -> Permit:
         filters = []
-        for grant in self.grants:
+        for grant in self.grants if verb in CLUSTER_VERBS else self._candidates(database, collection):
             if verb not in grant.verbs:
                 continue
             if verb not in CLUSTER_VERBS and not (
-                fnmatchcase(database, grant.database) and fnmatchcase(collection, grant.collection)
+                _matches(database, grant.database) and _matches(collection, grant.collection)
             ):
                 continue
             filter_ = grant.verbs[verb]
@@ -121,6 +135,27 @@ class Rights:
         if not filters:
             return None
         return filters[0] if len(filters) == 1 else {"$or": filters}
+
+
+class _GrantIndex:
+    """The positions of the grants for one database, by the text of their `collection` in front of its first `*`."""
+
+    def __init__(self, database: str, grants: Sequence[Grant]) -> None:
+        self.database = database
+        self._by_start: dict[str, list[int]] = {}
+        for position, grant in enumerate(grants):
+            if _matches(database, grant.database):
+                self._by_start.setdefault(grant.collection.partition("*")[0], []).append(position)
+        self._lengths = set(map(len, self._by_start))
+
+    def positions(self, collection: str) -> list[int]:
+        """Return those of the grants that begin as the name of a collection does, in ascending order."""
+        return sorted({each for length in self._lengths for each in self._by_start.get(collection[:length], ())})
+
+
+def _matches(name: str, pattern: str) -> bool:
+    # `fnmatchcase` would compile a regular expression for each plain name.
+    return fnmatchcase(name, pattern) if "*" in pattern else name == pattern
 
 
 def is_written_alike(one: object, other: object) -> bool:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
+from weakref import WeakValueDictionary
 
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.rights import Rights
@@ -11,6 +12,7 @@ from raftdoc.access.roles import BUILT_IN, grants_of
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.requests import Request
 from raftdoc.errors import LoginRequired, NoLeader, Unavailable
+from raftdoc.statemachine.access_records import AccessState, read_grants
 
 CLUSTER_USER: Final = "the cluster's secret"
 """The name of a caller who proves to have the secret, and of nodes. No user can have this name."""
@@ -21,6 +23,8 @@ class Callers:
     def __init__(self, directory: Directory, wall_ms: Callable[[], int]) -> None:
         self._directory = directory
         self._wall_ms = wall_ms
+        self._in_use = WeakValueDictionary[object, Rights]()
+        """The rights that callers hold, by all that they were made of."""
 
     def of(self, identity: Identity, number: int = 0) -> Caller:
         """Return what an identity may do now; `number` is that of the newest change of access that the caller knows.
@@ -42,17 +46,29 @@ class Callers:
                 # Its holder learns only of the name that a CA has given it.
                 raise LoginRequired(f"the certificate names {identity.user!r}, but there is no such user")
             raise LoginRequired("the user or the password is wrong")
-        rights = Rights(user.name, access.grants_of(user))
+        rights = self._rights(access, user.name, user.roles, user.grants_json)
         if identity.credential == "token":
             token = access.tokens.get(identity.token)
             if token is None or token.hash != identity.life:
                 raise LoginRequired(NOT_VALID)
             if token.roles is not None:
-                narrow = Rights(user.name, grants_of(token.roles, (), access.grants_of_roles), within=rights)
+                narrow = self._rights(access, user.name, token.roles, b"[]", within=rights)
                 return Caller(identity, narrow, access.number, is_narrowed=True)
         elif identity.credential != "certificate" and user.life != identity.life:
             raise LoginRequired("the password was changed: log in again")
         return Caller(identity, rights, access.number)
+
+    def _rights(
+        self, access: AccessState, user: str, roles: Sequence[str], grants_json: bytes, within: Rights | None = None
+    ) -> Rights:
+        """Read grants, unless a caller holds the same rights: after any change of access, all feeds ask at once."""
+        of_roles = [access.roles[name].grants_json for name in roles if name in access.roles]
+        source = user, tuple(roles), grants_json, within, *of_roles
+        rights = self._in_use.get(source)
+        if rights is None:
+            grants = grants_of(roles, read_grants(grants_json), access.grants_of_roles)
+            rights = self._in_use[source] = Rights(user, grants, within)
+        return rights
 
     def own(self) -> Caller:
         """Return the node itself as a caller. Others take its requests in a locked cluster too."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
+import orjson
+
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Grant, Verb, check_variables, parse_grants, shown_grants
 from raftdoc.access.passwords import parse_keys
@@ -19,7 +21,7 @@ from raftdoc.api.resources.documents import checked_name
 from raftdoc.database.access.accounts import AccessChange, UserChange, check_filters
 from raftdoc.database.access.gate import SESSION_MS
 from raftdoc.errors import AccessDenied, Conflict, InvalidName, InvalidRequest, NotFound, shown
-from raftdoc.statemachine.access_records import RoleRecord, TokenRecord, UserRecord, read_grants
+from raftdoc.statemachine.access_records import RoleRecord, TokenRecord, UserRecord
 
 TOKEN_MS: Final = 90 * 24 * 3600 * 1000
 """How long a token is valid if nothing else is said."""
@@ -261,14 +263,15 @@ def _user(user: UserRecord) -> dict[str, Any]:
     return {
         "name": user.name,
         "roles": user.roles,
-        "grants": shown_grants(read_grants(user.grants_json)),
+        # They are stored as they are shown. To parse those of all users would hold the loop for seconds.
+        "grants": orjson.Fragment(user.grants_json),
         "has_password": user.keys is not None,
         "created_ms": user.created_ms,
     }
 
 
 def _role(role: RoleRecord) -> dict[str, Any]:
-    grants = shown_grants(read_grants(role.grants_json))
+    grants = orjson.Fragment(role.grants_json)
     return {"name": role.name, "grants": grants, "built_in": False, "created_ms": role.created_ms}
 
 

@@ -1,0 +1,69 @@
+"""Many grants do not multiply the work of the loop by the number of collections, feeds or users."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from itertools import combinations, product
+
+import pytest
+
+from raftdoc.access.caller import Caller
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
+from raftdoc.access.staging import EVERYTHING, Staged
+from raftdoc.database.access.gate import Credential
+
+from .conftest import Ask, World
+
+
+def _reading(*patterns: str) -> dict[str, object]:
+    return {"grants": [{"database": "shop", "collection": pattern, "verbs": ["read"]} for pattern in patterns]}
+
+
+def test_many_collections_are_not_each_compared_with_every_grant(monkeypatch: pytest.MonkeyPatch) -> None:
+    compared: list[str] = []
+
+    def compare(name: str, pattern: str) -> bool:
+        compared.append(pattern)
+        return fnmatchcase(name, pattern)
+
+    rights = Rights("bob", [Grant("shop", f"t{number}-*", {Verb.READ: None}) for number in range(100)])
+    monkeypatch.setattr("raftdoc.access.rights.fnmatchcase", compare)
+    for number in range(200):
+        name = f"t{number}-orders"
+        assert rights.sees("shop", name) == rights.may(Verb.READ, "shop", name) == (number < 100)
+    assert len(compared) < 1000
+
+
+def test_an_answer_does_not_depend_on_how_many_places_were_asked_about() -> None:
+    names = ["", "a", "ab", "abc", "b", "ba", Staged("ab", 1, EVERYTHING).name(1)]
+    patterns = product(("shop", "s*"), ("ab", "*", "a", "a*", "*a", "a*c", "ab.*"))
+    grants = [Grant(database, each, {Verb.READ: {database: each}}) for database, each in patterns]
+    for pair in combinations([*grants, Grant("", "", {Verb.ADMIN: None})], 2):
+        used = Rights("bob", pair)
+        for *place, verb in product(("first", "shop", "stock", "other"), names, (Verb.READ, Verb.ADMIN)):
+            fresh = Rights("bob", pair)
+            assert (used.sees(*place), used.permit(verb, *place)) == (fresh.sees(*place), fresh.permit(verb, *place))
+
+
+@pytest.mark.parametrize("changed", ["users/bob", "roles/clerk", "roles/narrow"])
+async def test_rights_are_read_again_only_if_they_have_changed(locked: Ask, world: World, changed: str) -> None:
+    for role in ("clerk", "narrow"):
+        await locked("PUT", f"/v1/roles/{role}", _reading("orders"), by="ada")
+    await locked("PUT", "/v1/users/bob", {"roles": ["clerk"]}, by="ada")
+    token = (await locked("PUT", "/v1/tokens/web", {"user": "bob", "roles": ["narrow"]}, by="ada")).json()["token"]
+    gate = world.database("n1").access
+    caller = gate.admit(Credential(secret=token), "", 0)
+    assert isinstance(caller, Caller)
+    assert caller.rights.may(Verb.READ, "shop", "orders")
+    await locked("PUT", "/v1/users/eve", {}, by="ada")
+    assert gate.still(caller).rights is caller.rights
+    await locked("PUT", f"/v1/{changed}", _reading("stock"), by="ada")
+    assert not gate.still(caller).rights.may(Verb.READ, "shop", "orders")
+
+
+@pytest.mark.parametrize("kind", ["users", "roles"])
+async def test_a_list_of_accounts_parses_no_grants(locked: Ask, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    await locked("PUT", f"/v1/{kind}/bob", {"grants": [{"database": "shop", "verbs": ["read"]}]}, by="ada")
+    monkeypatch.delattr("raftdoc.access.grants._parse_grant")
+    assert (await locked("GET", f"/v1/{kind}", by="ada")).json()[kind][-1]["grants"] == _reading("*")["grants"]
