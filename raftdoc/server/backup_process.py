@@ -21,11 +21,11 @@ async def write_backups(
     task: Mapping[str, Any],
     environment: Mapping[str, str],
     tell: Callable[[Status], Awaitable[None]],
-    news: Callable[[], AsyncIterator[dict[str, Any]]],
+    news: Callable[[], AsyncIterator[bytes]],
 ) -> int:
     """Run a process until it ends, and return its exit code. When this is cancelled, the process ends as well.
 
-    `news` yields users, roles, tokens and schedules whenever they have changed.
+    `news` yields a line with the users, roles, tokens and schedules whenever they have changed.
     """
     process = await asyncio.create_subprocess_exec(
         *own_command(), "backup", "attend", stdin=PIPE, stdout=PIPE, env=environment
@@ -45,12 +45,12 @@ async def write_backups(
         await end_process(process, END_S)
 
 
-async def _feed(stream: asyncio.StreamWriter, news: AsyncIterator[dict[str, Any]]) -> None:
+async def _feed(stream: asyncio.StreamWriter, news: AsyncIterator[bytes]) -> None:
     """Write all news. A process that does not read them has ended."""
     # If the news fail, the process has to end: else its backups would keep the users and tokens that it was told last.
     with closing(stream), suppress(ConnectionError):
-        async for state in news:
-            stream.write(orjson.dumps(state) + b"\n")
+        async for line in news:
+            stream.write(line)
             await stream.drain()
 
 

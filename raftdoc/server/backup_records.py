@@ -2,20 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import orjson
 
 from raftdoc.access.passwords import shown_keys
 from raftdoc.statemachine.access_records import AccessState, UserRecord
-from raftdoc.statemachine.backup_schedules import BackupSchedule
+from raftdoc.statemachine.backup_schedules import NOTHING_YET, BackupSchedule
 
 
-def shown_records(access: AccessState, schedules: Iterable[BackupSchedule], *, has_keys: bool) -> dict[str, Any]:
+class RecordsLine:
+    """Encodes the records once for all processes of a node, which has one for each schedule that it leads."""
+
+    def __init__(self, *, has_keys: bool) -> None:
+        self._has_keys = has_keys
+        self._number = -1
+        self._backups: dict[str, BackupSchedule] = {}
+        self._schedules: list[BackupSchedule] = []
+        """The same, without their status."""
+        self._line = b""
+
+    def of(self, access: AccessState, backups: Mapping[str, BackupSchedule]) -> bytes:
+        """Return the records as a line of JSON."""
+        schedules = self._schedules
+        if backups != self._backups:
+            schedules = sorted([each._replace(status_json=NOTHING_YET) for each in backups.values()])
+        if (access.number, schedules) != (self._number, self._schedules):
+            self._line = orjson.dumps(_records(access, schedules, has_keys=self._has_keys)) + b"\n"
+        self._number, self._backups, self._schedules = access.number, dict(backups), schedules
+        return self._line
+
+
+def _records(access: AccessState, schedules: Iterable[BackupSchedule], *, has_keys: bool) -> dict[str, Any]:
     """Return everything. Passwords are left out without `has_keys`."""
     return {
-        "roles": [{"name": role.name, "grants": orjson.loads(role.grants_json)} for role in access.roles.values()],
+        "roles": [{"name": role.name, "grants": orjson.Fragment(role.grants_json)} for role in access.roles.values()],
         "users": [_user(user, has_keys=has_keys) for user in access.users.values()],
         "tokens": [
             {"name": each.name, "user": each.user, "hash": each.hash.hex(), "expires_ms": each.expires_ms}
@@ -29,6 +51,6 @@ def shown_records(access: AccessState, schedules: Iterable[BackupSchedule], *, h
 
 
 def _user(user: UserRecord, *, has_keys: bool) -> dict[str, Any]:
-    shown = {"name": user.name, "roles": user.roles, "grants": orjson.loads(user.grants_json)}
+    shown = {"name": user.name, "roles": user.roles, "grants": orjson.Fragment(user.grants_json)}
     keys = user.password_keys if has_keys else None
     return shown if keys is None else shown | {"keys": shown_keys(keys)}

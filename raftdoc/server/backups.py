@@ -21,7 +21,7 @@ from raftdoc.errors import NOT_NOW, InvalidRequest, InvalidSettings, NotFound
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.limits import NS_PER_MS
 from raftdoc.server.backup_process import write_backups
-from raftdoc.server.backup_records import shown_records
+from raftdoc.server.backup_records import RecordsLine
 from raftdoc.server.config import environment_for_backups
 from raftdoc.server.settings import Settings
 from raftdoc.statemachine.backup_schedules import NOTHING_YET, BackupSchedule
@@ -47,6 +47,8 @@ class ScheduledBackups:
         self._directory = directory
         self._database = database
         self._chores = chores
+        # Without encryption, a reader of the files could guess passwords by their keys.
+        self._records = RecordsLine(has_keys=settings.backup_key_file is not None)
         self._writers: dict[BackupSchedule, asyncio.Task[None]] = {}
         """By schedule, without its status."""
         self._until = registry.gauge_family(
@@ -166,17 +168,15 @@ class ScheduledBackups:
             "key_file": None if settings.backup_key_file is None else str(settings.backup_key_file),
         }
 
-    async def _news(self) -> AsyncIterator[dict[str, Any]]:
+    async def _news(self) -> AsyncIterator[bytes]:
         """Yield users, roles, tokens and schedules as they are now, and again when they have changed."""
-        known: object = None
+        known = b""
         while True:
             catalog = self._directory.catalog
-            schedules = [each._replace(status_json=NOTHING_YET) for each in catalog.backups.values()]
-            now = catalog.access.number, sorted(schedules)
-            if now != known:
-                known = now
-                # Whoever reads the files could guess passwords by their keys.
-                yield shown_records(catalog.access, now[1], has_keys=self._settings.backup_key_file is not None)
+            line = self._records.of(catalog.access, catalog.backups)
+            if line != known:
+                yield line
+            known = line
             await asyncio.sleep(LOOK_S)
 
     def _known(self, schedule: BackupSchedule) -> Status:

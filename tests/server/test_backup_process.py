@@ -7,7 +7,6 @@ import signal
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -53,7 +52,7 @@ class Attending:
 async def test_a_process_does_not_go_on_without_news_of_users(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its backups would keep the users and tokens that it was told last, and nobody would know."""
 
-    async def news() -> AsyncIterator[dict[str, Any]]:
+    async def news() -> AsyncIterator[bytes]:
         yield {}["users"]
 
     async def tell(_: object) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+import orjson
 import pytest
 
 from raftdoc.backup.schedule import Status
@@ -13,6 +14,7 @@ from raftdoc.database.chores import Chores
 from raftdoc.server import backups
 from raftdoc.server.backups import ScheduledBackups
 from raftdoc.server.config import load_settings
+from raftdoc.statemachine.access_records import AccessState, UserRecord
 from raftdoc.statemachine.backup_schedules import BackupSchedule
 from raftdoc.telemetry.metrics import Registry
 
@@ -121,3 +123,17 @@ async def test_a_process_that_crashes_is_a_fault(
 async def test_the_fault_stays_that_a_process_has_told_before_it_gave_up(monkeypatch: pytest.MonkeyPatch) -> None:
     _, noted = await _run_once(monkeypatch, b'{"fault": "there is no folder"}')
     assert not noted
+
+
+async def test_the_users_are_encoded_once_for_all_schedules() -> None:
+    schedule = BackupSchedule("shop", "/one", b"{}", 0)
+    node: Any = SimpleNamespace(catalog=SimpleNamespace(backups={"shop": schedule}, access=AccessState()))
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d"})
+    scheduled = ScheduledBackups(settings, node, node, Registry(), Chores(lambda: 0, Registry(), pytest.fail))
+    first = await anext(scheduled._news())
+    node.catalog.backups["shop"] = schedule._replace(status_json=b'{"until_ms":7}')
+    assert await anext(scheduled._news()) is first
+    node.catalog.backups["shop"] = schedule._replace(place="/two")
+    assert orjson.loads(await anext(scheduled._news()))["schedules"] == [{"database": "shop", "to": "/two"}]
+    node.catalog.access = AccessState(1, {"bob": UserRecord("bob", (), (), b"[]", 0, 1)})
+    assert orjson.loads(await anext(scheduled._news()))["users"] == [{"name": "bob", "roles": [], "grants": []}]
