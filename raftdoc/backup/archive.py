@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from itertools import repeat
 from typing import Final, NamedTuple
 
 import zstandard
@@ -34,6 +35,7 @@ from raftdoc.backup.manifest import (
     Damaged,
     Locked,
     Manifest,
+    SharedCollections,
     StoredCollection,
     StoredFile,
     Undecrypted,
@@ -153,7 +155,7 @@ class Archive:
         names = [name for name in files if _is_manifest(name.removeprefix(f"{self.database}/"))]
         with ThreadPoolExecutor(READERS) as readers:
             # A store answers one question in some 30 ms, and there may be hundreds.
-            read = list(readers.map(self._manifest, names))
+            read = list(readers.map(self._manifest, names, repeat(SharedCollections())))
         by_name = {name.split("/")[-2]: found for name, found in zip(names, read, strict=True)}
         unusable = {name: str(found) for name, found in by_name.items() if isinstance(found, ArchiveFault)}
         broken = [name for name, found in by_name.items() if isinstance(found, Damaged)]
@@ -228,7 +230,7 @@ class Archive:
         folder = f"{self.database}/"
         files, last = self.target.files(folder), f"{folder}{chain.end.name}/{MANIFEST}"
         later = [name for name in files if name > last and _is_manifest(name.removeprefix(folder))]
-        for backup in map(self._manifest, later):
+        for backup in map(self._manifest, later, repeat(SharedCollections())):
             if isinstance(backup, Manifest) and self._missing(backup, files) is None:
                 follows = (backup.base, backup.start) == (chain.end.base_name, chain.end.positions)
                 if follows and backup.until_ms > chain.until_ms:
@@ -239,10 +241,10 @@ class Archive:
         """Return a file of a backup that is not there whole, by a list of files."""
         return next((file for file in backup.files if files.get(self._path(backup, file)) != file.byte_count), None)
 
-    def _manifest(self, name: str) -> Manifest | ArchiveFault:
+    def _manifest(self, name: str, shared: SharedCollections) -> Manifest | ArchiveFault:
         """Return a manifest, or what is wrong with it."""
         try:
-            return parse_manifest(name, self.target.read(name))
+            backup = parse_manifest(name, self.target.read(name))
         except ArchiveFault as fault:
             return fault
         except Undecrypted as error:
@@ -250,6 +252,7 @@ class Archive:
             return Unread(str(error))
         except OSError as error:
             return Unread(f"{name} cannot be read: {error.strerror or error}")
+        return backup._replace(collections=shared.share(backup.collections))
 
     def delete(self, backup: Manifest) -> None:
         """Delete a backup: its manifest first, so that what is left of it counts as nothing."""

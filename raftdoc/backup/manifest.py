@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.backup.renames import Rename
-from raftdoc.document import is_same_json
+from raftdoc.document.json_writer import encode_to_keep, is_same_json
 
 FORMAT: Final = 1
 MANIFEST: Final = "manifest.json"
@@ -66,6 +66,27 @@ def have_same_forms(these: Iterable[StoredCollection], those: Iterable[StoredCol
         for some in (these, those)
     )
     return is_same_json(one, other)
+
+
+class SharedCollections:
+    """Lets manifests share the memory of what has not changed. A schedule writes thousands of them a day, and each has
+    the options and indexes of all collections. Several threads may use it at once."""
+
+    def __init__(self, known: Iterable[StoredCollection] = ()) -> None:
+        self._last: dict[bytes, StoredCollection] = {}
+        """By the JSON of all but the documents: `==` takes true for 1, and ignores the order of an index's fields."""
+        self.share(known)
+
+    def share(self, collections: Iterable[StoredCollection]) -> tuple[StoredCollection, ...]:
+        """Return the same collections, made of known objects as far as possible."""
+        return tuple(map(self._shared, collections))
+
+    def _shared(self, new: StoredCollection) -> StoredCollection:
+        form = encode_to_keep([new.name, new.id, new.options, new.indexes, new.expiring_since_ms])
+        known = self._last.setdefault(form, new)
+        if known != new:
+            known = self._last[form] = new._replace(name=known.name, options=known.options, indexes=known.indexes)
+        return known
 
 
 class Cut(NamedTuple):

@@ -14,7 +14,7 @@ import orjson
 import raftdoc
 from raftdoc.backup.archive import Archive, Listing
 from raftdoc.backup.chains import earliest_end_behind, manual_end, rank_of_base
-from raftdoc.backup.manifest import HOME, WHOLE, Cut, Manifest, StoredCollection, have_same_forms
+from raftdoc.backup.manifest import HOME, WHOLE, Cut, Manifest, SharedCollections, StoredCollection, have_same_forms
 from raftdoc.backup.records import Record, parse_record, without_token
 from raftdoc.backup.renames import Rename
 from raftdoc.backup.schedule import SECOND_MS
@@ -407,7 +407,8 @@ class Taking:
         # A temporary collection may live for a shorter time than it takes to read the indexes of all others.
         by_age = sorted(found, key=lambda info: info["id"], reverse=True)
         stored = await self._stored(by_age[:YOUNG_COLLECTIONS]) | await self._stored(by_age[YOUNG_COLLECTIONS:])
-        return End(state, positions, time_ms, tuple(stored[info["name"]] for info in found), self._changes)
+        shared = SharedCollections(() if known is None else known.collections)
+        return End(state, positions, time_ms, shared.share(stored[info["name"]] for info in found), self._changes)
 
     async def _stored(self, found: list[dict[str, Any]]) -> dict[str, StoredCollection]:
         """Return listed collections with their indexes, by name.

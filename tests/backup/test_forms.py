@@ -98,3 +98,21 @@ async def test_a_copy_follows_the_change(
     copy = copy_database.Copy(client, state, new, Progress("records"), is_in_order=True)
     await copy_database.follow(copy, cluster.ended)
     assert len(target.steps("align")) == 2
+
+
+async def test_manifests_share_the_memory_of_a_form_until_it_changes(
+    tmp_path: Path, before: StoredCollection, after: StoredCollection
+) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    states = (before, before._replace(document_count=1), after)
+    taking = Taking(cast(AsyncClient, Cluster(*states)), "shop")
+    written = [archive.add(0, 1)]
+    for _ in states:
+        backup, _ = await taking.take_news(archive.target, written[-1])
+        assert backup is not None
+        written.append(backup)
+    for backups in (written, archive.listing().backups):
+        first, second, third = (backup.collections[0] for backup in backups[1:])
+        assert repr((first, second, third)) == repr(states)
+        assert first.options is second.options
+        assert first.indexes is second.indexes
