@@ -1,5 +1,6 @@
-"""Every bound of the system, in one table, with its unit in its name.
+"""The main bounds of the system, each with its unit in its name.
 
+Others stand at the top of the module that they concern, such as `GRANTS_MAX` in `access/grants.py`.
 A bound that an operator may change is a setting of `server/settings.py`, whose default stands here.
 """
 
