@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import orjson
 
-_NAME: Final = re.compile(r"(.+)\.out-([0-9]+)-([0-9a-f]{8})[0-9a-f]{8}")
+_NAME: Final = re.compile(r"(.+)\.out-([1-9][0-9]*)-([0-9a-f]{8})[0-9a-f]{8}")
 EVERYTHING: Final = "0" * 8
 """The scope of a caller who may write all documents."""
 

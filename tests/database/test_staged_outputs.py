@@ -279,6 +279,23 @@ async def test_only_the_same_rights_finish_an_out_and_other_tenants_go_on(world:
     assert await shop(world) == {"stock": [*NEW, own]}
 
 
+async def test_a_tenant_cannot_write_the_saved_result_of_other_rights(world: World) -> None:
+    """One more document would hide a broken `$out`. A made-up result would replace the documents of all tenants."""
+    broken = await broken_off(world, world.request())
+    before = await shop(world)
+    for name in (broken, Staged("stock", 1, EVERYTHING).name(1)):
+        with pytest.raises(AccessDenied, match="other rights"):
+            await world.database("n1").create_documents(as_bob(world), "shop", name, [(99, b'{"_id":99}')], atomic=True)
+    assert {name: found for name, found in (await shop(world)).items() if found} == before
+
+
+async def test_an_empty_collection_is_no_saved_result(world: World) -> None:
+    """In a database with parts, even a refused write creates one."""
+    await world.database("n1").create_collection(world.request(), "shop", Staged("stock", 0, EVERYTHING).name(1), {})
+    await copy(world, "stock", world.request())
+    assert (await shop(world))["stock"] == OLD
+
+
 async def test_a_result_that_is_not_whole_replaces_nothing(world: World) -> None:
     name = await broken_off(world, world.request())
     with pytest.raises(UnfinishedOutput, match="5 of the 6"):

@@ -14,6 +14,7 @@ import msgpack
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.access.rights import Everything, is_written_alike
+from raftdoc.access.staging import parse_staged, scope_of
 from raftdoc.database.requests import Request
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.errors import AccessDenied, DuplicateKey, SchemaViolation
@@ -48,7 +49,12 @@ def filter_of(request: Request, verb: Verb, database: str, collection: str) -> J
     if caller is None:
         return None
     permit = caller.rights.require(verb, database, collection)
-    return None if isinstance(permit, Everything) else permit
+    if isinstance(permit, Everything):
+        return None
+    # Safety: to finish such an $out replaces documents that this caller may not write.
+    if verb == Verb.WRITE and (staged := parse_staged(collection)) is not None and staged.scope != scope_of(permit):
+        raise AccessDenied(f"you may not write {collection}: that name is for the result of an $out with other rights")
+    return permit
 
 
 def sight_of(request: Request, database: str, collection: str) -> Filter | None:
