@@ -64,3 +64,6 @@ async def end_process(process: Process, patience_s: float) -> None:
     if process.returncode is None:
         process.kill()
     await ending
+    # Input that it has not read breaks the pipe. Unless that error is taken here, the loop logs it as unexpected.
+    with suppress(ConnectionError):
+        await process.stdin.wait_closed()

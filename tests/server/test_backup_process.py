@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 
 import pytest
+import uvloop
 
 from raftdoc.server.backup_process import end_process, write_backups
 
@@ -34,12 +36,27 @@ async def test_a_cancelled_task_kills_a_process_that_does_not_end_in_time() -> N
         await process.wait()
 
 
+def test_input_that_a_killed_process_has_not_read_is_no_unexpected_error() -> None:
+    errors: list[object] = []
+
+    async def end() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        process = await asyncio.create_subprocess_exec("sleep", "600", stdin=PIPE)
+        assert process.stdin is not None
+        process.stdin.write(bytes(8 << 20))
+        await end_process(process, 0)
+
+    uvloop.run(end())
+    gc.collect()
+    assert not errors
+
+
 class Attending:
     """Stands for the process: it tells nothing, and ends with its input."""
 
     def __init__(self) -> None:
         self.stdout = asyncio.StreamReader()
-        self.stdin = SimpleNamespace(write=len, close=self.stdout.feed_eof)
+        self.stdin = SimpleNamespace(write=len, close=self.stdout.feed_eof, wait_closed=self.wait)
         self.returncode = 0
 
     async def start(self, *_: object, **__: object) -> Attending:
