@@ -112,6 +112,13 @@ async def kill() -> None:
     raise Killed
 
 
+async def end_lease(world: World, key: str) -> None:
+    """End the lease that a dead node still has."""
+    lease = world.database("n1").output_lease(world.request(key=key), "shop", "stock")
+    await lease.take()
+    await lease.release()
+
+
 async def lose() -> None:
     raise DeadlineExceeded("the answer was lost", outcome="unknown")
 
@@ -170,10 +177,7 @@ async def test_the_retry_after_a_killed_node_succeeds_or_names_the_saved_result(
             assert found == {"stock": before, name: NEW}
             assert name in error.detail
             mixed_count += before not in (OLD, NEW)
-        # The dead node still has the lease.
-        lease = world.database("n1").output_lease(world.request(key=f"k{at}"), "shop", "stock")
-        await lease.take()
-        await lease.release()
+        await end_lease(world, f"k{at}")
         await reset(world)
     assert mixed_count
 
@@ -315,6 +319,24 @@ async def test_a_retry_finishes_wherever_the_first_attempt_at_that_broke_off(wor
         if not store.has_happened:
             break
         await reset(world)
+
+
+@pytest.mark.parametrize("step_bytes", [MIB, 1], ids=["small documents", "larger than a transaction"])
+async def test_a_retry_does_not_run_the_pipeline_on_a_result_that_was_finished_by_hand(
+    world: World, monkeypatch: pytest.MonkeyPatch, step_bytes: int
+) -> None:
+    """The node dies at the first moment at which the saved result is whole."""
+    monkeypatch.setattr("raftdoc.database.outputs.staging.ATOMIC_BATCH_BYTES_MAX", step_bytes)
+    for at in count():
+        await outcome_of(rewrite(world, OUT, NEW, key=f"k{at}", store=Interrupted(world, at, kill)))
+        await end_lease(world, f"k{at}")
+        if whole := [name for name, found in (await shop(world)).items() if found == NEW]:
+            break
+        await reset(world)
+    await copy(world, whole[0], world.request())
+    with pytest.raises(OutcomeUnknown):
+        await rewrite(world, OUT, [each | {"twice": True} for each in NEW], key=f"k{at}")
+    assert await shop(world) == {"stock": NEW}
 
 
 async def test_an_out_does_not_take_the_one_before_it_for_broken(world: World) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -54,7 +54,7 @@ class Progress:
         self.place = b""
         """All documents up to this place are done."""
         self.written = 0
-        """How many writes are done."""
+        """How many writes to the target are done."""
         self.saved: str | None = None
         """The staging collection of the attempt that has begun to change the target."""
         self.announced: list[str] = []
@@ -208,6 +208,20 @@ class Progress:
                 error.outcome = "not_applied"
             raise
 
+    async def note_saved(self, last: TransactionWrite) -> None:
+        """Write the last document of a staging collection, and note in the same step that the target may change."""
+        is_noted = False
+        try:
+            while not is_noted and self.place != ALL:
+                is_noted = await self.commit([last], BEGUN)
+        except RaftdocError as error:
+            if error.outcome == "unknown" and not self.place:
+                # If this fails too, the outcome stays unknown, and the staging collection is kept.
+                with suppress(RaftdocError):
+                    await self.find_again()
+                    error.outcome = "unknown" if self.place else "not_applied"
+            raise
+
     async def end(self, writes: Sequence[TransactionWrite] = ()) -> None:
         """Do the last writes, and note that all is done, unless this attempt is overtaken."""
         if not writes and not self.has_key:
@@ -229,7 +243,7 @@ class Progress:
         await self.keep_lease()
         key = self._key(self._number + 1)
         self._number += 1
-        written = self.written + len(writes)
+        written = self.written + sum(write.collection == self._output.collection for write in writes)
         # Even if the client has made the key for this one request: another attempt may write in other parts.
         asked = replace(self.step(), idempotency=key)
         answer = encode_json(

@@ -19,10 +19,11 @@ from raftdoc.database.outcomes import error_of, not_applied
 from raftdoc.database.outputs.asked import Output
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
 from raftdoc.database.store import Store, unless_missing
+from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_text
 from raftdoc.errors import InvalidName, RaftdocError, TooLarge, UnfinishedOutput
-from raftdoc.limits import LIST_BYTES_MAX, NAME_LENGTH_MAX, NS_PER_S
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, NAME_LENGTH_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
 from raftdoc.statemachine.update_steps import Mode
@@ -79,25 +80,30 @@ class Staging:
             TooLarge: the result is.
             OutcomeUnknown: another attempt was quicker.
         """
-        if put:
-            name = Staged(self._output.collection, len(put), self._scope()).name(self._progress.lease.attempt)
-            if len(name) > NAME_LENGTH_MAX:
-                raise InvalidName(
-                    f"a large $out into its own source saves its result first, and the name {name} is too long for "
-                    "that. Write to another collection, and then $out from there"
-                )
-            if sum(item.byte_count for item in put) > LIST_BYTES_MAX:
-                # No pipeline could read it back.
-                raise TooLarge("the result, with the ids that its documents get,", limit=LIST_BYTES_MAX)
-            await self._progress.announce(name)
-            if self._progress.place == ALL:
-                return
-            self._own = name
-            with not_applied():
-                for start in range(0, len(put), SAVED_AT_ONCE):
-                    await self._write(name, put[start : start + SAVED_AT_ONCE])
-        self._progress.saved = self._own
-        await self._progress.note(BEGUN)
+        if not put:
+            await self._progress.note(BEGUN)
+            return
+        name = Staged(self._output.collection, len(put), self._scope()).name(self._progress.lease.attempt)
+        if len(name) > NAME_LENGTH_MAX:
+            raise InvalidName(
+                f"a large $out into its own source saves its result first, and the name {name} is too long for "
+                "that. Write to another collection, and then $out from there"
+            )
+        if sum(item.byte_count for item in put) > LIST_BYTES_MAX:
+            # No pipeline could read it back.
+            raise TooLarge("the result, with the ids that its documents get,", limit=LIST_BYTES_MAX)
+        await self._progress.announce(name)
+        if self._progress.place == ALL:
+            return
+        self._own = name
+        # Safety: a user can finish from a whole result. So it must not be whole while a retry would run the pipeline.
+        first = put[:-1] if self._progress.has_key else put
+        with not_applied():
+            for start in range(0, len(first), SAVED_AT_ONCE):
+                await self._write(name, first[start : start + SAVED_AT_ONCE])
+        self._progress.saved = name
+        if self._progress.has_key:
+            await self._complete(name, put[-1])
 
     async def clear(self) -> None:
         """Drop what any attempt has saved. Call it when the target has the whole result."""
@@ -138,6 +144,15 @@ class Staging:
             answer = await self._store.run_query(request, self._output.database, name, work, max_time_ms=None)
             return int(answer.members["count"])
         return 0
+
+    async def _complete(self, name: str, last: BulkItem) -> None:
+        """Write the last document, but not before other attempts know that the target may change."""
+        if last.byte_count <= ATOMIC_BATCH_BYTES_MAX:
+            await self._progress.note_saved(TransactionWrite(name, last))
+            return
+        await self._progress.note(BEGUN)
+        if self._progress.place != ALL:
+            await self._write(name, [last])
 
     async def _write(self, name: str, items: Sequence[BulkItem]) -> None:
         await self._progress.keep_lease()
