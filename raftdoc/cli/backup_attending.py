@@ -27,6 +27,8 @@ from raftdoc.client.options import ClientOptions
 from raftdoc.errors import InvalidRequest
 
 LINE_BYTES_MAX: Final = 1 << 28
+FAULT_CHARS_MAX: Final = 4000
+"""The node reads lines of up to 64 KiB, and stores each status in the catalog."""
 NICE: Final = 10
 """The node comes first where there are not enough processors."""
 
@@ -86,7 +88,15 @@ async def _keep(task: dict[str, Any], news: News) -> None:
 
 
 def _tell(status: Status) -> None:
+    if status.fault is not None:
+        status = status._replace(fault=_shortened(status.fault))
     # Where nobody reads, the node has ended, and the input of this process as well. Nothing may stay in a buffer: it
     # would fail again at the end.
     with suppress(BrokenPipeError):
         os.write(sys.stdout.fileno(), orjson.dumps(status._asdict()) + b"\n")
+
+
+def _shortened(fault: str) -> str:
+    """Return a fault as valid UTF-8. A long one loses its middle, which may name thousands of collections."""
+    text, half = fault.encode(errors="backslashreplace").decode(), FAULT_CHARS_MAX // 2
+    return text if len(text) <= FAULT_CHARS_MAX else f"{text[:half]} ... {text[-half:]}"

@@ -9,9 +9,12 @@ from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 
+import orjson
 import pytest
 import uvloop
 
+from raftdoc.backup.schedule import Status
+from raftdoc.cli.backup_attending import _tell
 from raftdoc.server.backup_process import end_process, write_backups
 
 
@@ -78,3 +81,12 @@ async def test_a_process_does_not_go_on_without_news_of_users(monkeypatch: pytes
     monkeypatch.setattr(asyncio, "create_subprocess_exec", Attending().start)
     with pytest.raises(KeyError, match="users"):
         await asyncio.wait_for(write_backups({}, {}, tell, news), 5)
+
+
+@pytest.mark.parametrize("names", ["c" * 120 * 600, "\udcff"], ids=["many long names", "a name that is not UTF-8"])
+async def test_a_node_can_read_the_status_with_any_fault(capfdbinary: pytest.CaptureFixture[bytes], names: str) -> None:
+    _tell(Status(fault=f"verification: {names} differ"))
+    stream = asyncio.StreamReader()
+    stream.feed_data(capfdbinary.readouterr().out)
+    words = orjson.loads(await stream.readline())["fault"].split()
+    assert (words[0], words[-1]) == ("verification:", "differ")
