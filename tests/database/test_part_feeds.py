@@ -19,6 +19,7 @@ from raftdoc.database.feeds.feeds import Since
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import encode_token
 from raftdoc.database.members import conductor
+from raftdoc.database.road import Road
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk_writes import BulkItem
@@ -371,3 +372,30 @@ async def test_a_feed_that_has_nothing_to_tell_goes_on_behind_all_that_it_has_lo
         assert await feed.next("n1", 300) == []
         await put(world, "n1", "last", -1, subject.collection or "")
         assert shown(await feed.next("n1", 0)) == [("insert", "last")]
+
+
+async def test_a_reader_can_be_cancelled_just_after_a_part_has_woken_it(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    feed, follow, is_waiting = Feed(world), Road.do_in, asyncio.Event()
+    await put(world, "n1", IDS[0], 0)
+    await feed.next("n1", 0)
+
+    async def cancelling(*arguments: Any) -> Any:
+        if arguments[-1]:
+            is_waiting.set()
+        try:
+            return await follow(*arguments)
+        except asyncio.CancelledError:
+            # The reader is ending its waits for the other parts.
+            if not reading.cancelling():
+                reading.cancel()
+            raise
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Road, "do_in", cancelling)
+        reading = asyncio.create_task(feed.next("n1", 50_000))
+        await is_waiting.wait()
+    await put(world, "n1", IDS[0], 1)
+    with pytest.raises(asyncio.CancelledError):
+        await reading

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Final
 
 from raftdoc.database.calls import values as calls
@@ -209,8 +208,7 @@ class PartFeeds:
         finally:
             for told in waiting:
                 told.cancel()
-            with suppress(asyncio.CancelledError):
-                await asyncio.gather(*waiting, return_exceptions=True)
+            await asyncio.gather(*waiting, return_exceptions=True)
 
 
 def _check_end(scope: Scope, groups: Sequence[GroupId]) -> None:
