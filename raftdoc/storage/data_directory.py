@@ -111,9 +111,7 @@ class DataDirectory:
             StateCorrupt: one of its small files is damaged.
             DiskFailed: it cannot be made, read or written.
         """
-        if not _is_text(path):
-            # The RocksDB binding accepts no other paths.
-            raise DiskFailed(f"the path of a data directory must be UTF-8, not {os.fsencode(path)!r}")
+        _check_text(path)
         try:
             return cls._open(path, cluster, node, now_ms, random or os.urandom(STORE_ID_BYTES))
         except OSError as error:
@@ -145,6 +143,7 @@ class DataDirectory:
             OSError: it cannot be read, or is no data directory of a node.
         """
         identity = cls.identity_at(path)
+        _check_text(path)
         with ExitStack() as locks:
             # Without that file, no node runs here.
             with suppress(FileNotFoundError):
@@ -503,13 +502,12 @@ def _make(path: Path, cluster: ClusterId, node: NodeId, now_ms: int, random: byt
     return identity
 
 
-def _is_text(path: Path) -> bool:
-    """Return whether a path has a meaning as text; others come from the system with bytes that have none."""
+def _check_text(path: Path) -> None:
+    """Raise DiskFailed for a path that is not UTF-8: the RocksDB binding accepts no others."""
     try:
         str(path).encode()
     except UnicodeEncodeError:
-        return False
-    return True
+        raise DiskFailed(f"the path of a data directory must be UTF-8, not {os.fsencode(path)!r}") from None
 
 
 def _make_private(state: Path) -> None:

@@ -421,6 +421,13 @@ def test_directory_that_cannot_be_used_is_named_with_the_reason(tmp_path: Path) 
         open_directory(Path(os.fsdecode(os.fsencode(tmp_path) + b"/\xff")))
 
 
+def test_a_directory_that_was_moved_to_a_path_that_is_not_utf_8_is_not_read(tmp_path: Path) -> None:
+    open_directory(tmp_path / "n1").close()
+    moved = (tmp_path / "n1").rename(tmp_path / os.fsdecode(b"\xff"))
+    with pytest.raises(DiskFailed, match="must be UTF-8"):
+        DataDirectory.open_to_read(moved)
+
+
 @pytest.mark.parametrize("name", ["start.json", "known_stores.json", "known_starts.json"])
 def test_a_record_that_cannot_be_read_is_a_fault_of_the_disk(tmp_path: Path, name: str) -> None:
     """Such as one that root has written. But root reads every file, so here it is a directory."""
