@@ -198,8 +198,8 @@ def create_index_at_home(target: DatabaseSlice, command: Command) -> Outcome:
     definition = parse_index_definition(orjson.loads(command[4]))
     if not is_whole and definition.unique:
         detail = (
-            f"a unique index of {command[3]} cannot be over several parts: create the collection with "
-            '{"whole": true}, and all its documents are in one'
+            f"a unique index of {command[3]} cannot be over several parts: it needs a new collection, "
+            'created over HTTP with {"whole": true}, which keeps all its documents in one group'
         )
         return Outcome(OnePartOnly.code, data={"detail": detail}, time_ms=target.staged.time_ms)
     outcome, service = create_index(target, command), target.service

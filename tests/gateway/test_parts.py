@@ -73,6 +73,17 @@ async def test_what_does_not_work_there_is_refused_by_a_number_of_its_own(spread
     assert refused.value.code == 115
 
 
+async def test_only_a_unique_index_creates_its_collection_as_whole(spread: Any) -> None:
+    users = spread.database.users
+    await users.create_index("email", unique=True)
+    await users.insert_one({"email": "ada"})
+    with pytest.raises(DuplicateKeyError):
+        await users.insert_one({"email": "ada"})
+    await spread.create_index("customer")
+    with pytest.raises(OperationFailure, match="several parts: it needs a new collection, created over HTTP"):
+        await spread.create_index("number", unique=True)
+
+
 async def test_databases_are_listed_though_one_has_a_part_without_a_leader() -> None:
     async with World(5) as world:
         await world.database("n1").create_database(world.request(), "spread", {"parts": 6})

@@ -11,7 +11,6 @@ from bson.int64 import Int64
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
-from raftdoc.database.files.layout import CHUNKS, OWN_INDEXES
 from raftdoc.database.indexes.indexes import HIDDEN_FAILURE, IndexStatus
 from raftdoc.database.requests import Consistency
 from raftdoc.database.store import ensure_collection
@@ -323,7 +322,7 @@ class Catalog:
             }
         if is_new:
             with _one_of_several(has_changed=False):
-                is_whole = any(map(_is_of_chunks, specifications)) and await self._has_parts(command)
+                is_whole = any(map(_is_unique, specifications)) and await self._has_parts(command)
                 await self._make(command, collection, {"whole": True} if is_whole else {})
         created = 0
         known = [status.info.definition for status in found if status.info.definition.state != "failed"]
@@ -468,9 +467,9 @@ def _rules(command: Command) -> dict[str, object]:
     return options
 
 
-def _is_of_chunks(index: dict[str, Any] | None) -> bool:
-    """Return whether this is the unique index of GridFS. Drivers store no file without it, and parts cannot have it."""
-    return index is not None and index["fields"] == OWN_INDEXES[CHUNKS] and bool(index.get("unique"))
+def _is_unique(index: dict[str, Any] | None) -> bool:
+    """Return whether an index is unique. With parts it needs a `whole` collection, which no driver can ask for."""
+    return index is not None and bool(index.get("unique"))
 
 
 def _missing(specifications: Iterable[dict[str, Any] | None], found: Iterable[IndexStatus]) -> int:
