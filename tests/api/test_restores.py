@@ -57,3 +57,8 @@ async def test_a_client_may_say_what_it_accepts(shop: Api) -> None:
 
 async def test_checksums_are_told_by_collection(shop: Api) -> None:
     assert (await shop("GET", "/v1/dbs/shop/checksums")).json() == {"checksums": {"orders": "0/0/0"}}
+
+
+async def test_checksums_are_in_the_order_of_names(shop: Api) -> None:
+    assert (await shop("PUT", "/v1/dbs/shop/collections/archive")).status == 201
+    assert list((await shop("GET", "/v1/dbs/shop/checksums")).json()["checksums"]) == ["archive", "orders"]

@@ -84,7 +84,9 @@ class Catalog:
         name, caller = checked_name(call.parameters[0]), call.request.caller
         if caller is not None:
             require_whole(caller, Verb.READ, name, "read")
-        return json_response({"checksums": await self._backend.checksums(call.request, name)})
+        checksums = await self._backend.checksums(call.request, name)
+        # A restore creates collections in another order, and callers compare two answers as text.
+        return json_response({"checksums": dict(sorted(checksums.items()))})
 
     async def delete_database(self, call: Call) -> Response:
         outcome = await self._backend.drop_database(call.request, checked_name(call.parameters[0]))
