@@ -146,7 +146,9 @@ class Body:
                 finally:
                     content.seek(self._start)
         elif isinstance(content, str) or not isinstance(content, Iterable | AsyncIterable):
-            raise InvalidUse(f"a file is uploaded from bytes, a path, an open file or pieces, not {content!r:.60}")
+            raise InvalidUse(
+                f"a file is uploaded from bytes, a pathlib.Path, an open file or pieces, not {content!r:.60}"
+            )
         else:
             self.is_repeatable = False
 

@@ -119,7 +119,9 @@ def request_of(operation: Operation) -> Request:
         InvalidUse: the value is not an operation.
     """
     if not isinstance(operation, Operation):
-        raise InvalidUse(f"an operation must be an InsertOne, UpdateOne, DeleteMany or the like, not {operation!r:.60}")
+        raise InvalidUse(
+            f"an operation must be an InsertOne, UpdateOne or the like, imported from raftdoc, not {operation!r:.60}"
+        )
     return operation.request()
 
 

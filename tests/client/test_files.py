@@ -385,6 +385,11 @@ async def test_a_download_is_read_once() -> None:
             await download.read()
 
 
+def test_a_path_as_text_is_refused_with_the_type_to_use() -> None:
+    with pytest.raises(errors.InvalidUse, match=r"a pathlib\.Path"):
+        Body("ink.png")  # type: ignore[arg-type]
+
+
 async def test_a_download_cannot_begin_in_front_of_the_file() -> None:
     async with AsyncClient(["http://127.0.0.1:1"]) as client:
         with pytest.raises(errors.InvalidUse, match="start must be a whole number, 0 or more, not -5"):

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from raftdoc.client import errors
 from raftdoc.client.blocking import Client
+from raftdoc.client.operations import request_of
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import encode
 from raftdoc.testing import LocalCluster
@@ -46,6 +47,11 @@ VALUES = st.recursive(
 def test_binary_data_of_pymongo_keeps_its_subtype(subtype: int, written: str) -> None:
     value = pytest.importorskip("bson").Binary(bytes(16), subtype)
     assert orjson.loads(encode(value))["$binary"]["subType"] == written
+
+
+def test_an_operation_of_pymongo_is_refused_with_the_package_to_use() -> None:
+    with pytest.raises(errors.InvalidUse, match="imported from raftdoc"):
+        request_of(pytest.importorskip("pymongo").InsertOne({}))
 
 
 @given(VALUES)
