@@ -387,6 +387,20 @@ def test_an_array_of_many_elements_is_found_by_one_of_many_values_once() -> None
     check(reader, {"a": {"$in": list(range(0, 4000, 3))}}, {"a": -1}, 4)
 
 
+@pytest.mark.parametrize(("b", "found"), [(1, 3), (2, 0)])
+def test_a_document_is_read_once_for_all_elements_of_its_array(b: int, found: int) -> None:
+    reader = collection([{"a": list(range(200)), "b": 1}] * 3, [{"name": "a", "fields": {"a": 1}}])
+    *_, total = count(Selection(filter=parse_filter({"a": {"$gte": 0}, "b": b}), hint="a"), reader, Context())
+    assert total is not None
+    assert (total[0], total[2].keys_examined, total[2].documents_examined) == (found, 600, 3)
+
+
+def test_documents_that_a_run_cannot_remember_are_given_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.query.plans.execute.SEEN_IDS_PER_BYTE", 1)
+    reader = collection([{"a": [n % 7, 9]} for n in range(60)], INDEXES[:2])
+    check(reader, {"a": {"$gte": 0}}, {"a": -1}, 50)
+
+
 def test_what_many_conditions_on_one_path_say_is_left_to_the_filter_beyond_some() -> None:
     reader = collection([{"a": n % 50, "b": n} for n in range(300)], [INDEXES[0], INDEXES[2]])
     several = [{"a": {"$gt": n - 60}} for n in range(80)] + [{"a": {"$in": list(range(10, 60))}}] * 20

@@ -1,8 +1,8 @@
 """Runs a plan: yields the rows that match the filter, and None whenever the caller may give the loop back.
 
 An index with arrays may have several entries for a document. Its row is yielded at the first of these entries within
-the ranges, in the direction of reading. This follows from the document, so no list of earlier ids is needed, and a page
-can begin anywhere.
+the ranges, in the direction of reading. This follows from the document, so a page can begin anywhere. A run also
+remembers ids, but only to save work: otherwise it would make all keys of an array again for each of its elements.
 """
 
 from __future__ import annotations
@@ -34,6 +34,9 @@ Predicate: TypeAlias = Callable[[Document], bool]
 PAUSE_ROWS: Final = 16
 CHUNK_FIRST: Final = 16
 CHUNK_MAX: Final = 128
+SEEN_IDS_PER_BYTE: Final = 16
+"""A run remembers a document if it has fewer ids than this for each of its bytes. So many short documents take little
+memory, and leave room for those with long arrays."""
 STRING_TAG: Final = 0x30
 MAX_DOCUMENTS_EXCEEDED: Final = 50
 
@@ -186,6 +189,8 @@ class _IndexRun:
         self._maker = IndexKeyMaker(index) if index.is_multikey else None
         self._names = [path for path, _ in index.fields]
         self._starts = [start for start, _ in plan.ranges]
+        self._seen: set[bytes] = set()
+        """The ids of some documents whose first entry lies behind this run."""
 
     def rows(self, after: Position | None, size: int) -> Rows:
         """Yield the rows after a position. `size` is the number of entries to read first."""
@@ -219,6 +224,10 @@ class _IndexRun:
         byte_count, budget = 0, self._counters.budget
         for count, entry in enumerate(entries, 1):
             self._counters.keys_examined += 1
+            if self._seen and entry.id_key in self._seen:
+                if count % PAUSE_ROWS == 0:
+                    yield None
+                continue
             row = self._covered(entry) if self._plan.is_covered else None
             if row is None:
                 body = self._read(entry)
@@ -248,6 +257,8 @@ class _IndexRun:
         body = self._reader.get(entry.id_key)
         assert body is not None, (self._index.name, entry)
         self._counters.examine()
+        if self._maker is not None and len(self._seen) < SEEN_IDS_PER_BYTE * len(body):
+            self._seen.add(entry.id_key)
         return body
 
     def _row(self, entry: IndexEntry, body: bytes) -> Row:
