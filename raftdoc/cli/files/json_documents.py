@@ -301,7 +301,8 @@ class _Values:
 
     def _more(self) -> bool:
         """Read on; what is done with is let go of. At the end of the file, all places in the text stay valid."""
-        data = self._file.read(READ_BYTES)
+        # A value that was cut is parsed again from its start, so a long one needs growing steps.
+        data = self._file.read(max(READ_BYTES, (len(self._text) - self._at) // 2))
         if not data:
             return False
         self._here()
