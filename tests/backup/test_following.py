@@ -247,6 +247,7 @@ async def test_a_note_behind_the_last_document_says_that_the_copy_has_all(monkey
             notes.append((note["token"], note["has_all"]))
 
     monkeypatch.setattr(copy_database, "NOTE_S", 0)
+    monkeypatch.setattr("raftdoc.cli.backup_taking.LOST_S_MAX", 0)
     with pytest.raises(Unreachable):
         await _followed(Ready(), Empty())
     assert notes == [("ready", True)]

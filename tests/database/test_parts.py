@@ -1065,6 +1065,31 @@ async def test_a_stale_read_with_the_token_of_a_write_finds_the_collection_that_
     assert await world.database("n1").list_indexes(request, "shop", "orders") == []
 
 
+async def test_a_query_waits_for_a_part_that_lags_on_its_node() -> None:
+    async with World(3) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
+        asked = Asked.of(parse_aggregate({"pipeline": [{"$match": {"n": 1}}]}), aggregate_work)
+
+        async def count(node: str) -> int:
+            page = await world.database(node).run_query(world.request(), "shop", "orders", asked, max_time_ms=None)
+            return len(page.documents)
+
+        written = world.request()
+        await put(world, "n1", IDS[0], written)
+        assert [await count(node) for node in world.ids] == [1, 1, 1]
+        (part,) = dict(written.indexes)
+        leader = world.processes[world.ids[0]].directory.replica_of(part).core.leader
+        lagging = next(node for node in world.ids if node != leader)
+        persister = world.processes[lagging].persister
+        persister.is_stuck = True
+        await world.database(leader).delete_document(world.request(), "shop", "orders", IDS[0], if_match=None)
+        counting = asyncio.ensure_future(count(lagging))
+        # A part that does not wait has answered before these have.
+        assert [await count(leader) for _ in range(20)] == [0] * 20
+        persister.flow()
+        assert await counting == 0
+
+
 async def test_a_read_as_of_one_moment_that_finds_no_collection_names_every_part(world: World) -> None:
     """Else a transaction with that read could never be committed."""
     request = world.request()

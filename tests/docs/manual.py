@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ def manual(name: str) -> str:
     return (REPOSITORY / name).read_text(encoding="utf-8")
 
 
+@cache
 def metrics_of_source() -> list[Metric]:
     """Return every metric that the product makes: calls such as `registry.counter("raftdoc_x_total", "Xes.")`."""
     found = set()

@@ -272,7 +272,7 @@ NODES = (
         "raftdoc.database.parts.queries",
         "            own.part, own.cut = group, request.cut\n",
         '            own.part, own.cut, own.consistency = group, request.cut, "stale"\n',
-        test=OVER_PARTS,
+        test="database/test_parts.py::test_a_query_waits_for_a_part_that_lags_on_its_node",
     ),
     Fault(
         "collections said to be dropped before every part has done it",
