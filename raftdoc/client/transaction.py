@@ -18,7 +18,7 @@ does not run again for that.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Generator, Mapping, Sequence
 from random import Random
 from typing import Any, Final
 
@@ -380,11 +380,12 @@ class Attempts:
 
         Raises:
             TransactionConflict: the same, and there is no time for another run.
-            InvalidUse: there is a key to keep the answer with, and it is no JSON.
+            InvalidUse: the answer is work that has not run; or there is a key to keep it with, and it is no JSON.
             RaftdocError: a write was refused, or what became of all is unknown.
         """
         run, is_named = transaction.run, self._options.idempotency_key is not None
         run.is_over = True
+        _refuse_lazy(answer)
         if run.refusal is not None:
             # Safety: the write may succeed by now, and no check stands for what the function has made of the error.
             if await self.is_overtaken(transaction):
@@ -483,6 +484,17 @@ class Attempts:
                 self.answer = read_typed(kept[RETURNED]) if self._options.typed else kept[RETURNED]
                 return True
             self._run_count += 1
+
+
+def _refuse_lazy(answer: object) -> None:
+    """Safety: code that runs after the function has returned may hold a part of its writes."""
+    if isinstance(answer, Coroutine):
+        answer.close()
+    if isinstance(answer, Coroutine | Generator | AsyncGenerator | map):
+        raise InvalidUse(
+            f"the function of a transaction returned a value of type {type(answer).__name__}, whose code has not run "
+            "yet. Nothing was written: await it, or make a list of it, before the function returns"
+        )
 
 
 async def commit(

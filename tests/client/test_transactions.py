@@ -298,6 +298,24 @@ async def test_a_function_that_the_client_cannot_run_is_refused_and_not_taken_fo
     assert not shop.sent
 
 
+@pytest.mark.parametrize("kind", ["generator", "async_generator", "map", "coroutine"])
+async def test_a_function_that_returns_work_that_has_not_run_commits_nothing(kind: str) -> None:
+    shop = Shop()
+
+    async def half(txn: AsyncTransaction) -> object:
+        await take(txn)
+        if kind == "coroutine":
+            return take(txn)
+        if kind == "async_generator":
+            return (await take(each) for each in [txn])
+        return map(take, [txn]) if kind == "map" else (take(each) for each in [txn])
+
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.InvalidUse, match=f"type {kind},"):
+            await client["shop"].transaction(half)
+    assert not shop.sent
+
+
 async def test_all_pages_of_a_query_see_the_writes_that_were_there_when_it_began() -> None:
     """Else a loop that writes what it reads would ask for pages of another query."""
     pages = [b'{"documents":[{"_id":"a"}],"cursor":"c1"}', b'{"documents":[{"_id":"b"}],"cursor":null}']
