@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import secrets
@@ -82,7 +83,8 @@ class Cluster:
         self._secret = secrets.token_hex(16)
         self.credentials: dict[str, str] = {}
         """Headers that every request needs once the cluster is locked."""
-        ports = iter(free_ports(3 * count))
+        self._claims: list[socket.socket] = []
+        ports = iter(self._claim_ports(3 * count))
         self.nodes = {f"n{k + 1}": Node(f"n{k + 1}", next(ports), next(ports), next(ports)) for k in range(count)}
         self.founders = tuple(self.nodes)
         self._dials: dict[str, dict[str, int]] = {node: {} for node in self.nodes}
@@ -122,6 +124,25 @@ class Cluster:
             await self.kill(node)
         if self._session is not None:
             await self._session.close()
+        for claim in self._claims:
+            claim.close()
+
+    def _claim_ports(self, count: int) -> list[int]:
+        """Return unused ports that no other run takes, even while a node is down: each holds their numbers in UDP."""
+        ports: list[int] = []
+        while len(ports) < count:
+            (port,) = free_ports(1)
+            claim = socket.socket(type=socket.SOCK_DGRAM)
+            try:
+                claim.bind((LOOPBACK, port))
+            except OSError as error:
+                claim.close()
+                if error.errno != errno.EADDRINUSE:
+                    raise
+            else:
+                self._claims.append(claim)
+                ports.append(port)
+        return ports
 
     @property
     def mongo_url(self) -> str:
@@ -277,7 +298,7 @@ class Cluster:
     def add(self, node: str, via: str) -> None:
         """Prepare one more node, which asks `via` to join. It is not started."""
         flags = {"join": self.nodes[via].url, "peers": ""}
-        http_port, peer_port, mongo_port = free_ports(3)
+        http_port, peer_port, mongo_port = self._claim_ports(3)
         self.nodes[node] = Node(node, http_port, peer_port, mongo_port, flags=flags)
 
     def _signal(self, node: str, number: signal.Signals) -> None:

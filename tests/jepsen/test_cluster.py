@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
+from itertools import chain
 from pathlib import Path
 from random import Random
 
-from jepsen_lite.cluster import Cluster
+import pytest
+from jepsen_lite.cluster import PORTS, Cluster
 from jepsen_lite.links import Links
 
 
@@ -26,3 +28,15 @@ async def test_a_node_has_ended_when_nobody_waits_for_its_drain_any_more(tmp_pat
         assert cluster.running() == []
     assert [one.is_ordered for one in cluster.exits] == [True]
     assert not cluster.nodes["n1"].is_ending
+    await cluster.close()
+
+
+async def test_two_runs_do_not_share_a_port_while_its_node_is_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = Cluster(tmp_path, 1, Links(Random(0)), {})
+    drawn = chain([first.nodes["n1"].http_port], PORTS)
+    monkeypatch.setattr("secrets.choice", lambda _: next(drawn))
+    second = Cluster(tmp_path, 1, Links(Random(0)), {})
+    await asyncio.gather(first.close(), second.close())
+    assert second.nodes["n1"].http_port != first.nodes["n1"].http_port
