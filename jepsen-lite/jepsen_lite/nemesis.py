@@ -14,6 +14,7 @@ from raftdoc.simulation.history import NEMESIS, Event, Recorder
 PERIOD_S = 30.0
 QUIET_SHARE = 0.25
 BACK_S_MAX = 15.0
+AFTER_RESTART_S = 3.0
 HOLD_S_MAX = 45.0
 POLL_S = 0.1
 TARGETS = "targets"
@@ -90,6 +91,12 @@ class Nemesis:
                 group.create_task(self._stop(fault))
         self._world.links.heal()
 
+    async def outlast_restarts(self) -> None:
+        """If nodes are still starting, wait for them and a little longer, so that clients meet what they have kept."""
+        if not self._are_all_back():
+            await self._until_back()
+            await self._clock.sleep(AFTER_RESTART_S)
+
     async def _packages(self, faults: Sequence[Fault], rhythm: Rhythm) -> None:
         while True:
             chosen: list[Fault] = []
@@ -119,12 +126,13 @@ class Nemesis:
         On a busy machine, a node takes longer to start than the time between two faults. Then a cluster whose nodes are
         killed again and again would never answer anybody, and such a run proves nothing.
         """
-        cluster, observer = self._world.cluster, self._world.observer
         end_s = self._clock.given_s() + BACK_S_MAX
-        while self._clock.given_s() < end_s:
-            if all(observer.answers(node) or cluster.nodes[node].is_paused for node in cluster.running()):
-                return
+        while self._clock.given_s() < end_s and not self._are_all_back():
             await asyncio.sleep(POLL_S)
+
+    def _are_all_back(self) -> bool:
+        cluster, observer = self._world.cluster, self._world.observer
+        return all(observer.answers(node) or cluster.nodes[node].is_paused for node in cluster.running())
 
     async def _start(self, fault: Fault) -> None:
         event = self._recorder.invoke(self._clock.now_ns(), NEMESIS, fault.name, None, "start")

@@ -177,6 +177,7 @@ class _Run:
             task.cancel()
         await asyncio.wait(probing)
         await nemesis.heal()
+        await nemesis.outlast_restarts()
         stop.set()
         await asyncio.wait(working)
         self._blame({breaking, *working, *probing})

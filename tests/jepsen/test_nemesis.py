@@ -7,6 +7,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
 from jepsen_lite.clock import Clock
 from jepsen_lite.faults.fault import Fault, World
 from jepsen_lite.nemesis import Nemesis, Rhythm, rhythm_of
@@ -109,3 +110,12 @@ async def test_a_fault_stays_on_until_every_healthy_node_has_served() -> None:
     await asyncio.wait([running])
     assert told[:4] == ["paused", "asked", "asked", "resumed"]
     assert rhythm.hold_max > WAIT_S_MAX
+
+
+async def test_a_run_outlasts_a_node_that_is_still_starting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jepsen_lite.nemesis.AFTER_RESTART_S", 0)
+    answers = [False, False, False, True]
+    cluster = SimpleNamespace(running=lambda: ["n1"], nodes={"n1": SimpleNamespace(is_paused=False)})
+    world = cast("Any", SimpleNamespace(cluster=cluster, observer=SimpleNamespace(answers=lambda _: answers.pop(0))))
+    await Nemesis(world, Recorder(), Clock(), Random(1)).outlast_restarts()
+    assert answers == []
