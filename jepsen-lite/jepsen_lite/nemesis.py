@@ -128,7 +128,7 @@ class Nemesis:
         """
         end_s = self._clock.given_s() + BACK_S_MAX
         while self._clock.given_s() < end_s and not self._are_all_back():
-            await asyncio.sleep(POLL_S)
+            await self._clock.sleep(POLL_S)
 
     def _are_all_back(self) -> bool:
         cluster, observer = self._world.cluster, self._world.observer
