@@ -71,7 +71,7 @@ class Pool:
         return connection or await self._open(min(left_s, self._options.connect_timeout_s))
 
     def set_aside(self, connection: Connection) -> None:
-        """Give the place of a connection to other calls: its answer has no end, so they would wait in vain."""
+        """Stop counting a connection against the limit. Its answer never ends, so other calls must not wait for it."""
         self._aside.add(connection)
         self._free()
 

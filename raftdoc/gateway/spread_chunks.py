@@ -64,7 +64,7 @@ async def _maybe_stored(database: Database, command: Command, files: list[bytes]
 
 
 async def _first_key(database: Database, command: Command, filter: dict[str, Any]) -> dict[str, Any] | None:
-    """Return the file and the number of a chunk that matches, or None if there is none."""
+    """Return `files_id` and `n` of a matching chunk, or None if no chunk matches."""
     body = {"filter": filter, "projection": {"_id": 0, "files_id": 1, "n": 1}, "limit": 1}
     found, _ = await find(database, database.own_request(command.request.deadline_ns), command.database, CHUNKS, body)
     return found[0] if found else None

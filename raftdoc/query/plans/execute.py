@@ -35,8 +35,8 @@ PAUSE_ROWS: Final = 16
 CHUNK_FIRST: Final = 16
 CHUNK_MAX: Final = 128
 SEEN_IDS_PER_BYTE: Final = 16
-"""A run remembers a document if it has fewer ids than this for each of its bytes. So many short documents take little
-memory, and leave room for those with long arrays."""
+"""A run remembers an id only while it holds fewer ids than this number times the size of that document. This limits
+the memory for short documents, and leaves room for those with long arrays."""
 STRING_TAG: Final = 0x30
 MAX_DOCUMENTS_EXCEEDED: Final = 50
 
@@ -190,7 +190,7 @@ class _IndexRun:
         self._names = [path for path, _ in index.fields]
         self._starts = [start for start, _ in plan.ranges]
         self._seen: set[bytes] = set()
-        """The ids of some documents whose first entry lies behind this run."""
+        """The ids of some documents whose first entry this run has passed."""
 
     def rows(self, after: Position | None, size: int) -> Rows:
         """Yield the rows after a position. `size` is the number of entries to read first."""
