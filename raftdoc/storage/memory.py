@@ -6,7 +6,7 @@ A snapshot is the pair as it was; the first write after it copies (copy on write
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from random import Random
 from types import TracebackType
@@ -31,13 +31,21 @@ class _View:
         return _View(self.keys.copy(), self.values.copy())
 
     def apply(self, changes: Changes) -> None:
+        added = []
         for key, value in changes.items():
             if value is not None:
                 if key not in self.values:
-                    insort(self.keys, key)
+                    added.append(key)
                 self.values[key] = value
             elif self.values.pop(key, None) is not None:
                 del self.keys[bisect_left(self.keys, key)]
+        # Each insertion moves the rest of the list, so keys that become neighbours go in together.
+        added.sort()
+        while added:
+            position = bisect_left(self.keys, added[-1])
+            first = bisect_left(added, self.keys[position - 1]) if position else 0
+            self.keys[position:position] = added[first:]
+            del added[first:]
 
     def scan(self, start: bytes, stop: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         keys = self.keys[bisect_left(self.keys, start) : bisect_left(self.keys, stop)]
