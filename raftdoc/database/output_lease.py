@@ -57,7 +57,7 @@ class OutputLease:
         self.attempt = attempt = random.getrandbits(63)
         """No other attempt of any request has the same."""
         # The attempts of one request share the lease: the keys of their steps keep them apart.
-        self._holder = collection, str(attempt) if request.idempotency is None else request.idempotency.key, attempt
+        self._holder = collection, str(attempt) if request.idempotency is None else request.idempotency.key
         self._record: DatabaseRecord | None = None
         """The database whose home has granted the lease."""
         self._epoch = 0
@@ -87,7 +87,7 @@ class OutputLease:
         now_ns = self._now_ns()
         if now_ns - self._renewed_ns >= LEASE_MS * NS_PER_MS // RENEWALS_PER_LEASE:
             with not_applied():
-                await self._renew(LEASE_MS, self._request.deadline_ns)
+                await self._renew(self.attempt, LEASE_MS, self._request.deadline_ns)
             self._renewed_ns = now_ns
 
     async def kept_during(self, work: Awaitable[T]) -> T:
@@ -103,24 +103,19 @@ class OutputLease:
 
     async def release(self) -> None:
         """Let the next request in. Call it when no attempt of this one has anything left to write."""
-        deadline_ns = self._request.deadline_ns
-        await self._try_renewal(0, deadline_ns)
-        if self._is_shared:
-            # Only the attempt that has asked last can end a lease.
-            await self._try_renewal(1, deadline_ns)
-            await self._try_renewal(0, deadline_ns)
+        await self._end(None, self._request.deadline_ns)
 
     async def give_up(self) -> None:
         """Release the lease after an error, if that is quick."""
         # Safety: the other attempt may be between two steps, and the next request would break it off.
         if not self._is_shared:
-            await self._try_renewal(0, min(self._request.deadline_ns, self._now_ns() + GIVE_UP_NS))
+            await self._end(self.attempt, min(self._request.deadline_ns, self._now_ns() + GIVE_UP_NS))
 
-    async def _try_renewal(self, lease_ms: int, deadline_ns: int) -> None:
+    async def _end(self, attempt: int | None, deadline_ns: int) -> None:
         if self._record is not None:
             # A failure changes nothing of what the request has done, and the lease then ends by itself.
             with suppress(RaftdocError):
-                await self._renew(lease_ms, deadline_ns)
+                await self._renew(attempt, 0, deadline_ns)
 
     async def _take(self) -> None:
         deadline_ns, collection = self._request.deadline_ns, self._holder[0]
@@ -142,7 +137,8 @@ class OutputLease:
             self._renewed_ns = self._now_ns()
             # After a clock was ahead, the time of the log stands still, and would never end a lease.
             stale = seen if self._renewed_ns - seen_ns >= LEASE_MS * NS_PER_MS else None
-            outcome = await self._send(record.group, commands.take_lease(*self._holder, LEASE_MS, stale), deadline_ns)
+            command = commands.take_lease(*self._holder, self.attempt, LEASE_MS, stale)
+            outcome = await self._send(record.group, command, deadline_ns)
             epoch, version = outcome.data["epoch"], outcome.data["version"]
             if epoch is not None:
                 self._record, self._epoch = record, epoch
@@ -157,11 +153,10 @@ class OutputLease:
             self._request.check_wanted()
             wait_count += 1
 
-    async def _renew(self, lease_ms: int, deadline_ns: int) -> None:
+    async def _renew(self, attempt: int | None, lease_ms: int, deadline_ns: int) -> None:
         assert self._record is not None
-        outcome = await self._send(
-            self._record.group, commands.renew_lease(*self._holder, lease_ms, self._epoch), deadline_ns
-        )
+        command = commands.renew_lease(*self._holder, attempt, lease_ms, self._epoch)
+        outcome = await self._send(self._record.group, command, deadline_ns)
         if outcome.data["epoch"] is None:
             raise error_of(PASSED, {})
 

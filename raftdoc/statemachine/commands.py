@@ -46,7 +46,7 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
     51  SET_FENCE           2    attempt, log time in ms and position of its note in the catalog
     52  FENCED              2    attempt or [collection, epoch], an encoded command of 1-63: see `fences`
     53  TAKE_LEASE          2    collection, owner, attempt, time in ms, stale version or nil: see `output_leases`
-    54  RENEW_LEASE         2    collection, owner, attempt, time in ms, epoch
+    54  RENEW_LEASE         2    collection, owner, attempt or nil, time in ms, epoch
     55  RAISE_EPOCH         2    collection, epoch
     64  INITIALISE          1    cluster id, cursor key
     65  REGISTER_NODE       1    id, store id, http, peer, host
@@ -564,8 +564,11 @@ def take_lease(collection: str, owner: str, attempt: int, lease_ms: int, stale_v
     return _encode(Op.TAKE_LEASE, None, collection, owner, attempt, lease_ms, stale_version, needs=2)
 
 
-def renew_lease(collection: str, owner: str, attempt: int, lease_ms: int, epoch: int) -> bytes:
-    """Keep a lease for this time from now on; 0 ends it. Outcome: as of `take_lease`."""
+def renew_lease(collection: str, owner: str, attempt: int | None, lease_ms: int, epoch: int) -> bytes:
+    """Keep a lease for this time from now on. Outcome: as of `take_lease`.
+
+    A time of 0 ends the lease, if this attempt has asked last. None stands for all attempts.
+    """
     return _encode(Op.RENEW_LEASE, None, collection, owner, attempt, lease_ms, epoch, needs=2)
 
 

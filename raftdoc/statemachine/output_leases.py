@@ -26,8 +26,8 @@ PASSED: Final = "passed"
 class _Lease(NamedTuple):
     owner: str = ""
     """All attempts of one request have the same."""
-    attempt: int = 0
-    """The one that has asked last."""
+    attempt: int | None = 0
+    """The one that has asked last; None after the lease was ended for all."""
     epoch: int = 0
     """Grows with each new owner."""
     version: int = 0
@@ -54,7 +54,7 @@ def renew_lease(target: DatabaseSlice, command: Command) -> Outcome:
         return _outcome(target, lease, is_granted=False)
     is_shared = _is_shared(target, lease, attempt)
     # An attempt that gives up must leave the lease to its retry.
-    if lease_ms or attempt == lease.attempt:
+    if lease_ms or attempt in (None, lease.attempt):
         lease = _Lease(owner, attempt, epoch, lease.version + 1, target.staged.time_ms + lease_ms)
         target.staged.put_meta(key, msgpack.packb(lease))
     return _outcome(target, lease, is_granted=True, is_shared=is_shared)
@@ -86,7 +86,7 @@ def _stored(target: DatabaseSlice, collection: str) -> tuple[bytes, _Lease]:
     return key, _Lease() if stored is None else _Lease(*msgpack.unpackb(stored))
 
 
-def _is_shared(target: DatabaseSlice, lease: _Lease, attempt: int) -> bool:
+def _is_shared(target: DatabaseSlice, lease: _Lease, attempt: int | None) -> bool:
     """Return whether another attempt of the owner may still work under a lease."""
     return attempt != lease.attempt and target.staged.time_ms < lease.until_ms
 

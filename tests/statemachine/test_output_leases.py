@@ -57,3 +57,9 @@ def test_only_the_attempt_that_asked_last_ends_a_lease(group: Group, attempt: in
     assert group.epoch(take_lease("c", "a", 2, 100)) == 1
     assert group.epoch(renew_lease("c", "a", attempt, 0, 1)) == 1
     assert group.epoch(take_lease("c", "b", 3, 100)) == next_epoch
+
+
+@pytest.mark.parametrize(("owner", "next_epoch"), [("a", 2), ("b", None)])
+def test_only_its_owner_ends_a_lease_for_all_attempts(group: Group, owner: str, next_epoch: int | None) -> None:
+    group.epoch(renew_lease("c", owner, None, 0, 1))
+    assert group.epoch(take_lease("c", "b", 3, 100)) == next_epoch
