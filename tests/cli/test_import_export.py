@@ -30,6 +30,8 @@ def client(raftdoc_cluster: LocalCluster) -> Iterator[Client]:
     with Client(raftdoc_cluster.urls) as client:
         client.create_database(DATABASE)
         yield client
+        # Else each copy and export of the database would also take the documents of all earlier tests.
+        client.drop_database(DATABASE)
 
 
 def raftdoc(cluster: LocalCluster, command: str, *arguments: str) -> subprocess.CompletedProcess[str]:

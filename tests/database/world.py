@@ -40,6 +40,7 @@ CLUSTER = ClusterId("test")
 DEADLINE_S = 60.0
 """An upper bound for what must happen, on a machine that does much else."""
 ELECTION_TIMEOUT_MS = 150
+REST_S_MAX = 0.01
 STALL_NS_MAX = 50 * NS_PER_MS
 MEMORY_BYTES_MAX = 1024 * MIB
 CACHE_BYTES_MAX = MIB
@@ -273,7 +274,19 @@ class World:
         deadline = time.monotonic() + timeout_s
         while not condition():
             assert time.monotonic() < deadline, f"not within {timeout_s} s: {what}"
+            _rest_while_idle()
             await asyncio.sleep(0)
+
+
+def _rest_while_idle() -> None:
+    """Block until the loop has something to do, as it would by itself.
+
+    A task that looks at a condition in every turn keeps the loop from resting, and would take a whole processor.
+    """
+    loop = asyncio.get_running_loop()
+    if isinstance(loop, asyncio.SelectorEventLoop) and loop._scheduled and not loop._ready:
+        # This takes no event away: the selector reports it again until the loop has handled it.
+        loop._selector.select(min(loop._scheduled[0].when() - loop.time(), REST_S_MAX))
 
 
 async def _reachable(address: str) -> bool:

@@ -19,6 +19,8 @@ AXE = Path(__file__).parent / "node_modules" / "axe-core" / "axe.min.js"
 RULES = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"]
 OF_COLOURS = ["color-contrast", "link-in-text-block"]
 """Those of the rules that may be broken in one scheme and not in the other."""
+VIOLATIONS = "async runOnly => (await axe.run({runOnly, resultTypes: ['violations']})).violations"
+"""To describe and send all that passes takes much longer than the checks."""
 FIRST_VIEW_BYTES_MAX = 100 * 1024
 PAGES = {
     "cluster": "Nodes and data",
@@ -57,11 +59,12 @@ def test_every_page_is_accessible(
     for address, text in PAGES.items():
         page = look.at(address.format(raftdoc_database.name))
         expect(page.locator("main").get_by_text(text).first).to_be_visible()
-        page.add_script_tag(path=AXE)
+        if page.evaluate("typeof axe") == "undefined":
+            page.add_script_tag(path=AXE)
         page.emulate_media(color_scheme="light")
-        found = page.evaluate("tags => axe.run({runOnly: tags})", RULES)["violations"]
+        found = page.evaluate(VIOLATIONS, {"type": "tag", "values": RULES})
         page.emulate_media(color_scheme="dark")
-        found += page.evaluate("rules => axe.run({runOnly: {type: 'rule', values: rules}})", OF_COLOURS)["violations"]
+        found += page.evaluate(VIOLATIONS, {"type": "rule", "values": OF_COLOURS})
         broken += [
             f"{address}: {rule['id']}: {rule['help']}: {node['html'][:160]} {node['failureSummary'][:300]}"
             for rule in found
