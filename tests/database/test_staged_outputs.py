@@ -384,3 +384,29 @@ async def test_a_result_that_nobody_could_read_back_changes_nothing(
     with pytest.raises(TooLarge):
         await rewrite(world, OUT, [{"sku": sku} for sku in "ABCDEF"])
     assert await shop(world) == {"stock": OLD}
+
+
+class Delayed:
+    """A store whose transactions with writes have no answer, and arrive only when the test says so."""
+
+    def __init__(self, world: World) -> None:
+        self._database = world.database("n1")
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._database, name)
+
+    async def commit_transaction(self, *arguments: Any, **options: Any) -> Any:
+        commit = partial(self._database.commit_transaction, *arguments, **options)
+        if arguments[-1]:
+            self.arrive = commit
+            await lose()
+        return await commit()
+
+
+async def test_the_last_saved_document_cannot_arrive_after_an_error_that_has_changed_nothing(world: World) -> None:
+    store = Delayed(world)
+    error = await outcome_of(rewrite(world, OUT, NEW[:1], key="k", store=store))
+    assert error.outcome == "not_applied"
+    await store.arrive()
+    await rewrite(world, OUT, NEW[:1], key="k")
+    assert await shop(world) == {"stock": NEW[:1]}

@@ -219,6 +219,9 @@ class Progress:
                 # If this fails too, the outcome stays unknown, and the staging collection is kept.
                 with suppress(RaftdocError):
                     await self.find_again()
+                    # Safety: the step may still be on its way. It does nothing once another step has its key.
+                    while not self.place and not await self.commit([], self.place, announces=last.collection):
+                        pass
                     error.outcome = "unknown" if self.place else "not_applied"
             raise
 
