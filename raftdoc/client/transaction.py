@@ -18,7 +18,8 @@ does not run again for that.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Mapping, Sequence
+from io import IOBase
 from random import Random
 from typing import Any, Final
 
@@ -337,6 +338,8 @@ RETURNED: Final = "returned"
 """What is kept with a caller's key: an object with what the function returned. No other request leaves one."""
 CONFLICT_STEPS_MAX: Final = 2
 """How often the wait after a conflict doubles."""
+LAZY: Final = (Coroutine, asyncio.Future, Iterator, AsyncGenerator)
+"""The types of values that can run code later. Any iterator may wrap a generator, as `zip` does."""
 
 
 class Attempts:
@@ -488,13 +491,17 @@ class Attempts:
 
 def _refuse_lazy(answer: object) -> None:
     """Safety: code that runs after the function has returned may hold a part of its writes."""
-    if isinstance(answer, Coroutine):
-        answer.close()
-    if isinstance(answer, Coroutine | Generator | AsyncGenerator | map):
-        raise InvalidUse(
-            f"the function of a transaction returned a value of type {type(answer).__name__}, whose code has not run "
-            "yet. Nothing was written: await it, or make a list of it, before the function returns"
-        )
+    members = answer.values() if isinstance(answer, dict) else answer if isinstance(answer, list | tuple) else [answer]
+    kinds = {kind for kind in set(map(type, members)) if issubclass(kind, LAZY) and not issubclass(kind, IOBase)}
+    if not kinds:
+        return
+    for member in members:
+        if isinstance(member, Coroutine):
+            member.close()
+    raise InvalidUse(
+        f"the function of a transaction returned a value of type {min(kind.__name__ for kind in kinds)}, whose code "
+        "may not have run yet. Nothing was written: await it, or make a list of it, before the function returns"
+    )
 
 
 async def commit(

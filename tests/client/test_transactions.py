@@ -316,6 +316,25 @@ async def test_a_function_that_returns_work_that_has_not_run_commits_nothing(kin
     assert not shop.sent
 
 
+@pytest.mark.parametrize("kind", ["zip", "gather", "list", "pair", "dict"])
+async def test_a_function_that_returns_such_work_inside_another_value_commits_nothing(kind: str) -> None:
+    shop = Shop()
+
+    async def half(txn: AsyncTransaction) -> object:
+        await take(txn)
+        if kind == "gather":
+            return asyncio.gather(take(txn), return_exceptions=True)
+        if kind == "list":
+            return [take(txn), take(txn)]
+        ids = map(txn["orders"].insert_one, [{"sku": "ink"}])
+        return {"zip": zip(["ink"], ids, strict=True), "pair": (1, ids), "dict": {"ids": ids}}[kind]
+
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.InvalidUse, match="Nothing was written"):
+            await client["shop"].transaction(half)
+    assert not shop.sent
+
+
 async def test_all_pages_of_a_query_see_the_writes_that_were_there_when_it_began() -> None:
     """Else a loop that writes what it reads would ask for pages of another query."""
     pages = [b'{"documents":[{"_id":"a"}],"cursor":"c1"}', b'{"documents":[{"_id":"b"}],"cursor":null}']
