@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 from raftdoc.cli.files.cells import ISO_DAY_CHARACTERS, BadCell, Reader, Style, inferred, reader_of
@@ -136,12 +136,13 @@ def _text_or_null(text: str) -> str | None:
 
 
 def _hints(columns: Collection[Column], *, is_inferring: bool) -> list[Hint]:
+    stray = partial(_stray_text, is_inferring=is_inferring)
     hints = [
         _hint(columns, _serial, "date", "numbers that a spreadsheet shows as dates", "makes dates of them"),
         _hint(columns, _amount, "number", "text with a unit", "makes numbers of it, without the unit"),
         _hint(columns, _boolean, "boolean", "text that may be true or false", "makes true and false of it"),
         _hint(columns, _date, "date", "dates are stored as text", DATE_EFFECT),
-        _hint(columns, _word, "text", "text among other values", "makes all text; or correct these lines"),
+        _hint(columns, stray, "text", "text among other values", "makes all text; or correct these lines"),
     ]
     if is_inferring:
         hints.append(_hint(columns, _code, "number", "text, as numbers would lose something", "makes numbers of it"))
@@ -205,9 +206,14 @@ def _long(column: Column) -> Place | None:
     return place if place and all(number_of(as_typed(place.text), mark) is None for mark in ".,") else None
 
 
-def _word(column: Column) -> Place | None:
-    is_mixed = _could_be_more(column) or VALUE in column.shapes
-    return column.find((WORD, WITH_UNIT, MARKS)) if is_mixed else None
+def _stray_text(column: Column, *, is_inferring: bool) -> Place | None:
+    """Return a cell that stays text in a column with other values."""
+    texts = WORD, WITH_UNIT, MARKS
+    if VALUE not in column.shapes:
+        return column.find(texts) if _could_be_more(column) else None
+    # The numbers of a spreadsheet stay numbers, even beside a text such as 007.
+    digits = [] if is_inferring and column.is_number else sorted(column.shapes & {CODE, *NUMBERS})
+    return column.find([*texts, *digits])
 
 
 def _could_be_more(column: Column) -> bool:

@@ -396,3 +396,12 @@ def test_a_number_keeps_the_leading_zeros_of_its_format(tmp_path: Path, own_form
 def test_numbers_with_leading_zeros_have_one_type_in_a_column(tmp_path: Path, other: str, values: list[object]) -> None:
     path = written(tmp_path, "a.xlsx", workbook("00", s=[["n"], ["^7"], [f"^{other}"]]))
     assert [each["n"] for each in read(path)] == values
+
+
+@pytest.mark.parametrize("cell", ["^1067", "01067", "^10115", "10115"])
+@pytest.mark.parametrize("infer", [False, True])
+def test_a_column_with_numbers_and_texts_of_digits_is_named(tmp_path: Path, cell: str, infer: bool) -> None:
+    path = written(tmp_path, "a.xlsx", workbook("00000", s=[["zip", "n"], [cell, "#1"], ["#80331", "#2"]]))
+    is_mixed = len({type(each["zip"]) for each in read(path, infer=infer)}) > 1
+    assert (("--type", "zip:text") in [hint.options for hint in noted(path, infer=infer).hints]) == is_mixed
+    assert [each["zip"] for each in read(path, types={"zip": "text"})] == [cell.lstrip("^").zfill(5), "80331"]
