@@ -59,7 +59,7 @@ class Inserts:
         items, failed = await self._parser.run(convert, command.size, command.request.deadline_ns)
         # A transaction may have deleted the chunks that the check would find.
         if collection == CHUNKS and not command.is_in_transaction:
-            failed = failed | await taken_chunks(self._database, command, documents, items)
+            failed = failed | await taken_chunks(self._database, command, documents, items, first)
             stop = min(failed) if is_ordered and failed else len(documents)
             items = {position: item for position, item in items.items() if position < stop and position not in failed}
         if items:

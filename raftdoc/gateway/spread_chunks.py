@@ -2,65 +2,111 @@
 
 A driver stores the chunks of a file before its document. So only the chunks can refuse the id of an existing file in
 time. The check is a read before the write: two uploads at the same moment can both pass it.
+
+A database without parts needs the check too: a restore into one group keeps the plain index of spread chunks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import orjson
 
 from raftdoc.database.database import Database
 from raftdoc.database.files.layout import CHUNKS, OWN_INDEXES
-from raftdoc.database.store import find
+from raftdoc.database.outcomes import not_applied
+from raftdoc.database.requests import Request
+from raftdoc.database.store import fate_of, find
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import encode_json
-from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
+from raftdoc.document.document import can_be_id
+from raftdoc.errors import DuplicateKey, NotFound, RaftdocError, UpgradeUnfinished
 from raftdoc.gateway.command import Command
+from raftdoc.gateway.retries import keyed_request
 from raftdoc.gateway.values import json_of
 
 IDS_PER_QUERY: Final = 100
+ID_BYTES_PER_QUERY: Final = 4096
+"""No list of this length exceeds the limits of a filter, whatever its ids are."""
 
 
 async def taken_chunks(
-    database: Database, command: Command, documents: Sequence[Any], items: Mapping[int, BulkItem]
+    database: Database, command: Command, documents: Sequence[Any], items: Mapping[int, BulkItem], first: int
 ) -> dict[int, RaftdocError]:
     """Return errors, by position, for the new chunks of each file that has one of their numbers already.
 
-    `items` are those of `documents` that can be stored. Like an index, the check needs no right to read.
+    `items` are those of `documents` that can be stored. `first` is the position of the first document in the command.
+    Like an index, the check needs no right to read.
     """
     index = await _plain_index(database, command)
     if index is None:
         return {}
     files: dict[bytes, list[int]] = {}
     for position in items:
-        if "files_id" in documents[position] and isinstance(documents[position].get("n"), int):
-            files.setdefault(encode_json(json_of(documents[position]["files_id"])), []).append(position)
-    refused: dict[int, RaftdocError] = {}
+        chunk = documents[position]
+        if "files_id" in chunk and isinstance(chunk.get("n"), int) and can_be_id(id := json_of(chunk["files_id"])):
+            files.setdefault(encode_json(id), []).append(position)
+    taken = []
     for file in await _maybe_stored(database, command, [*files]):
         # Drivers store the chunks in their order, so the first ones meet those of an earlier upload.
-        first = files[file][:IDS_PER_QUERY]
+        own = next(_lists(encode_json(items[position].id) for position in files[file]))
+        numbers = {position: int(documents[position]["n"]) for position in files[file][: len(own)]}
         wanted = {
             "files_id": {"$eq": orjson.loads(file)},
-            "n": {"$in": [int(documents[position]["n"]) for position in first]},
+            "n": {"$in": [*numbers.values()]},
             # A command that is sent again finds its own chunks.
-            "_id": {"$nin": [items[position].id for position in first]},
+            "_id": {"$nin": [*map(orjson.loads, own)]},
         }
         if key := await _first_key(database, command, wanted):
-            error = DuplicateKey("the file has this chunk already", index=index, key=encode_json(key).decode())
-            refused |= dict.fromkeys(files[file], error)
+            taken.append(next((position for position, n in numbers.items() if n == key["n"]), files[file][0]))
+    request = keyed_request(command, b"".join([item.step[2] for item in items.values()]), first)
+    refused: dict[int, RaftdocError] = {}
+    for position in await _of_first_attempt(database, request, command.database, taken):
+        key = {name: json_of(documents[position][name]) for name in OWN_INDEXES[CHUNKS]}
+        error = DuplicateKey("the file has this chunk already", index=index, key=encode_json(key).decode())
+        refused |= dict.fromkeys(files[encode_json(key["files_id"])], error)
     return refused
+
+
+async def _of_first_attempt(database: Database, request: Request, name: str, taken: list[int]) -> list[int]:
+    """Return the positions that the first attempt at a write has found taken. If this is the first, store `taken`.
+
+    A retry gets the first answer only if it writes the same chunks, whatever is stored by then.
+    """
+    if request.idempotency is None:
+        return taken
+    key = request.idempotency = request.idempotency._replace(key=f"{request.idempotency.key}/chunks")
+    try:
+        with not_applied():
+            done = await database.commit_transaction(request, name, [], [], bytes_max=0, answer=orjson.dumps(taken))
+    except UpgradeUnfinished:
+        # Level 1 has no transactions, and uploads must work there too.
+        return taken
+    fate = await fate_of(database, request, name, key.key) if done.replayed else None
+    return taken if fate is None else list(orjson.loads(fate.outcome.data["answer"]))
 
 
 async def _maybe_stored(database: Database, command: Command, files: list[bytes]) -> list[bytes]:
     """Return the ids, as JSON, of the files that may have chunks. A restore sends too many to ask for each."""
     left = []
-    for start in range(0, len(files), IDS_PER_QUERY):
-        some = files[start : start + IDS_PER_QUERY]
+    for some in _lists(files):
         if len(some) == 1 or await _first_key(database, command, {"files_id": {"$in": [*map(orjson.loads, some)]}}):
             left += some
     return left
+
+
+def _lists(ids: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Divide ids, as JSON, into lists that each fit into a filter."""
+    some, byte_count = list[bytes](), 0
+    for id in ids:
+        byte_count += len(id)
+        if some and (len(some) == IDS_PER_QUERY or byte_count > ID_BYTES_PER_QUERY):
+            yield some
+            some, byte_count = [], len(id)
+        some.append(id)
+    if some:
+        yield some
 
 
 async def _first_key(database: Database, command: Command, filter: dict[str, Any]) -> dict[str, Any] | None:
