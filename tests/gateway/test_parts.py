@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from random import Random
+from string import ascii_letters
 from typing import Any
 
 import pytest
@@ -267,3 +268,53 @@ async def test_spread_chunks_that_are_sent_again_have_the_same_answer(
             answer = await with_spread_chunks.command(command, session=session)
             assert (answer["n"], [error["index"] for error in answer["writeErrors"]]) == (count, [1])
     assert await with_spread_chunks.fs.chunks.count_documents({"_id": {"$lt": 3}}) == count
+
+
+@pytest.mark.parametrize("is_ordered", [True, False])
+@pytest.mark.parametrize("was_taken", [True, False])
+async def test_the_answer_to_a_retry_stays_though_spread_chunks_have_changed(
+    with_spread_chunks: Any, is_ordered: bool, was_taken: bool
+) -> None:
+    stored, other = with_spread_chunks.fs.chunks, {"files_id": 1, "n": 1}
+    if was_taken:
+        await stored.insert_one(other)
+    chunks = [{"_id": id, "files_id": id // 2, "n": id % 2} for id in range(6)]
+    command = {"insert": "fs.chunks", "documents": chunks, "ordered": is_ordered, "txnNumber": Int64(99)}
+    async with with_spread_chunks.client.start_session() as session:
+        first = await with_spread_chunks.command(command, session=session)
+        await stored.delete_many({"files_id": 1})
+        if not was_taken:
+            await stored.insert_one(other)
+        before = await stored.distinct("_id")
+        again = await with_spread_chunks.command(command, session=session)
+    assert (again["n"], again.get("writeErrors")) == (first["n"], first.get("writeErrors"))
+    assert all(error["keyValue"] == {"files_id": 1, "n": 1} for error in again.get("writeErrors", ()))
+    assert await stored.distinct("_id") == before
+
+
+@pytest.mark.parametrize("field", ["files_id", "_id"])
+async def test_spread_chunks_can_have_ids_with_many_members(with_spread_chunks: Any, field: str) -> None:
+    chunks = [{"files_id": 1, "n": n, field: dict.fromkeys(ascii_letters[:30], n)} for n in range(100)]
+    await with_spread_chunks.fs.chunks.insert_many(chunks)
+    with pytest.raises(DuplicateKeyError):
+        await with_spread_chunks.fs.chunks.insert_one(chunks[-1] | {"_id": "other"})
+
+
+@pytest.mark.parametrize("level", [1, 2])
+async def test_a_plain_index_of_chunks_refuses_a_second_file_without_parts(
+    world: World, client: Any, level: int
+) -> None:
+    """A restore of spread chunks into one group keeps their index."""
+    await client.joined.fs.chunks.create_index([("files_id", 1), ("n", 1)])
+    files = AsyncGridFS(client.joined)
+    await files.put(b"first", _id=7, chunk_size=2)
+    world.processes[NodeId("n1")].node.level = level
+    with pytest.raises(FileExists):
+        await files.put(b"second", _id=7, chunk_size=2)
+    assert await (await files.get(7)).read() == b"first"
+
+
+async def test_a_unique_index_that_is_not_valid_leaves_no_whole_collection(spread: Any) -> None:
+    with pytest.raises(OperationFailure):
+        await spread.create_index("email", unique=True, partialFilterExpression={"email": {"$typo": 1}})
+    assert await spread.database.list_collection_names() == []

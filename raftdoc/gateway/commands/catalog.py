@@ -303,6 +303,8 @@ class Catalog:
         specifications = [_specification(each) for each in command.list_of("indexes")]
         if not specifications:
             raise CommandRefused("Must specify at least one index to create", BAD_VALUE)
+        # An index that is not valid must not create the collection: it would decide for good how that is spread.
+        wanted = [(each, parse_index_definition(each)) for each in specifications if each is not None]
         try:
             found, is_new = await self._indexes(command, collection), False
         except NotFound:
@@ -326,10 +328,8 @@ class Catalog:
                 await self._make(command, collection, {"whole": True} if is_whole else {})
         created = 0
         known = [status.info.definition for status in found if status.info.definition.state != "failed"]
-        for specification in specifications:
-            if specification is None:
-                continue
-            _check_conflicts(parse_index_definition(specification), known)
+        for specification, definition in wanted:
+            _check_conflicts(definition, known)
             with _one_of_several(has_changed=is_new or created > 0):
                 outcome, status = await self._create_index(command, collection, specification)
             created += outcome.created
