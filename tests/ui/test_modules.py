@@ -672,6 +672,14 @@ def test_an_export_tells_of_its_filter(run: Any) -> None:
     assert told == '2 documents are in shop-orders-filtered.ndjson: only those that match {"a":1}.'
 
 
+FOLLOWED = {
+    "GET /v1/dbs": {"databases": [{"name": "shop"}]},
+    f"GET {SHOP}": {"changes": {}},
+    f"GET {SHOP}/collections": {"collections": [{"name": "orders"}]},
+    f"POST {ORDERS}/query": NOTHING,
+}
+
+
 @pytest.mark.parametrize("end", ['tell({op: "token", token: "b"})', "feed.close()"], ids=["token", "closed"])
 def test_live_names_the_groups_whose_changes_come_later(run: Any, end: str) -> None:
     """The next feed does not know what a closed one has said, so it would not take that back."""
@@ -685,13 +693,25 @@ def test_live_names_the_groups_whose_changes_come_later(run: Any, end: str) -> N
         const told = await until(warning);
         END;
         return [told, await until(() => !warning())];""".replace("END", end)
-    answers = {
-        "GET /v1/dbs": {"databases": [{"name": "shop"}]},
-        f"GET {SHOP}": {"changes": {}},
-        f"GET {SHOP}/collections": {"collections": [{"name": "orders"}]},
-        f"POST {ORDERS}/query": NOTHING,
-    }
-    assert act(run, "pages/live.js", script, answers) == ["Some changes come later: group 7 has no leader.", True]
+    assert act(run, "pages/live.js", script, FOLLOWED) == ["Some changes come later: group 7 has no leader.", True]
+
+
+def test_live_says_that_its_database_has_no_leader(run: Any) -> None:
+    """The feed itself tells it much later, by an error."""
+    script = """const store = await import("/ui/core/store.js"), { cluster } = store.get(), others = window.fetch;
+        const error = `${JSON.stringify({$error: {status: 503, detail: "no quorum"}})}\\n`;
+        window.fetch = async (path, more) => path.includes("/changes") ? new Response(error) : others(path, more);
+        await m.open(view, signal, {path: ["shop", "orders"], query: {}});
+        const told = [null, "n1"].map((leader) => {
+          const groups = [{id: 7, database: "shop", leader}, {id: 8, database: "other", leader: null}];
+          store.set({cluster: {members: [], groups}});
+          return find(".warn:not([hidden])")?.textContent;
+        });
+        store.set({cluster});
+        await until(() => view.textContent.includes("go on where"));
+        return [...told, view.textContent.includes("no quorum")];"""
+    late = "Some changes come later: group 7 has no leader."
+    assert act(run, "pages/live.js", script, FOLLOWED) == [late, None, True]
 
 
 def test_a_column_of_uuids_is_as_wide_as_their_text(run: Any) -> None:

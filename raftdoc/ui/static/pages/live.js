@@ -8,6 +8,7 @@ import { count, time } from "../core/format.js";
 import { parse, pretty, same, write } from "../core/json.js";
 import { merge } from "../core/merge.js";
 import { link, note as noteAddress } from "../core/router.js";
+import * as store from "../core/store.js";
 import { problemBox } from "../widgets/dialog.js";
 import { FilterField } from "../widgets/filter-field.js";
 import { coloured } from "../widgets/json-text.js";
@@ -64,6 +65,8 @@ class Feed {
     this.isPaused = false;
     /** @type {Seen[]} */
     this.waiting = [];
+    /** @type {number[]} the groups for which the feed has said that it waits */
+    this.awaited = [];
     this.following = new AbortController();
     this.status = h("p", { class: "muted", role: "status" });
     this.late = h("p", { class: "warn", role: "status", hidden: true });
@@ -101,6 +104,7 @@ class Feed {
 
   open() {
     this.content?.replaceChildren(h("div", { class: "tools" }, this.filter.element, h("button", { type: "button", onclick: () => this.filter.submit() }, "Filter"), this.pauseButton), this.status, this.late, this.list);
+    store.watch(["cluster"], this.signal, () => this.drawLate(this.awaited));
     this.restart();
   }
 
@@ -151,7 +155,8 @@ class Feed {
           return;
         }
         isLost = true;
-        this.status.textContent = "The connection is lost. The changes go on where they ended…";
+        const reason = error.status ? `The feed is interrupted (${error.message})` : "The connection is lost";
+        this.status.textContent = `${reason}. The changes go on where they ended…`;
       }
       // The next feed takes back only what it has said itself.
       this.drawLate([]);
@@ -192,8 +197,17 @@ class Feed {
     this.status.textContent = this.isPaused ? `${count(this.seen - this.seenBeforePause)} new since the pause` : `${count(this.seen)} seen since ${time(this.sinceMs)}`;
   }
 
-  /** @param {number[]} groups those that have no leader */
-  drawLate(groups) {
+  /**
+   * Name the groups without a leader. The state of the cluster shows them much sooner than the feed does.
+   *
+   * @param {number[]} awaited those that the feed names
+   */
+  drawLate(awaited) {
+    this.awaited = awaited;
+    /** @type {{id: number, database: string | null, leader: string | null}[]} */
+    const all = store.get().cluster?.groups ?? [];
+    const lost = all.filter((group) => group.database === this.place.database && !group.leader);
+    const groups = [...new Set([...lost.map((group) => group.id), ...awaited])];
     const text = groups.length ? `Some changes come later: ${groups.length > 1 ? `groups ${groups.join(", ")} have` : `group ${groups[0]} has`} no leader.` : "";
     this.late.hidden = !text;
     if (this.late.textContent !== text) this.late.textContent = text;
