@@ -79,6 +79,7 @@ def _serve(settings: Settings) -> int:
     from raftdoc.server.server import run as run_node
     from raftdoc.telemetry.log import configure
 
+    gc.freeze()
     gc.enable()
     configure(sys.stderr, log_format=settings.log_format, level=settings.log_level)
     return run_node(settings)
