@@ -329,7 +329,7 @@ def main(seeds: int, words: str) -> None:
         if words not in mutant.name:
             continue
         start = time.process_time()
-        seed = seed_that_catches(mutant, seeds)
+        seed = seed_that_catches(mutant, range(seeds))
         seconds = time.process_time() - start
         caught = directed_test_catches(mutant)
         print(f"| {mutant.name} | {'yes' if caught else 'NO'} | {seed} | {seconds:.1f} |", flush=True)  # noqa: T201

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from typing import Any, NamedTuple
@@ -37,11 +37,11 @@ def planted(mutant: Mutant) -> Iterator[None]:
         yield
 
 
-def seed_that_catches(mutant: Mutant, seeds: int) -> int | None:
-    """Return the first seed below seeds whose random world breaks an invariant, None if none does."""
+def seed_that_catches(mutant: Mutant, seeds: Iterable[int]) -> int | None:
+    """Return the first of the seeds whose random world breaks an invariant, None if none does."""
     with planted(mutant):
         world = import_module(f"{TREE}.world")
-        for seed in range(seeds):
+        for seed in seeds:
             try:
                 world.World(seed).run()
             except AssertionError:

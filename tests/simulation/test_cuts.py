@@ -26,7 +26,7 @@ PLANS: Final[tuple[dict[str, Any], ...]] = (
     },
 )
 SEEDS_OF_A_FAULT: Final = range(40)
-FIRST_SEEDS: Final = {"home keeps its state after the parts": 6, "a cut passes over locks": 6}
+FIRST_SEEDS: Final = {"home keeps its state after the parts": 2, "a cut passes over locks": 6}
 """These found their faults when this was written, and seed 0 found the others."""
 
 PIN_HOME: Final = "await ask(home, calls.PIN, asked, database, *terms)"

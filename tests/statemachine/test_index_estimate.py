@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -26,8 +25,10 @@ VALUES: dict[str, Callable[[int], JsonValue]] = {
 }
 
 
-@pytest.fixture(params=VALUES)
-def held(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[CollectionIndex, RocksEngine, list[bytes]]]:
+@pytest.fixture(scope="module", params=VALUES)
+def held(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[tuple[CollectionIndex, RocksEngine, list[bytes]]]:
     """An index over one field, and its keys."""
     random, value_of = Random(1), VALUES[request.param]
     definition = IndexDefinition("v_1", 1, (("v", 1),))
@@ -36,7 +37,7 @@ def held(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Colle
     for number in range(DOCUMENTS):
         key, value = index.entry(encode_key(value_of(number)), encode_key(f"{random.getrandbits(32):08x}"), b"")
         entries[key] = value
-    engine = RocksEngine(tmp_path)
+    engine = RocksEngine(tmp_path_factory.mktemp("index"))
     engine.write(dict(entries))
     engine.flush()
     yield index, engine, sorted(entries)

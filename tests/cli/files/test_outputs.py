@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -60,16 +61,15 @@ def wrote(
     return path
 
 
-@pytest.mark.parametrize("suffix", ["", ".gz", ".zst", ".GZ"])
-@pytest.mark.parametrize("kind", ["ndjson", "json"])
 @given(documents=DOCUMENTS)
-def test_documents_come_back(
-    tmp_path_factory: pytest.TempPathFactory, kind: str, suffix: str, documents: list[dict[str, Any]]
-) -> None:
-    path = wrote(tmp_path_factory.mktemp("files") / f"a.{kind}{suffix}", kind, documents)
-    assert format_of(str(path)) == kind
-    # Said, because one object with a list of objects may be a list by its name.
-    assert read(path, kind=kind) == documents
+def test_documents_come_back(tmp_path_factory: pytest.TempPathFactory, documents: list[dict[str, Any]]) -> None:
+    folder = tmp_path_factory.mktemp("files")
+    # All forms share the examples: to generate one takes much longer than to write it.
+    for kind, suffix in product(["ndjson", "json"], ["", ".gz", ".zst", ".GZ"]):
+        path = wrote(folder / f"a.{kind}{suffix}", kind, documents)
+        assert format_of(str(path)) == kind
+        # Said, because one object with a list of objects may be a list by its name.
+        assert read(path, kind=kind) == documents, path.name
 
 
 @pytest.mark.parametrize("kind", ["csv", "tsv"])
