@@ -62,8 +62,12 @@ def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
     return count if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ else count + 1
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Put the tests that share a cluster at the end: its nodes use a tenth of a processor until the session is over."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item in items:
+        # Skipped, not deselected: with several workers, only that shows in the summary.
+        if item.get_closest_marker("long") and not config.getoption("--long"):
+            item.add_marker(pytest.mark.skip(reason="takes long: give --long"))
+    # The tests that share a cluster come last: its nodes use a tenth of a processor until the session is over.
     items.sort(key=lambda item: isinstance(item, pytest.Function) and "raftdoc_cluster" in item.fixturenames)
 
 
@@ -93,6 +97,7 @@ def raftdoc_cluster() -> Iterator[LocalCluster]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--long", action="store_true", help="run the long tests too, as before a release")
     parser.addoption(
         "--update-scenarios", action="store_true", help="write the transcripts of tests/raft/scenarios anew"
     )

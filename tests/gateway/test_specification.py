@@ -17,7 +17,7 @@ import pytest
 
 from tests.cli.dev_process import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 SCRIPT = next(

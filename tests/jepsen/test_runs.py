@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.long import long
+
 from .harness import run, tampered
 from .recorded import healthy, write_run
 
@@ -23,10 +25,10 @@ pytestmark = pytest.mark.processes
         ("duplicates", "answers-lost", ()),
         ("index-scan", "membership-churn", ("--locked",)),
         ("change-feed", "kill,partition-leader", ()),
-        ("list-append", "pause", ()),
-        ("bank", "term", ()),
+        long("list-append", "pause", ()),
+        long("bank", "term", ()),
         ("list-append", "moves", ("--parts", "4", "--nodes", "4")),
-        ("duplicates", "kill", ("--parts", "3")),
+        long("duplicates", "kill", ("--parts", "3")),
         ("tickets", "transfer", ()),
     ],
 )
@@ -62,7 +64,7 @@ def test_a_checker_that_ignores_what_is_unknown_turns_the_run_red(tmp_path: Path
 @pytest.mark.parametrize(
     ("module", "old", "new", "nemesis", "red"),
     [
-        pytest.param(
+        long(
             "clients.py",
             "        answer = await self.send(request, node)\n        shared.exchanges",
             "        answer = await self.send(request, node)\n"
@@ -80,7 +82,7 @@ def test_a_checker_that_ignores_what_is_unknown_turns_the_run_red(tmp_path: Path
             "no node noticed kill",
             id="a nemesis that does nothing",
         ),
-        pytest.param(
+        long(
             "exchange.py",
             'None, "fail" if request.is_read else "info", error',
             'None, "fail", error',
@@ -88,7 +90,7 @@ def test_a_checker_that_ignores_what_is_unknown_turns_the_run_red(tmp_path: Path
             "failed for certain, and took effect",
             id="a swallowed exception",
         ),
-        pytest.param(
+        long(
             "run.py",
             "while not stop.is_set():",
             "while not stop.is_set() and all(event.process >= 0 for event in self._recorder.events):",

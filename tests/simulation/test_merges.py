@@ -11,6 +11,7 @@ from raftdoc.simulation.checkers.merges import MARKS, MERGE, PUSH, wrong_marks
 from raftdoc.simulation.history import EventType, Operation
 from raftdoc.simulation.nodes.plan import MS, Plan, draw_merges
 from raftdoc.simulation.nodes.run import run_seed
+from tests.long import long
 
 from .planting import Fault, first_caught
 from .test_outputs import operation
@@ -78,7 +79,7 @@ def test_merges_keep_their_promises_under_faults(has_parts: bool) -> None:
     assert all(result.counters[f"ok_{f}"] for f in (MERGE, PUSH, MARKS))
 
 
-@pytest.mark.parametrize("has_parts", [False, True])
+@pytest.mark.parametrize("has_parts", [False, long(True)])
 @pytest.mark.parametrize("why", FAULTS)
 def test_the_judge_finds_a_planted_fault(why: str, has_parts: bool) -> None:
     # A seed may end at another symptom, before the judge has its turn.

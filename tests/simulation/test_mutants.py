@@ -12,6 +12,7 @@ import pytest
 
 from raftdoc.simulation.cores.run import run_seed
 from raftdoc.simulation.nodes.plan import LARGE_EVERY, LARGE_FIRST, MS, OUTS_EVERY, OUTS_FIRST, Plan
+from tests.long import sampled
 from tests.planting import StaleFault
 
 from .mutants import faults
@@ -89,11 +90,11 @@ def test_seeds_with_outs_find_that_they_have_no_lease() -> None:
 
 def run_directed(name: str) -> subprocess.CompletedProcess[str]:
     plant = ["-p", "tests.simulation.planting", "--plant", name]
-    command = [sys.executable, "-m", "pytest", "-x", *plant, f"tests/{FAULTS[name].test}"]
+    command = [sys.executable, "-m", "pytest", "-x", "--assert=plain", *plant, f"tests/{FAULTS[name].test}"]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("name", DIRECTED)
+@pytest.mark.parametrize("name", sampled(DIRECTED, every=7))
 def test_directed_test_finds_the_planted_fault(name: str) -> None:
     done = run_directed(name)
     assert re.search(r"^\d+ failed", done.stdout, re.MULTILINE), done.stdout[-2000:] + done.stderr[-2000:]

@@ -12,6 +12,7 @@ from raftdoc.simulation.checkers.outputs import ONE_STEP_MAX, OUT, SURVEY, check
 from raftdoc.simulation.history import EventType, Operation
 from raftdoc.simulation.nodes.plan import MS, Plan
 from raftdoc.simulation.nodes.run import run_seed
+from tests.long import long
 
 SMALL = 10
 LARGE = ONE_STEP_MAX + 1
@@ -93,7 +94,7 @@ def test_outs_in_several_steps_keep_their_promises(monkeypatch: pytest.MonkeyPat
     assert result.counters["ok_out"] >= plan.out_client_count
 
 
-@pytest.mark.parametrize("has_parts", [False, True])
+@pytest.mark.parametrize("has_parts", [False, long(True)])
 def test_only_the_fence_keeps_stalled_steps_out(monkeypatch: pytest.MonkeyPatch, has_parts: bool) -> None:
     monkeypatch.setattr("raftdoc.database.output_lease.LEASE_MS", 100)
     keep_lease = Progress.keep_lease

@@ -1,0 +1,17 @@
+"""Cases of a test that run only with `--long`. docs/testing.md says which ones may be such."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import pytest
+
+
+def long(*values: object, id: str | None = None) -> object:
+    """Return a case for `parametrize` that runs only with `--long`."""
+    return pytest.param(*values, id=id, marks=pytest.mark.long)
+
+
+def sampled(values: Iterable[object], *, every: int) -> list[object]:
+    """Return cases for `parametrize`. One in `every` always runs, and the others only with `--long`."""
+    return [long(value) if number % every else value for number, value in enumerate(values)]
