@@ -39,6 +39,7 @@ from raftdoc.backup.manifest import (
     StoredCollection,
     StoredFile,
     Undecrypted,
+    Unopened,
     Unread,
     parse_manifest,
     shown_time,
@@ -83,6 +84,8 @@ class Listing(NamedTuple):
     """The sizes of all files by name."""
     locked: str | None
     """Why one cannot be read without a key."""
+    withheld: list[str]
+    """The names of those whose manifest the place has not handed out. It may do so in the next attempt."""
 
     @property
     def unread(self) -> set[str]:
@@ -191,7 +194,8 @@ class Archive:
         faults = [*dict.fromkeys(shared.get(reason, reason) for reason in unusable.values())]
         faults += [f"{self.database}: {fault}" for fault in rivals(chains)]
         locked = next((str(found) for found in read if isinstance(found, Locked)), None)
-        return Listing(chains, faults, backups, loose, broken, unusable, files, locked)
+        withheld = [name for name in unusable if type(by_name.get(name)) is Unread]
+        return Listing(chains, faults, backups, loose, broken, unusable, files, locked, withheld)
 
     def to_go_on(self) -> tuple[Chain | None, Listing]:
         """Return the chain that the next backup belongs to, if there is one, and all that is there.
@@ -249,7 +253,7 @@ class Archive:
             return fault
         except Undecrypted as error:
             # It may have another key.
-            return Unread(str(error))
+            return Unopened(str(error))
         except OSError as error:
             return Unread(f"{name} cannot be read: {error.strerror or error}")
         return backup._replace(collections=shared.share(backup.collections))

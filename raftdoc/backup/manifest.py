@@ -31,6 +31,10 @@ class Unread(ArchiveFault):
     """The place has not handed a file out, and does not say that it is missing. The file may be whole."""
 
 
+class Unopened(Unread):
+    """The key does not open it. It may be whole, but another attempt does not help."""
+
+
 class Locked(ArchiveFault):
     """It is encrypted, and no key was given."""
 

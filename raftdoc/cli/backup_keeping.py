@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from raftdoc.backup.access import store_access
-from raftdoc.backup.archive import Archive
+from raftdoc.backup.archive import Archive, Listing
 from raftdoc.backup.chains import Chain, newest
 from raftdoc.backup.manifest import MANIFEST, ArchiveFault, Manifest, Unread
 from raftdoc.backup.schedule import Schedule, Status
@@ -77,6 +77,8 @@ class Keeping:
         self._is_overtaken = False
         """A backup that cannot be used may be later than the chain, so a restore refuses to take the end of the chain
         for the last moment. The next backup settles that, and is written even if nothing has changed."""
+        self._withheld_ms: int | None = None
+        """Since when each attempt has lacked a manifest that the next backup may have to follow."""
         self._damaged: str | None = None
         """The base of the chain that could not be verified."""
         self._next: asyncio.Task[Manifest] | None = None
@@ -110,6 +112,7 @@ class Keeping:
 
     async def _write(self) -> None:
         """Write what has changed."""
+        listing, withheld_ms, self._withheld_ms = None, self._withheld_ms, None
         try:
             chain, self._chain = self._chain, None
             if chain is None or self._is_in_doubt or not await asyncio.to_thread(self._archive.has, chain):
@@ -118,6 +121,7 @@ class Keeping:
                 chain, listing = await asyncio.to_thread(self._archive.to_go_on)
                 if chain is None:
                     await self._check_place(was_empty=not listing.files)
+                    self._check_withheld(listing, withheld_ms)
                 self._is_overtaken = chain is not None and listing.lost_behind(chain) is not None
                 verified = self._status.verified_name
                 # The last writer may have had a folder of its own. Without a chain there is nothing to verify yet.
@@ -130,8 +134,23 @@ class Keeping:
         except RaftdocError as error:
             if error.code not in NEW_BASE:
                 raise
+            if listing is not None:
+                self._check_withheld(listing, withheld_ms)
             self._chain = Chain((await self._take_all(),))
             self._note(until_ms=self._chain.until_ms)
+
+    def _check_withheld(self, listing: Listing, since_ms: int | None) -> None:
+        """Raise Unread if the place has not handed out a manifest that may be the newest, for less than RETRY_MS.
+
+        Safety: a store that comes back may list its files before it can read them. If all documents were written
+        then, no backup would have the moments of the outage.
+        """
+        last = newest(listing.chains).end.name if listing.chains else ""
+        name, now_ms = max(listing.withheld, default=""), _now_ms()
+        if name > last:
+            self._withheld_ms = now_ms if since_ms is None else since_ms
+            if abs(now_ms - self._withheld_ms) < RETRY_MS:
+                raise Unread(listing.unusable[name])
 
     async def _check_place(self, *, was_empty: bool = False) -> None:
         """Raise ArchiveFault if backups were written, and the place has none of their files, or had none just now.

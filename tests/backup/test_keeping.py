@@ -13,13 +13,14 @@ from raftdoc.backup.access import FOLDER, access_at, store_access
 from raftdoc.backup.chains import Chain
 from raftdoc.backup.manifest import MANIFEST, ArchiveFault, Manifest
 from raftdoc.backup.schedule import Schedule, Status
+from raftdoc.backup.sealed import KEY_BYTES, Sealed
 from raftdoc.backup.target import Folder, Target
 from raftdoc.backup.verify import verify
 from raftdoc.cli import backup_keeping
-from raftdoc.cli.backup_keeping import PROOF, Keeping
+from raftdoc.cli.backup_keeping import NEWS, PROOF, RETRY_MS, Keeping
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import NotFound
+from raftdoc.client.errors import InvalidRequest, NotFound
 
 from .archives import Failing, SmallArchive
 
@@ -339,3 +340,50 @@ def test_a_first_backup_that_was_given_up_begins_again_on_another_disk(tmp_path:
     archive = SmallArchive(place)
     archive.add(0, 1)
     assert archive.restored(1) == [1]
+
+
+@pytest.mark.parametrize("has_older_chain", [False, True])
+async def test_the_moments_of_an_outage_stay_if_a_store_lists_its_files_before_it_hands_them_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, has_older_chain: bool
+) -> None:
+    async def take_news(_: Chain) -> None:
+        raise InvalidRequest("these changes are no longer kept", code="compacted")
+
+    target = Failing(tmp_path)
+    archive = SmallArchive(target)
+    if has_older_chain:
+        archive.add(0, 1)
+    target.lost = archive.add(0, 2).name
+    keeping = _keeping_at_rest(archive, monkeypatch)
+    with monkeypatch.context() as patch:
+        patch.setattr(keeping, "_take_news", take_news)
+        with pytest.raises(ArchiveFault, match="no answer"):
+            await keeping._write()
+    target.lost = ""
+    await keeping._write()
+    assert archive.restored(3) == [1, 2, 3]
+
+
+async def test_a_schedule_does_not_wait_for_a_manifest_for_ever(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    target = Failing(tmp_path)
+    archive = SmallArchive(target)
+    target.lost = archive.add(0, 1).name
+    keeping = _keeping_at_rest(archive, monkeypatch)
+    for now_ms, until_ms in ((0, None), (RETRY_MS - 1, None), (RETRY_MS, REST)):
+        monkeypatch.setattr(backup_keeping, "_now_ms", lambda now_ms=now_ms: now_ms)
+        with keeping._told(NEWS):
+            await keeping._write()
+        assert keeping._status.until_ms == until_ms
+    assert archive.restored() == list(range(1, REST + 1))
+
+
+async def test_a_schedule_does_not_wait_for_an_encrypted_manifest_that_is_damaged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archive = SmallArchive(Sealed(Folder(tmp_path), bytes(KEY_BYTES)))
+    manifest = tmp_path / archive.database / archive.add(0, 1).name / MANIFEST
+    manifest.write_bytes(manifest.read_bytes()[:-1])
+    await _keeping_at_rest(archive, monkeypatch)._write()
+    assert archive.restored() == list(range(1, REST + 1))
