@@ -31,6 +31,8 @@ MERGING: Final = "merging of short backups"
 PROOF: Final = "verification"
 TRIAL: Final = "restore drill"
 LOOK_S: Final = 1.0
+AGAIN_S: Final = 60.0
+"""A backup that has failed is tried again so soon, also if the next one is due much later."""
 RETRY_MS: Final = 10 * 60 * 1000
 OFTEN_MS: Final = 60 * 1000
 """A schedule that writes at least so often has too many files to list them before each backup."""
@@ -99,9 +101,10 @@ class Keeping:
                     took_s = time.monotonic() - started_s
                     with self._told("backup of users"):
                         await self._store_access()
-                    # All documents may have been read for nothing: that must not take more than half of the time.
-                    least_s = took_s if NEWS in self._faults else 0.0
-                    every_s = self._schedule.every_ms / 1000
+                    least_s, every_s = 0.0, self._schedule.every_ms / 1000
+                    if NEWS in self._faults:
+                        # All documents may have been read for nothing: that must not take more than half of the time.
+                        least_s, every_s = took_s, min(every_s, AGAIN_S)
                     await asyncio.sleep(max(least_s, every_s - (time.monotonic() - started_s)))
         finally:
             if self._next is not None:

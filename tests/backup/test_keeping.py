@@ -12,7 +12,7 @@ import pytest
 from raftdoc.backup.access import FOLDER, access_at, store_access
 from raftdoc.backup.chains import Chain
 from raftdoc.backup.manifest import MANIFEST, ArchiveFault, Manifest
-from raftdoc.backup.schedule import Schedule, Status
+from raftdoc.backup.schedule import DAY_MS, Schedule, Status
 from raftdoc.backup.sealed import KEY_BYTES, Sealed
 from raftdoc.backup.target import Folder, Target
 from raftdoc.backup.verify import verify
@@ -387,3 +387,21 @@ async def test_a_schedule_does_not_wait_for_an_encrypted_manifest_that_is_damage
     manifest.write_bytes(manifest.read_bytes()[:-1])
     await _keeping_at_rest(archive, monkeypatch)._write()
     assert archive.restored() == list(range(1, REST + 1))
+
+
+@pytest.mark.parametrize("is_away", [False, True])
+async def test_a_daily_backup_that_has_failed_does_not_wait_for_the_next_day(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_away: bool
+) -> None:
+    """By then, the change log would no longer have what follows the last backup."""
+    keeping = _keeping_at_rest(SmallArchive(Folder(tmp_path / "away" if is_away else tmp_path)), monkeypatch)
+    keeping._schedule, pauses_s = Schedule(every_ms=DAY_MS), []
+
+    async def sleep(pause_s: float) -> None:
+        pauses_s.append(pause_s)
+        raise asyncio.CancelledError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "sleep", sleep)
+        await asyncio.wait({asyncio.create_task(keeping.run())})
+    assert (max(pauses_s) * 1000 <= RETRY_MS) == is_away
