@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import PurePath, PurePosixPath
 from typing import Final, NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from raftdoc.errors import InvalidRequest
 
@@ -86,5 +86,24 @@ def _check_url(place: str) -> None:
             "backup_credentials",
             pointer="/to",
         )
-    if url.scheme not in STORES or not url.netloc:
+    if place.partition("://")[0] not in STORES or not url.netloc:
         raise InvalidRequest(f"to must be {PLACES}", pointer="/to")
+    if fault := fault_of_url(place):
+        raise InvalidRequest(fault, pointer="/to")
+
+
+def fault_of_url(url: str) -> str | None:
+    """Return why backups would not go where the URL of a store says. The URL is not quoted: it may have a secret."""
+    bucket, _, prefix = url.partition("://")[2].partition("/")
+    if "?" in url or "#" in url:
+        # The library would leave out the rest, and two places would be one.
+        return "the URL of a store cannot have ? or #: settings come from the environment"
+    if ":" in bucket:
+        # The library would leave out the port, and take the name of the server for that of a bucket.
+        return (
+            "the URL of a store must name a bucket, without a port: the server (such as AWS_ENDPOINT_URL) and "
+            "credentials come from the environment"
+        )
+    if "\\" in unquote(prefix):
+        return "the URL of a store cannot have a backslash: some stores take such files, and then do not list them"
+    return None

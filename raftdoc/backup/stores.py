@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, Final
 
-from raftdoc.backup.schedule import STORES
+from raftdoc.backup.schedule import STORES, fault_of_url
 from raftdoc.errors import InvalidRequest
 from raftdoc.errors.panics import is_panic
 
@@ -35,9 +35,8 @@ class ObjectStore:
         Raises:
             InvalidRequest: the library is not installed, or does not take the URL.
         """
-        if "?" in url or "#" in url:
-            # The library would leave out the rest, and two places would be one. Not quoted: it may be a secret.
-            raise InvalidRequest("the URL of a store cannot have ? or #: settings come from the environment")
+        if fault := fault_of_url(url):
+            raise InvalidRequest(fault)
         try:
             import obstore
             from obstore.exceptions import BaseError

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftdoc.backup.places import open_place
+from raftdoc.backup.schedule import check_place
 from raftdoc.backup.sealed import KEY_BYTES, Sealed
 from raftdoc.backup.target import Folder
 from raftdoc.cli.main import main
@@ -79,3 +80,26 @@ def test_prune_fails_if_it_finds_no_backup_that_it_can_use(
     SmallArchive(Sealed(Folder(tmp_path), bytes(KEY_BYTES))).add(0, 5)
     assert main(["backup", "prune", database, str(tmp_path), "--keep=1d"]) == 1
     assert says in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("rest", "says"),
+    [
+        ("store:9000/bucket", "without a port"),
+        ("ada:hidden@bucket", "credentials"),
+        ("bucket/old\\shop", "backslash"),
+        ("bucket/old%5cshop", "backslash"),
+    ],
+)
+def test_a_url_is_refused_if_the_backups_would_go_elsewhere(rest: str, says: str) -> None:
+    with pytest.raises(InvalidRequest, match=says) as of_schedule:
+        check_place(f"s3://{rest}", None)
+    with pytest.raises(InvalidRequest, match=says) as of_command:
+        open_place(f"memory://{rest}")
+    assert "hidden" not in f"{of_schedule.value} {of_command.value}"
+
+
+@pytest.mark.parametrize("place", ["S3://bucket", " s3://bucket", "s3://bucket?", "s3://bucket#"])
+def test_a_schedule_does_not_move_to_a_url_that_no_node_can_open(place: str) -> None:
+    with pytest.raises(InvalidRequest):
+        check_place(place, None)
