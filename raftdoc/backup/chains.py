@@ -163,12 +163,29 @@ def rivals(chains: Sequence[Chain]) -> list[str]:
     """Return what is wrong where several clusters write to one place: a moment would mean different documents."""
     names = {
         tuple(sorted((one.cluster, other.cluster))) for one, other in combinations(chains, 2) if _are_rivals(one, other)
-    }
+    } | _taking_turns(chains)
     writers = [
         f"two clusters with the id {one}" if one == other else f"the clusters {one} and {other}"
         for one, other in sorted(names)
     ]
     return [f"{each} write to one place: give each its own" for each in writers]
+
+
+def _taking_turns(chains: Sequence[Chain]) -> set[tuple[str, ...]]:
+    """Return pairs of clusters: one began a chain between two chains of the same database of the other.
+
+    A writer cannot follow the backup of another cluster, and begins a new chain. So their chains need not overlap.
+    """
+    begun: dict[tuple[str, str], list[int]] = {}
+    for chain in chains:
+        begun.setdefault((chain.cluster, chain.end.origin), []).append(chain.from_ms)
+    spans = [(cluster, min(times), max(times)) for (cluster, _), times in begun.items()]
+    return {
+        tuple(sorted((cluster, other.cluster)))
+        for cluster, first_ms, last_ms in spans
+        for other in chains
+        if other.cluster != cluster and first_ms < other.from_ms < last_ms
+    }
 
 
 def _are_rivals(one: Chain, other: Chain) -> bool:

@@ -520,3 +520,20 @@ def test_two_clusters_with_the_same_id_in_one_place_are_a_fault(tmp_path: Path) 
     assert production.listing().faults == []
     production.add(8, 10, base=last)
     assert production.listing().faults == ["shop: two clusters with the id x write to one place: give each its own"]
+
+
+@pytest.mark.parametrize(
+    ("writers", "is_fault"),
+    [
+        pytest.param("x1 y1 x1", True, id="in turns"),
+        pytest.param("x1 x1 y1 y1", False, id="moved"),
+        pytest.param("x1 y1 x2", False, id="copied back"),
+        pytest.param("x1 x2 x1", False, id="renamed back"),
+    ],
+)
+def test_clusters_that_take_turns_in_one_place_are_named(tmp_path: Path, writers: str, *, is_fault: bool) -> None:
+    """Neither can follow the last backup of the other. So each writes all documents, and no two chains overlap."""
+    for until, writer in enumerate(writers.split(), 1):
+        SmallArchive(Folder(tmp_path), cluster=writer[0], origin=writer[1], rank_ms=until).add(0, until)
+    faults = SmallArchive(Folder(tmp_path)).listing().faults
+    assert faults == ["shop: the clusters x and y write to one place: give each its own"] * is_fault
