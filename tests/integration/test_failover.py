@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import uuid
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -80,10 +81,18 @@ async def listed(cluster: Cluster, node: NodeProcess) -> set[str]:
         cursor = f"&cursor={page['cursor']}"
 
 
-async def etag(cluster: Cluster, node: NodeProcess, id: str) -> str:
-    status, answer, headers = await cluster.request(node, "GET", f"{DOCS}/{id}")
-    assert status == 200, answer
-    return headers["ETag"]
+async def etags(cluster: Cluster, node: NodeProcess, ids: Iterable[str]) -> dict[str, str]:
+    """Return the ETag of each document. Several reads at once share a round to the leader."""
+    left, found = iter(ids), {}
+
+    async def read() -> None:
+        for id in left:
+            status, answer, headers = await cluster.request(node, "GET", f"{DOCS}/{id}")
+            assert status == 200, answer
+            found[id] = headers["ETag"]
+
+    await asyncio.gather(*(read() for _ in range(32)))
+    return found
 
 
 async def test_leader_killed_under_load_loses_no_acknowledged_write_and_doubles_none(tmp_path: Path) -> None:
@@ -110,8 +119,7 @@ async def one_failover(cluster: Cluster, name: str) -> None:
         lost = set(writers.acknowledged) - await listed(cluster, node)
         assert not lost, f"{len(lost)} acknowledged writes are not on {node.id}"
     # A write that had been done twice under its key would have moved the document to another revision.
-    for id, acknowledged in writers.acknowledged.items():
-        assert await etag(cluster, new, id) == acknowledged, id
+    assert await etags(cluster, new, writers.acknowledged) == writers.acknowledged
 
 
 async def test_leader_paused_longer_than_its_lease_serves_no_stale_read_afterwards(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from processes import FAST, Cluster, wait_until
-from test_failover import Writers, etag, listed
+from test_failover import Writers, etags, listed
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -28,9 +28,8 @@ async def test_writers_of_all_parts_lose_nothing_when_a_node_dies(tmp_path: Path
         first.start()
         await cluster.ready()
         for node in cluster.nodes:
-            tags = [await etag(cluster, node, id) for id in writers.acknowledged]
             # A write that had been done twice under its key would have moved the document to another revision.
-            assert tags == list(writers.acknowledged.values()), node.id
+            assert await etags(cluster, node, writers.acknowledged) == writers.acknowledged, node.id
             assert await listed(cluster, node) == set(writers.acknowledged), node.id
         status, shop, _ = await cluster.request(first, "GET", "/v1/dbs/shop")
         counts = [part["document_count"] for part in shop["parts"]]
