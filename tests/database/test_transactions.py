@@ -11,6 +11,9 @@ import pytest
 import pytest_asyncio
 from world import World
 
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
@@ -116,6 +119,18 @@ async def test_a_token_of_another_database_is_refused_for_good(world: World) -> 
     with pytest.raises(InvalidRequest, match="an answer of database bank, not of shop") as refused:
         await world.database("n1").commit_transaction(world.request(), "bank", [check], [note("x")], bytes_max=MIB)
     assert refused.value.pointer == "/checks/0/since"
+
+
+async def test_the_refusal_of_a_token_names_no_database_that_the_caller_does_not_see(world: World) -> None:
+    await world.create("payroll")
+    read = world.request()
+    await world.database("n1").collections(read, "payroll")
+    check = TransactionCheck("accounts", None, checks.unchanged({}, read.indexes))
+    bob = Caller(Identity("bob", "password"), Rights("bob", [Grant("bank", "*", {Verb.READ: None})]), 0)
+    request = replace(world.request(), caller=bob)
+    with pytest.raises(InvalidRequest) as refused:
+        await world.database("n1").commit_transaction(request, "bank", [check], [], bytes_max=MIB)
+    assert refused.value.detail == "since must come from an answer of database bank, not of another one"
 
 
 async def test_a_read_with_pending_writes_sees_them_wherever_the_database_is(world: World) -> None:

@@ -9,7 +9,7 @@ from typing import Final
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import as_told, filter_of, sight_of
+from raftdoc.database.access.permits import as_told, filter_of, sees, sight_of
 from raftdoc.database.outcomes import error_of, refusal_at
 from raftdoc.database.places import Places
 from raftdoc.database.reads import Reads
@@ -67,7 +67,7 @@ class Transactions:
             checks = [_permitted(request, database, check) for check in checks]
             writes = [_permitted_write(request, database, write) for write in writes]
         check_atomic([write.item.byte_count for write in writes], "a transaction")
-        self._refuse_strange_tokens(database, checks)
+        self._refuse_strange_tokens(request, database, checks)
         refusal = partial(_refusal, request, database, checks, writes)
         if request.caller is not None and request.caller.rights.has_filters:
             checks = await self._all_as_seen(request, database, checks, writes)
@@ -119,7 +119,7 @@ class Transactions:
             return check
         return check._replace(check=(kind, key, found.revision))
 
-    def _refuse_strange_tokens(self, database: str, checks: Sequence[TransactionCheck]) -> None:
+    def _refuse_strange_tokens(self, request: Request, database: str, checks: Sequence[TransactionCheck]) -> None:
         """Refuse what can never hold, however often it is tried.
 
         Raises:
@@ -131,7 +131,8 @@ class Transactions:
             owners = {self._places.owner(group) for group, _ in argument}
             # A read of a missing database has no token. Its check fails at apply.
             if owners and not owners & {None, database}:
-                detail = f"since must come from an answer of database {database}, not of {min(filter(None, owners))}"
+                other = min((name for name in owners if name and sees(request, name)), default="another one")
+                detail = f"since must come from an answer of database {database}, not of {other}"
                 raise InvalidRequest(detail, pointer=f"/checks/{position}/since")
 
 
