@@ -18,6 +18,7 @@ does not run again for that.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from io import IOBase
 from random import Random
@@ -53,6 +54,7 @@ LISTED_BYTES_MAX: Final = 4096
 """Of the ids in one check. No list of this length exceeds the limits of a filter, whatever its ids are."""
 RANGES: Final = frozenset({"$gt", "$gte", "$lt", "$lte", "$ne", "$nin", "$regex", "$options", "$regularExpression"})
 """A query that has only these operators for `_id` asks all parts, unless it compares with null."""
+SINCE_POINTER: Final = re.compile(r"/checks/\d+/since")
 
 
 class Run:
@@ -216,8 +218,16 @@ class Question:
 
 def _is_of_held_write(error: RaftdocError) -> bool:
     """Return whether a read has failed because a write that it was to see cannot be done."""
-    pointers = [each.get("pointer", "") for each in (error.problem or {}).get("errors", ())]
-    return error.code == "document_not_found" or any(pointer.startswith("/pending/") for pointer in pointers)
+    return error.code == "document_not_found" or any(pointer.startswith("/pending/") for pointer in _pointers(error))
+
+
+def _is_of_another_database(error: RaftdocError) -> bool:
+    """Return whether a commit was refused because another database has taken the name of the one that was read."""
+    return isinstance(error, InvalidRequest) and any(map(SINCE_POINTER.fullmatch, _pointers(error)))
+
+
+def _pointers(error: RaftdocError) -> list[str]:
+    return [each.get("pointer", "") for each in (error.problem or {}).get("errors", ())]
 
 
 class AsyncTransactionCollection:
@@ -407,6 +417,9 @@ class Attempts:
             await self._rest(conflict)
             return False
         except (InvalidRequest, OutcomeUnknown) as error:
+            if _is_of_another_database(error):
+                await self._rest(error)
+                return False
             # After a lost answer, this refusal comes as OutcomeUnknown. The lookup tells what was done under the key.
             if (error.problem or {}).get("code") != KEY_REUSED or not is_named:
                 raise
@@ -437,12 +450,15 @@ class Attempts:
         except TransactionConflict as conflict:
             await self._rest(conflict)
             return True
-        except RaftdocError:
+        except RaftdocError as error:
+            if _is_of_another_database(error):
+                await self._rest(error)
+                return True
             # Nobody can say, so the exception stands.
             return False
         return False
 
-    async def _rest(self, conflict: TransactionConflict) -> None:
+    async def _rest(self, conflict: RaftdocError) -> None:
         """Wait before the next run. Raise the conflict if there is no time for one.
 
         It means that somebody else got through, not that the cluster is in trouble. A long wait after each one would
@@ -461,17 +477,26 @@ class Attempts:
         assert key is not None
         return key_of_run(key, self._run_count)
 
+    async def _look_up(self, run: Run, number: int) -> Body:
+        """Return the outcome of the run with this number; it is empty if the database has none."""
+        key = self._options.idempotency_key
+        assert key is not None
+        path = outcome_path(key_of_run(key, number), self._database)
+        with missing_is_answer("request_not_found"):
+            return (await self._caller.call("GET", path, run.left(), database=self._database)).object()
+        return {}
+
     async def _is_done(self, run: Run) -> bool:
         """Find out what became of earlier runs: whether one was done, and else how many were refused.
 
         Raises:
             InvalidRequest: the key belongs to another request, such as a `put`.
         """
+        # Safety: a new database of this name lacks the earlier runs, and a later call stops at the first missing one.
+        if self._run_count and (await self._look_up(run, 0)).get("outcome") != "not_applied":
+            self._run_count = 0
         while True:
-            path = outcome_path(self._key(), self._database)
-            record: Body = {}
-            with missing_is_answer("request_not_found"):
-                record = (await self._caller.call("GET", path, run.left(), database=self._database)).object()
+            record = await self._look_up(run, self._run_count)
             if not record:
                 return False
             if record["outcome"] == "applied":

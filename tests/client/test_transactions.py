@@ -8,6 +8,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
@@ -21,6 +22,7 @@ from raftdoc.client.values import Document
 from tests.client.scripted import Received, ScriptedServer, answer, problem, running
 
 DONE = answer(200, b'{"results":[]}')
+CONFLICT = problem(409, "transaction_conflict")
 
 
 class Shop:
@@ -130,6 +132,8 @@ class Remembering(Shop):
 
     async def act(self, request: Received, writer: asyncio.StreamWriter) -> None:
         path, _, key = request.path.rpartition("/requests/")
+        if request.path.endswith("/txn") and self.commits[0] == CONFLICT:
+            self.decided[quote(request.fields["idempotency-key"], safe="")] = {"outcome": "not_applied"}
         if not path:
             await super().act(request, writer)
         elif key in self.decided:
@@ -179,6 +183,43 @@ async def test_the_outcome_of_a_named_transaction_is_that_of_its_last_run(outcom
         shop.decided[last] = {"key": last, "outcome": outcome}
         for key in (*refused, last):
             assert await client.request_outcome(key, database="shop") == shop.decided[last]
+
+
+OF_ANOTHER_DATABASE = answer(
+    400,
+    b'{"status":400,"code":"invalid_request","outcome":"not_applied","errors":[{"pointer":"/checks/0/since"}]}',
+    media="application/problem+json",
+)
+
+
+@pytest.mark.parametrize("refusal", [CONFLICT, OF_ANOTHER_DATABASE], ids=["dropped", "renamed"])
+async def test_if_another_database_takes_the_name_the_function_runs_again_under_its_first_key(refusal: bytes) -> None:
+    shop = Remembering({}, CONFLICT, refusal, DONE)
+
+    async def replaced_in_second_run(txn: AsyncTransaction) -> None:
+        await take(txn)
+        if len(shop.sent) == 1:
+            shop.decided.clear()
+
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        await client["shop"].with_options(idempotency_key="cart-17").transaction(replaced_in_second_run)
+    first, second, last = [request.fields["idempotency-key"] for request in shop.sent]
+    assert last == first != second
+
+
+async def test_an_exception_after_reads_of_another_database_has_the_function_run_again() -> None:
+    shop = Shop(OF_ANOTHER_DATABASE, DONE)
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        with pytest.raises(LookupError):
+            await client["shop"].transaction(compare)
+    assert len(shop.sent) == 2
+
+
+async def test_a_commit_that_the_earlier_database_may_have_done_does_not_run_the_function_again() -> None:
+    shop = Shop(None, OF_ANOTHER_DATABASE, DONE)
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.OutcomeUnknown):
+            await client["shop"].transaction(take)
 
 
 async def test_a_named_transaction_that_went_on_under_the_key_of_its_error_is_not_done_again() -> None:
