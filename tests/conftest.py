@@ -46,7 +46,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
     # The examples are the same in every run, so that a change fails for its author and not for somebody later. An
     # example may take as long as a loaded machine makes it take: speed is measured elsewhere.
-    settings.register_profile("raftdoc", deadline=None, print_blob=True, derandomize=True)
+    example_count = 100 if config.getoption("--long") else 33
+    settings.register_profile("raftdoc", max_examples=example_count, deadline=None, print_blob=True, derandomize=True)
     # For who looks for new faults: pytest --hypothesis-profile=search
     settings.register_profile("search", deadline=None, print_blob=True)
     settings.load_profile("raftdoc")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import pytest
+from hypothesis import settings
 
 
 def long(*values: object, id: str | None = None) -> object:
@@ -15,3 +16,8 @@ def long(*values: object, id: str | None = None) -> object:
 def sampled(values: Iterable[object], *, every: int) -> list[object]:
     """Return cases for `parametrize`. One in `every` always runs, and the others only with `--long`."""
     return [long(value) if number % every else value for number, value in enumerate(values)]
+
+
+def examples(count: int) -> int:
+    """Return the examples of a property test that takes `count` with `--long`. The profile says how many of 100 run."""
+    return count * settings().max_examples // 100

@@ -22,6 +22,7 @@ from raftdoc.backup.writer import BackupWriter
 from raftdoc.cli.backup_restoring import newest_of
 from raftdoc.document import id_key
 from raftdoc.statemachine.collection import document_share
+from tests.long import sampled
 
 NAMES: Final = "abc"
 STEP_MS: Final = HOUR_MS // 40
@@ -128,7 +129,7 @@ def restored(archive: Archive, time_ms: int) -> tuple[dict[str, dict[Any, bytes]
     return found, {collection.name: collection.id for collection in archive.collections_at(moment)}
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", sampled(range(30), every=3))
 def test_each_moment_has_its_names_and_the_backups_are_what_the_cluster_had(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
     shop, archive = Shop(random, Folder(tmp_path)), Archive(Folder(tmp_path), "shop")

@@ -97,6 +97,7 @@ def test_no_area_scores_less_than_it_did(played) -> None:
     assert fallen == {}
 
 
+@pytest.mark.long
 def test_a_database_of_three_parts_scores_the_same(data, played) -> None:
     assert play(data, connect_parts) == played
 

@@ -29,6 +29,7 @@ from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.prepare_commands import ABORTED
 from raftdoc.statemachine.service import MOVED
 from raftdoc.storage.memory import MemoryEngine
+from tests.long import sampled
 
 from .spread_faults import FAULTS, Fault, first_found
 from .spread_world import HOME, A, B, World
@@ -38,12 +39,12 @@ PATIENCE_NS = 60 * NS_PER_S
 """Nothing here waits for it: the machine may be busy."""
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", sampled(range(12), every=2))
 def test_transactions_over_groups_are_atomic_serializable_and_done_once(seed) -> None:
     assert World(seed).run() is None
 
 
-@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", sampled(FAULTS, every=3), ids=lambda fault: fault.name)
 def test_each_rule_is_needed(fault: Fault) -> None:
     assert first_found(fault, (fault.seed, *SEEDS_OF_A_FAULT)) is not None
 

@@ -25,6 +25,7 @@ from raftdoc.document import (
 from raftdoc.document.strict_json import PLACE_SEARCH_MAX, is_too_deep
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, InvalidRequest, MalformedJson, TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_MAX, DOCUMENT_DEPTH_MAX, DOCUMENT_ID_BYTES_MAX
+from tests.long import examples
 
 from .values import id_scalars, json_values, names, plain_values
 
@@ -188,7 +189,7 @@ def _attempt(parse):
         return refusal.detail
 
 
-@settings(max_examples=500)
+@settings(max_examples=examples(500))
 @given(raw_values, st.sampled_from(["", " "]))
 def test_fast_path_accepts_what_the_strict_parser_accepts(value, space) -> None:
     body = f'{{"x":{space}{value}}}'.encode()

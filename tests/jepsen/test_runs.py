@@ -21,15 +21,15 @@ pytestmark = pytest.mark.processes
         ("register", "partition-leader", ("--locked",)),
         ("counter", "pause,clock-jump,loss", ()),
         ("set", "power-loss", ()),
-        ("set,bank,queue,expiry", "chores", ()),
+        long("set,bank,queue,expiry", "chores", ()),
         ("duplicates", "answers-lost", ()),
         ("index-scan", "membership-churn", ("--locked",)),
-        ("change-feed", "kill,partition-leader", ()),
+        long("change-feed", "kill,partition-leader", ()),
         long("list-append", "pause", ()),
         long("bank", "term", ()),
         ("list-append", "moves", ("--parts", "4", "--nodes", "4")),
         long("duplicates", "kill", ("--parts", "3")),
-        ("tickets", "transfer", ()),
+        long("tickets", "transfer", ()),
     ],
 )
 def test_a_short_run_is_ok(tmp_path: Path, workload: str, nemesis: str, options: tuple[str, ...]) -> None:

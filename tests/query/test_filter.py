@@ -14,6 +14,7 @@ from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, QueryOverBudget
 from raftdoc.query.filters.filter import parse_filter
 from tests.document.values import json_values
+from tests.long import examples
 
 DATE: JsonValue = {"$date": "2024-05-01T12:00:00Z"}
 SAME_DATE: JsonValue = {"$date": {"$numberLong": "1714564800000"}}
@@ -278,7 +279,7 @@ def test_large_values_are_read_once_and_large_documents_gone_through_a_few_times
     json_values,
     st.sampled_from(["$lt", "$in", "$gte"]),
 )
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 def test_what_a_document_counts_does_not_depend_on_those_before_it(documents: Any, value: Any, operator: str) -> None:
     operand = [value] if operator == "$in" else value
     for spec in ({"a": {operator: operand}}, {"a.b": {operator: operand}}, {"a": {operator: operand, "$mod": [2, 0]}}):

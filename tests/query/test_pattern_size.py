@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.values.pattern_size import pattern_size
 from raftdoc.query.values.regex import PATTERN_MEMORY_BYTES_MAX, _Refused, _Translation, compile_pattern
+from tests.long import examples
 
 ATOMS = (
     *("a", "k", "é", "ß", "𝄞", ".", "^", "$", r"\.", r"\b", r"\x{e9}", r"\x{1d11e}", r"\Qa.b\E"),
@@ -72,7 +73,7 @@ def size_of(source: str) -> int | None:
     return size
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(patterns())
 @example(r"\pL{100}")
 @example(r"(*UCP)\w{20}")
@@ -83,7 +84,7 @@ def test_no_program_is_larger_than_its_estimate(source: str) -> None:
     assert size is None or size <= pattern_size(source), source
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(patterns())
 @example(r"\pL{80}")
 @example(r"(?i)[k-é]{500}")

@@ -15,6 +15,7 @@ from raftdoc.limits import RULE_STEPS_MAX
 from raftdoc.query.rules.formats import FORMATS
 from raftdoc.query.rules.patterns import compile_rule_pattern
 from raftdoc.query.rules.rules import Rules, check_options, merged_options, new_options
+from tests.long import examples
 
 
 def told(schema: Any, document: dict[str, Any]) -> str | None:
@@ -200,7 +201,7 @@ def _with_schemas(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 schemas = st.recursive(_simple | st.booleans(), _with_schemas, max_leaves=6)
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=examples(400), deadline=None)
 @given(schemas, st.dictionaries(_names, values, max_size=3))
 def test_the_verdict_is_that_of_the_reference_implementation(schema: Any, document: dict[str, Any]) -> None:
     assert (told(schema, document) is None) == Draft202012Validator(schema).is_valid(document)

@@ -22,6 +22,7 @@ from raftdoc.query.spread.split import share
 from raftdoc.statemachine import commands
 from tests.conformance.database import NOW, Database
 from tests.conformance.parts import PartedDatabase
+from tests.long import examples
 
 from . import some
 
@@ -164,7 +165,7 @@ _stages: st.SearchStrategy[Body] = st.one_of(
 )
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 @given(st.lists(some.documents, max_size=14), SOME_INDEXES, st.lists(_stages, max_size=4))
 def test_pipelines_are_those_of_one_part(documents: list[Body], indexes: list[Body], pipeline: list[Body]) -> None:
     Pair(documents, indexes).check("aggregate", {"pipeline": pipeline})

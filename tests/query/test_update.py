@@ -15,6 +15,7 @@ from raftdoc.limits import INTEGER_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.updates.update import parse_update
+from tests.long import examples
 
 NOW: Any = {"$date": "2024-05-01T12:00:00.000Z"}
 
@@ -250,7 +251,7 @@ UPDATES = st.sampled_from(sorted(ARGUMENTS)).flatmap(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(DOCUMENTS, UPDATES)
 def test_update_changes_neither_argument_and_says_truly_whether_anything_changed(document: Any, update: Any) -> None:
     before = orjson.dumps([document, update])
@@ -262,7 +263,7 @@ def test_update_changes_neither_argument_and_says_truly_whether_anything_changed
     assert (orjson.dumps(changed) == orjson.dumps(document)) == (changed is document)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(DOCUMENTS, st.sampled_from("abc"), VALUES, st.sampled_from(["$set", "$unset", "$push", "$addToSet"]))
 def test_operators_on_a_plain_name_agree_with_a_model(document: Any, name: str, value: Any, operator: str) -> None:
     try:

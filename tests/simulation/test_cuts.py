@@ -8,6 +8,8 @@ from typing import Any, Final
 
 import pytest
 
+from tests.long import sampled
+
 from .planting import Fault, planted
 
 CUTS: Final = "raftdoc.database.cuts.cuts"
@@ -72,14 +74,14 @@ def verdicts(first_seed: int) -> Iterator[str]:
             yield result.verdict
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", sampled(range(4), every=3))
 def test_what_is_read_as_of_one_moment_fits_one_order_with_all_transactions(seed: int) -> None:
     result = run(PLANS[seed % 2], seed)
     assert result.is_ok, result.verdict
     assert result.counters["snapshots_read"] > 0
 
 
-@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", sampled(FAULTS, every=4), ids=lambda fault: fault.name)
 def test_each_rule_of_a_cut_is_needed(fault: Fault) -> None:
     with planted(fault):
         assert "list-append" in next(verdicts(FIRST_SEEDS.get(fault.name, 0)), "not found")

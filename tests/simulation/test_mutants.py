@@ -58,7 +58,7 @@ DIRECTED = tuple(fault.name for fault in faults() if fault.test)
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.parametrize("name", CHEAP)
+@pytest.mark.parametrize("name", sampled(CHEAP, every=2))
 def test_few_seeds_find_the_planted_fault(name: str) -> None:
     assert first_caught(FAULTS[name], (CHEAP[name], *SEEDS)) is not None
 
@@ -90,7 +90,7 @@ def test_seeds_with_outs_find_that_they_have_no_lease() -> None:
 
 def run_directed(name: str) -> subprocess.CompletedProcess[str]:
     plant = ["-p", "tests.simulation.planting", "--plant", name]
-    command = [sys.executable, "-m", "pytest", "-x", "--assert=plain", *plant, f"tests/{FAULTS[name].test}"]
+    command = [sys.executable, "-m", "pytest", "-x", "--long", "--assert=plain", *plant, f"tests/{FAULTS[name].test}"]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 

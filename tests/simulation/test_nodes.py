@@ -97,7 +97,7 @@ PROGRAM = (
 """Seeds in which snapshots, joins and moves of replicas happen: where sets of names are gone through."""
 
 
-@pytest.mark.parametrize("group", sampled(range(GROUPS), every=2))
+@pytest.mark.parametrize("group", sampled(range(GROUPS), every=4))
 def test_seeds_keep_every_promise_and_recover(group: int) -> None:
     size = SEEDS // GROUPS
     results = [run_seed(seed) for seed in range(group * size, (group + 1) * size)]
@@ -170,7 +170,7 @@ def test_trace_draws_a_column_per_node() -> None:
     assert any("fault" in line for line in lines)
 
 
-@pytest.mark.parametrize("seed", sampled(range(6), every=2))
+@pytest.mark.parametrize("seed", sampled(range(6), every=3))
 def test_databases_with_parts_keep_every_promise(seed: int) -> None:
     result = run_seed(seed, plan=WITH_PARTS)
     assert result.is_ok, result.verdict

@@ -20,6 +20,7 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.update_steps import ChangeKind, Mode
 from raftdoc.storage.memory import MemoryEngine
+from tests.long import examples
 
 from .histories import KEYS, contents, document, entry
 
@@ -181,4 +182,4 @@ class ChangeHistories(RuleBasedStateMachine):
 
 
 TestChangeHistories = ChangeHistories.TestCase
-TestChangeHistories.settings = settings(max_examples=150, stateful_step_count=30, deadline=None)
+TestChangeHistories.settings = settings(max_examples=examples(150), stateful_step_count=30, deadline=None)

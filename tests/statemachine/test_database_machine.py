@@ -19,6 +19,7 @@ from raftdoc.statemachine.outcome import StoredDocument
 from raftdoc.statemachine.update_steps import Mode
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
+from tests.long import examples
 
 from .histories import KEYS, MANY, Runner, build, contents, document, entry, histories, noop
 
@@ -27,7 +28,7 @@ def _without_make(history):
     return [([step for step in steps if step.kind != "make"], pause) for steps, pause in history]
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(histories)
 def test_commands_do_what_a_simple_model_does(history) -> None:
     # Keys are never forgotten here: log time stays within retention.

@@ -23,6 +23,7 @@ from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.reader import CollectionReader
 from raftdoc.storage.keyspace import HEAD_BYTES, KeyKind
 from raftdoc.storage.memory import MemoryEngine
+from tests.long import examples
 
 from .histories import KEYS, Runner, contents
 from .index_histories import (
@@ -59,7 +60,7 @@ def is_sound(runner: Runner) -> bool:
     )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(histories)
 def test_entries_are_those_of_a_scan(history) -> None:
     engine, machine, _ = play(history)
@@ -70,7 +71,7 @@ def test_entries_are_those_of_a_scan(history) -> None:
     assert machine.digest() == recompute_digest(engine, KEYS)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(histories, st.randoms(use_true_random=False))
 def test_replicas_agree_however_they_cut_the_log_and_restart(history, random) -> None:
     engine, machine, entries = play(history)

@@ -18,6 +18,7 @@ from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.find import FindQuery, Selection, distinct
 from raftdoc.query.sort import parse_sort
+from tests.long import examples
 
 from .test_plans import check, collection, key_of, page, plans, stored
 
@@ -138,7 +139,7 @@ def _spread(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(
     st.lists(_documents, max_size=10),
     st.lists(st.sampled_from(INDEXES), max_size=4, unique_by=lambda spec: spec["name"]),

@@ -30,6 +30,7 @@ from raftdoc.query.reads.find import FindQuery, FoundPage, Selection, choose, co
 from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.statemachine import commands
+from tests.long import examples
 from tests.query import some
 from tests.query.some import INDEXES
 
@@ -339,7 +340,7 @@ def test_a_range_of_an_index_is_counted_without_reading_a_document() -> None:
     assert (counted[0], counted[2].documents_examined) == (85, 0)
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=examples(400), deadline=None)
 @given(
     st.lists(some.documents, max_size=12),
     st.lists(st.sampled_from(INDEXES), max_size=4, unique_by=lambda spec: spec["name"]),
@@ -353,7 +354,7 @@ def test_every_plan_gives_what_a_full_scan_gives(
     check(collection(documents, indexes), filter, sort, limit)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(st.lists(some.plain_documents, max_size=12), some.filters, some.sorts, st.integers(1, 5), some.projections)
 def test_every_plan_over_indexes_without_arrays_gives_what_a_full_scan_gives(
     documents: list[dict[str, Any]], filter: Any, sort: Any, limit: int, projection: Any

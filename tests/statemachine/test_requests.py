@@ -32,6 +32,7 @@ from raftdoc.statemachine.results import compact_data, expand_data
 from raftdoc.statemachine.update_steps import Answer
 from raftdoc.storage.keyspace import KeyKind
 from raftdoc.storage.memory import MemoryEngine
+from tests.long import examples
 
 from .histories import KEYS, MANY, Runner, contents, document, entry, uuid7
 from .test_catalog_machine import Catalog, _database
@@ -583,7 +584,7 @@ A_PLAIN_KEY_FORGOTTEN_AFTER_A_UUID7 = [
 """The second has no time that the horizon could go on to; the third is the first again."""
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @example(A_PLAIN_KEY_FORGOTTEN_AFTER_A_UUID7, 0)
 @given(st.lists(attempts, min_size=10, max_size=60), st.sampled_from([0, 0, 10, 20]))
 def test_no_key_is_done_twice_before_its_time(attempts: list[Attempt], level_1_count: int) -> None:

@@ -18,6 +18,7 @@ from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.requests import RequestBounds
 from raftdoc.storage.engine import EngineBusy
 from raftdoc.storage.memory import MemoryEngine
+from tests.long import examples
 
 from .histories import KEYS, MANY, build, contents, document, entry, histories
 
@@ -56,7 +57,7 @@ def _one_by_one(entries: list[Entry]) -> tuple[MemoryEngine, list[list[Outcome]]
     return engine, outcomes, machine.digest()
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(histories, st.randoms(use_true_random=False))
 def test_cutting_entries_into_slices_changes_no_byte(history, random) -> None:
     entries, _, _ = build(history)
@@ -69,7 +70,7 @@ def test_cutting_entries_into_slices_changes_no_byte(history, random) -> None:
     assert machine.digest() == digest == recompute_digest(other, KEYS)
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(histories, st.randoms(use_true_random=False))
 def test_busy_engine_changes_nothing_and_the_call_can_be_repeated(history, random) -> None:
     entries, _, _ = build(history)
@@ -86,7 +87,7 @@ def test_busy_engine_changes_nothing_and_the_call_can_be_repeated(history, rando
     assert machine.digest() == digest
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(histories, histories, st.randoms(use_true_random=False))
 def test_entry_that_is_worked_out_ahead_changes_nothing_before_it_is_applied(history, other_history, random) -> None:
     """Neither the one that is applied then, however many follow, nor one that another leader has replaced."""
@@ -111,7 +112,7 @@ def test_entry_that_is_worked_out_ahead_changes_nothing_before_it_is_applied(his
     assert machine.digest() == digest
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(histories, st.randoms(use_true_random=False))
 def test_machine_that_restarts_goes_on_as_if_it_had_not(history, random) -> None:
     entries, _, _ = build(history)
@@ -151,7 +152,7 @@ def test_removing_dropped_documents_counts_each_one_once():
     assert contents(other) == contents(engine)
 
 
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 @given(histories, st.integers(1, 200))
 def test_slice_that_ends_at_its_number_of_changes_goes_on_with_the_next_call(history, changes_max):
     entries, _, _ = build(history)
@@ -168,7 +169,7 @@ def test_slice_that_ends_at_its_number_of_changes_goes_on_with_the_next_call(his
     assert machine.digest() == digest
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(histories, st.integers(0, 60))
 def test_what_takes_long_is_worked_out_beside_and_changes_the_same_bytes(history, effort_max):
     entries, _, _ = build(history)

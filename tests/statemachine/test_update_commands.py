@@ -35,6 +35,7 @@ from raftdoc.statemachine.update_steps import (
     error_of_reason,
 )
 from raftdoc.storage.memory import MemoryEngine
+from tests.long import examples
 
 from .histories import KEYS, Runner, contents, entry
 
@@ -502,7 +503,7 @@ _commands = st.one_of(
 )
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(200), deadline=None)
 @given(st.lists(st.lists(_commands, max_size=4), min_size=1, max_size=8), st.data())
 def test_same_entries_give_the_same_bytes_however_they_are_cut(batches: list[list[bytes]], data: st.DataObject) -> None:
     entries = [entry(index, batch, 1_000 + index) for index, batch in enumerate(batches, start=1)]
@@ -519,7 +520,7 @@ def test_same_entries_give_the_same_bytes_however_they_are_cut(batches: list[lis
     assert one.digest() == other.digest() == recompute_digest(cut, KEYS)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(st.lists(st.tuples(st.sampled_from("xyz"), st.sampled_from(["a", "b"])), max_size=20))
 def test_retry_under_one_key_is_never_done_twice(sent: list[tuple[str, str]]) -> None:
     runner = Runner()
