@@ -492,9 +492,18 @@ class Attempts:
         Raises:
             InvalidRequest: the key belongs to another request, such as a `put`.
         """
+        has_skipped = self._run_count > 0
+        # Safety: this comes first, because the key of the first run expires before that of a run that was done.
+        if await self._skip_refused(run):
+            return True
         # Safety: a new database of this name lacks the earlier runs, and a later call stops at the first missing one.
-        if self._run_count and (await self._look_up(run, 0)).get("outcome") != "not_applied":
+        if has_skipped and (await self._look_up(run, 0)).get("outcome") != "not_applied":
             self._run_count = 0
+            return await self._skip_refused(run)
+        return False
+
+    async def _skip_refused(self, run: Run) -> bool:
+        """Count on to the first run that was not refused, and return whether it was done."""
         while True:
             record = await self._look_up(run, self._run_count)
             if not record:

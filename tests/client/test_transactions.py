@@ -15,8 +15,10 @@ import pytest
 from raftdoc import CallOptions, Client
 from raftdoc.client import errors
 from raftdoc.client.blocking import Database, Transaction
+from raftdoc.client.call import key_of_run
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.cursor import AsyncCursor
+from raftdoc.client.exchange import KEY_REUSED
 from raftdoc.client.transaction import AsyncTransaction
 from raftdoc.client.values import Document
 from tests.client.scripted import Received, ScriptedServer, answer, problem, running
@@ -205,6 +207,18 @@ async def test_if_another_database_takes_the_name_the_function_runs_again_under_
         await client["shop"].with_options(idempotency_key="cart-17").transaction(replaced_in_second_run)
     first, second, last = [request.fields["idempotency-key"] for request in shop.sent]
     assert last == first != second
+
+
+async def test_a_run_that_another_call_has_done_counts_though_the_first_key_has_expired() -> None:
+    shop = Remembering({"k": {"outcome": "not_applied"}}, problem(422, KEY_REUSED), DONE)
+
+    async def overtaken(txn: AsyncTransaction) -> int:
+        shop.decided = {key_of_run("k", 1): {"outcome": "applied", "answer": {"returned": 4}}}
+        return await take(txn)
+
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        assert await client["shop"].with_options(idempotency_key="k").transaction(overtaken) == 4
+    assert len(shop.sent) == 1
 
 
 async def test_an_exception_after_reads_of_another_database_has_the_function_run_again() -> None:
