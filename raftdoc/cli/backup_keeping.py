@@ -149,8 +149,10 @@ class Keeping:
         then, no backup would have the moments of the outage.
         """
         last = newest(listing.chains).end.name if listing.chains else ""
-        name, now_ms = max(listing.withheld, default=""), _now_ms()
-        if name > last:
+        # A chain goes on while the next base is written, so that base has an earlier name than its end.
+        bases = {backup.base for backup in listing.loose if backup.name > last}
+        if name := max((name for name in listing.withheld if name > last or name in bases), default=""):
+            now_ms = _now_ms()
             self._withheld_ms = now_ms if since_ms is None else since_ms
             if abs(now_ms - self._withheld_ms) < RETRY_MS:
                 raise Unread(listing.unusable[name])

@@ -364,6 +364,24 @@ async def test_the_moments_of_an_outage_stay_if_a_store_lists_its_files_before_i
     assert archive.restored(3) == [1, 2, 3]
 
 
+async def test_a_schedule_waits_for_a_base_that_began_before_the_older_chain_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def take_news(_: Chain) -> None:
+        raise InvalidRequest("these changes are no longer kept", code="compacted")
+
+    target = Failing(tmp_path)
+    archive = SmallArchive(target)
+    older, base = archive.add(0, 1), archive.add(0, 2)
+    archive.add(1, 3, base=older)
+    archive.add(2, 4, base=base)
+    target.lost = base.name
+    keeping = _keeping_at_rest(archive, monkeypatch)
+    monkeypatch.setattr(keeping, "_take_news", take_news)
+    with pytest.raises(ArchiveFault, match="no answer"):
+        await keeping._write()
+
+
 async def test_a_schedule_does_not_wait_for_a_manifest_for_ever(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
