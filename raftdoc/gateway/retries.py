@@ -23,13 +23,14 @@ from raftdoc.statemachine.outcome import Idempotency
 RETENTION_MS: Final = 30 * 60 * 1000
 """Drivers forget a session that was idle for so long, and send a command again at once or never."""
 OBJECT_ID_BYTES: Final = 12
+UUID_BYTES: Final = 16
 
 
 def key_of(command: Command, position: int = 0) -> str | None:
     """Return the idempotency key of a statement; None: the driver would not send it again."""
     session, number = command.body.get("lsid"), command.body.get("txnNumber")
     id = session.get("id") if isinstance(session, dict) else None
-    if not isinstance(number, int) or not isinstance(id, bytes):
+    if not isinstance(number, int) or not isinstance(id, bytes) or len(id) != UUID_BYTES:
         return None
     return f"m:{id.hex()}:{number}" + (f":{position}" if position else "")
 

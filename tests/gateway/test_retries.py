@@ -168,3 +168,11 @@ def test_a_driver_sends_again_what_a_busy_node_refused_only_if_nothing_is_done_t
     labels = describe(error, command)["errorLabels"]
     assert "SystemOverloadedError" in labels
     assert ("RetryableError" in labels) == is_sent_again
+
+
+@pytest.mark.parametrize("length", [0, 17, 100_000])
+async def test_the_id_of_a_session_has_the_length_of_a_uuid(wire: Wire, orders: Any, length: int) -> None:
+    """It becomes a part of a stored key for each statement."""
+    named = {"lsid": {"id": bytes(length)}, "txnNumber": bson.Int64(1)}
+    refused = await wire.command(insert="orders", documents=[{"_id": 1}], **named)
+    assert (refused.get("code"), await orders.count_documents({})) == (14, 0)
