@@ -14,7 +14,7 @@ from raftdoc.cli.commands import complain
 from raftdoc.cli.connection import options_of, urls_of
 from raftdoc.client.call import path_of
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import Conflict, InvalidRequest, NotFound, RaftdocError, Refused
+from raftdoc.client.errors import AccessDenied, Conflict, InvalidRequest, NotFound, RaftdocError, Refused
 from raftdoc.client.options import CallOptions
 from raftdoc.client.values import encode
 
@@ -133,7 +133,10 @@ async def _put(client: AsyncClient, kind: str, record: dict[str, Any], refusals:
     try:
         # Safety: it is not repeatable. A late copy would bring back a right that was taken since.
         await client.call("PUT", path_of(f"{kind}s", name), CallOptions(), body=encode(record), is_write=True, key=None)
-    except (Conflict, InvalidRequest, NotFound) as error:
+    except (AccessDenied, Conflict, InvalidRequest, NotFound) as error:
+        # An administrator's token with roles of its own may set all but tokens. Any other denial holds for all records.
+        if isinstance(error, AccessDenied) and kind != "token":
+            raise
         if kind == "token" and error.code == "conflict":
             complain(f"there is another token {name}: it stays")
         else:

@@ -17,7 +17,7 @@ from raftdoc.backup.target import Folder
 from raftdoc.cli.backup_users import restore_users
 from raftdoc.cli.connection import add_connection
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import OutcomeUnknown, Refused, error_of_problem
+from raftdoc.client.errors import AccessDenied, OutcomeUnknown, Refused, error_of_problem
 from raftdoc.limits import OPTIONS_BYTES_MAX
 from tests.client.scripted import Received, ScriptedServer, answer, running
 
@@ -185,3 +185,22 @@ async def test_a_user_who_keeps_his_password_is_not_told_to_have_none(
     store_access(Folder(tmp_path), {"roles": [], "users": users, "tokens": [], "schedules": []}, 5)
     await restore_users(arguments, Folder(tmp_path))
     assert "1 users have no password" in capsys.readouterr().err
+
+
+async def test_a_token_that_may_create_no_others_still_restores_the_schedules(
+    ask: Ask,
+    arguments: argparse.Namespace,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    await ask("PUT", "/v1/dbs/shop", {}, by="ada")
+    own = await ask("PUT", "/v1/tokens/own", {"roles": ["root"]}, by="ada")
+    monkeypatch.setenv("RAFTDOC_TOKEN", own.json()["token"])
+    tokens = [{"name": "web", "user": "ada", "hash": "1" * 64, "expires_ms": None}]
+    schedules = [{"database": "shop", "to": "s3://a"}]
+    store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": tokens, "schedules": schedules}, 5)
+    with pytest.raises(AccessDenied):
+        await restore_users(arguments, Folder(tmp_path))
+    assert (await ask("GET", "/v1/dbs/shop/backup", by="ada")).json()["to"] == "s3://a"
+    assert "the token web is not restored: the token own may do less" in capsys.readouterr().err
