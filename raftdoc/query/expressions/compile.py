@@ -39,8 +39,10 @@ _LOOPING: Final = frozenset({"$map", "$filter", "$reduce", "$zip", "$sortArray"}
 
 LIGHT_PARTS: Final = 200
 
-_VARIABLE = re.compile(r"[A-Za-z\u0080-\U0010ffff][A-Za-z0-9_\u0080-\U0010ffff]*")
-_BINDABLE = re.compile(r"(?:[a-z\u0080-\U0010ffff][A-Za-z0-9_\u0080-\U0010ffff]*|CURRENT)")
+# The class names what it leaves out, because a range beyond ASCII takes 6 ms to compile at each start.
+_VARIABLE = re.compile(r"(?![0-9_])[^\x00-/:-@\[-^`{-\x7f]+")
+"""Letters, digits, `_` and all characters beyond ASCII."""
+_BINDABLE = re.compile(rf"(?![A-Z]){_VARIABLE.pattern}|CURRENT")
 
 
 def compile_operand(spec: Value, scope: Scope, pointer: str) -> Code:

@@ -45,7 +45,7 @@ _TYPE_TAGS: Final = {
     "bool": b"\x70",
     "date": b"\x78",
 }
-_PREFIX: Final = re.compile(r"(?:\^|\\A)([A-Za-z0-9 _\-/:@,;=!<>&%~\"'\u0080-\uffff]+)")
+_PREFIX: Final = re.compile(r"(?:\^|\\A)([^\x00-\x1f#$()*+.?\[\\\]^`{|}\x7f\U00010000-\U0010ffff]+)")
 LISTS_MAX: Final = 8
 SHORT_LIST: Final = 8
 """After this many conditions, a longer list is left to the filter, because each of its values would have to be

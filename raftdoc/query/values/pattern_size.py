@@ -33,7 +33,7 @@ _TOKEN: Final = re.compile(
     """,
     re.DOTALL | re.VERBOSE,
 )
-_PLAIN_CLASS: Final = re.compile(r"\[[^\[\]\\^\x80-\U0010ffff]+\]")
+_PLAIN_CLASS: Final = re.compile(r"\[[^\[\]\\^]+\]")
 _PROPERTY: Final = re.compile(r"\\[pP]")
 _SHORT_CLASS: Final = re.compile(r"\\[dDwWsS]")
 
@@ -80,7 +80,7 @@ def _size(token: re.Match[str], text: str, *, is_unicode: bool) -> int:
     if token["property"]:
         return PROPERTY_SIZE
     if token["class"]:
-        if _PLAIN_CLASS.fullmatch(text):
+        if text.isascii() and _PLAIN_CLASS.fullmatch(text):
             return PLAIN_CLASS_SIZE
         return CLASS_SIZE + _characters(text) + _properties(text, is_unicode=is_unicode)
     if token["escape"]:
