@@ -46,12 +46,11 @@ from raftdoc.client.operations import DeleteOne, InsertOne, Operation, ReplaceOn
 from raftdoc.client.options import CallOptions
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import Document, DocumentId, Json, as_dict, encode
+from raftdoc.wire.id_lists import id_lists
 from raftdoc.wire.reads import read_by
 
 Body = dict[str, Any]
 
-LISTED_BYTES_MAX: Final = 4096
-"""Of the ids in one check. No list of this length exceeds the limits of a filter, whatever its ids are."""
 RANGES: Final = frozenset({"$gt", "$gte", "$lt", "$lte", "$ne", "$nin", "$regex", "$options", "$regularExpression"})
 """A query that has only these operators for `_id` asks all parts, unless it compares with null."""
 SINCE_POINTER: Final = re.compile(r"/checks/\d+/since")
@@ -119,14 +118,9 @@ class Run:
         """Return the checks of the reads, and those of the updated documents that queries have seen."""
         checks = list(self.checks.values())
         for collection, (index, ids) in self._seen.items():
-            listed: list[Json] = []
-            left_bytes = 0
-            for text, id in ids.items():
-                if len(text) > left_bytes:
-                    listed, left_bytes = [], LISTED_BYTES_MAX
-                    checks.append({"collection": collection, "filter": {"_id": {"$in": listed}}, "since": index})
-                listed.append(id)
-                left_bytes -= len(text)
+            for texts in id_lists(ids):
+                listed = [ids[text] for text in texts]
+                checks.append({"collection": collection, "filter": {"_id": {"$in": listed}}, "since": index})
         return checks
 
     def hold(self, collection: str, operation: Operation) -> None:

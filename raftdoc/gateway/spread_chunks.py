@@ -8,7 +8,7 @@ A database without parts needs the check too: a restore into one group keeps the
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import orjson
@@ -25,10 +25,9 @@ from raftdoc.errors import DuplicateKey, NotFound, RaftdocError, UpgradeUnfinish
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.retries import keyed_request
 from raftdoc.gateway.values import json_of
+from raftdoc.wire.id_lists import id_lists
 
 IDS_PER_QUERY: Final = 100
-ID_BYTES_PER_QUERY: Final = 4096
-"""No list of this length exceeds the limits of a filter, whatever its ids are."""
 
 
 async def taken_chunks(
@@ -50,7 +49,7 @@ async def taken_chunks(
     taken = []
     for file in await _maybe_stored(database, command, [*files]):
         # Drivers store the chunks in their order, so the first ones meet those of an earlier upload.
-        own = next(_lists(encode_json(items[position].id) for position in files[file]))
+        own = next(id_lists((encode_json(items[position].id) for position in files[file]), IDS_PER_QUERY))
         numbers = {position: int(documents[position]["n"]) for position in files[file][: len(own)]}
         wanted = {
             "files_id": {"$eq": orjson.loads(file)},
@@ -90,23 +89,10 @@ async def _of_first_attempt(database: Database, request: Request, name: str, tak
 async def _maybe_stored(database: Database, command: Command, files: list[bytes]) -> list[bytes]:
     """Return the ids, as JSON, of the files that may have chunks. A restore sends too many to ask for each."""
     left = []
-    for some in _lists(files):
+    for some in id_lists(files, IDS_PER_QUERY):
         if len(some) == 1 or await _first_key(database, command, {"files_id": {"$in": [*map(orjson.loads, some)]}}):
             left += some
     return left
-
-
-def _lists(ids: Iterable[bytes]) -> Iterator[list[bytes]]:
-    """Divide ids, as JSON, into lists that each fit into a filter."""
-    some, byte_count = list[bytes](), 0
-    for id in ids:
-        byte_count += len(id)
-        if some and (len(some) == IDS_PER_QUERY or byte_count > ID_BYTES_PER_QUERY):
-            yield some
-            some, byte_count = [], len(id)
-        some.append(id)
-    if some:
-        yield some
 
 
 async def _first_key(database: Database, command: Command, filter: dict[str, Any]) -> dict[str, Any] | None:

@@ -3,6 +3,7 @@
     frames      length | kind | checksum | body, cut out of any stream of chunks
     messages    the messages between nodes, besides those of Raft, and the one table of message numbers
     reads       what a read has gone by, which transactions check
+    id_lists    divides ids into lists that fit into a filter
     codec       turns messages into the body of a frame and back, and checks them against the annotations of their
                 classes
     http_*      HTTP/1.1: requests and answers out of a stream of bytes, and their bodies as they arrive

@@ -77,7 +77,7 @@ async def test_a_change_of_another_document_does_not(shop: AsyncDatabase, filter
 async def test_the_change_is_noticed_if_the_checks_have_no_room_for_the_ids(
     shop: AsyncDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftdoc.client.transaction.LISTED_BYTES_MAX", 0)
+    monkeypatch.setattr("raftdoc.wire.id_lists.LISTED_BYTES_MAX", 0)
     assert await counts_of_runs(shop, {"$or": [SHORT, {"qty": 99}]}, "ink") == [0, 1]
 
 

@@ -1,0 +1,24 @@
+"""Lists of ids that are short enough for the `$in` or `$nin` of a filter."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from raftdoc.limits import FILTER_VALUES_MAX
+
+LISTED_BYTES_MAX: Final = 4096
+"""No list of this length exceeds the limits of a filter, whatever its ids are."""
+
+
+def id_lists(ids: Iterable[bytes], count_max: int = FILTER_VALUES_MAX) -> Iterator[list[bytes]]:
+    """Divide ids, as JSON, into lists that each fit into a filter."""
+    some, byte_count = list[bytes](), 0
+    for id in ids:
+        byte_count += len(id)
+        if some and (len(some) == count_max or byte_count > LISTED_BYTES_MAX):
+            yield some
+            some, byte_count = [], len(id)
+        some.append(id)
+    if some:
+        yield some
