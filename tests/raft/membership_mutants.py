@@ -13,7 +13,7 @@ MEMBERSHIP_MUTANTS = (
         "decode_configuration(entry.payload))\n            self._configured()\n",
         "decode_configuration(entry.payload))\n",
         "test_membership:test_4_1_configuration_is_in_force_when_it_is_appended",
-        4,
+        first_seed=4,
     ),
     M(
         "a single-level rollback of configurations",
@@ -28,7 +28,6 @@ MEMBERSHIP_MUTANTS = (
         "if index <= self.configurations.index:",
         "if index <= self.commit_index:",
         "test_membership:test_4_1_truncation_takes_back_one_configuration",
-        120,
     ),
     M(
         "a joint configuration left before it is committed",
@@ -36,7 +35,7 @@ MEMBERSHIP_MUTANTS = (
         "if not state.is_configuration_committed:\n            return",
         "if state.has_failed:\n            return",
         "test_reconfiguration:test_4_3_joint_configuration_is_left_only_once_it_is_committed",
-        4,
+        first_seed=4,
     ),
     M(
         "a joint configuration that one half may commit",
@@ -44,7 +43,7 @@ MEMBERSHIP_MUTANTS = (
         "return min(reached, _reached(configuration.voters_outgoing, values))",
         "return max(reached, _reached(configuration.voters_outgoing, values))",
         "test_reconfiguration:test_4_3_joint_configuration_is_committed_by_a_majority_of_both_halves",
-        4,
+        first_seed=4,
     ),
     M(
         "a leader that is elected by one half of a joint configuration",
@@ -59,7 +58,7 @@ MEMBERSHIP_MUTANTS = (
         "return Configuration(change.voters, current.voters, change.learners)",
         "return Configuration(change.voters, (), change.learners)",
         "test_reconfiguration:test_4_3_joint_configuration_is_left_only_once_it_is_committed",
-        4,
+        first_seed=4,
     ),
     M(
         "a change before an entry of the own term is committed",
@@ -74,7 +73,7 @@ MEMBERSHIP_MUTANTS = (
         "if self.is_busy or state.configuration.is_joint() or not is_settled:",
         "if state.configuration.is_joint():",
         "test_reconfiguration:test_one_change_at_a_time",
-        4,
+        first_seed=9,
     ),
     M(
         "a joint configuration left before the lease is settled (L5)",
@@ -89,7 +88,6 @@ MEMBERSHIP_MUTANTS = (
         "self._lease.reconfigure(now_ns)",
         "pass",
         "test_reconfiguration:test_l5_lease_is_counted_anew_under_the_new_configuration",
-        80,
     ),
     M(
         "a joint configuration that a new leader does not finish",
@@ -97,7 +95,7 @@ MEMBERSHIP_MUTANTS = (
         'self.is_busy = True\n        """A change is under way, or was perhaps left to this leader."""',
         'self.is_busy = False\n        """A change is under way, or was perhaps left to this leader."""',
         "test_reconfiguration:test_4_3_new_leader_finishes_a_joint_configuration_that_it_finds",
-        7,
+        first_seed=4,
     ),
     M(
         "a removed leader that stays",
@@ -105,7 +103,7 @@ MEMBERSHIP_MUTANTS = (
         "self._transfer.leave(now_ns)",
         "pass",
         "test_membership:test_4_2_2_removed_leader_hands_over_to_its_best_peer_and_steps_down",
-        4,
+        first_seed=4,
     ),
     M(
         "a removed replica that campaigns",
@@ -120,7 +118,6 @@ MEMBERSHIP_MUTANTS = (
         "for configuration in state.configurations.since(state.commit_index)",
         "for configuration in (state.configuration,)",
         "test_membership:test_4_2_2_replica_left_out_by_what_is_not_committed_campaigns",
-        112,
     ),
     M(
         "a peer that comes back and is believed to hold its log",
@@ -171,7 +168,7 @@ MEMBERSHIP_MUTANTS = (
         "self.configurations.reset(meta.index, meta.configuration)",
         "self.configurations.reset(meta.index, self.configurations.at(kept))",
         "test_snapshots:test_snapshot_brings_the_configuration_at_its_index",
-        11,
+        first_seed=7,
     ),
     M(
         "a snapshot without its configuration, on disk",
@@ -179,7 +176,6 @@ MEMBERSHIP_MUTANTS = (
         "LogReset(meta.index, meta.index_term, meta.configuration, incarnation)",
         "LogReset(meta.index, meta.index_term, self.configurations.at(kept)._replace(learners=()), incarnation)",
         "test_snapshots:test_snapshot_brings_the_configuration_at_its_index",
-        235,
     ),
     M(
         "a snapshot older than commit installed",
@@ -187,7 +183,7 @@ MEMBERSHIP_MUTANTS = (
         "if meta.index <= state.commit_index:\n            return False",
         "if meta.index < 0:\n            return False",
         "test_snapshots:test_snapshot_at_or_below_commit_is_old_and_the_leader_is_told_how_far_this_node_is",
-        11,
+        first_seed=9,
     ),
     M(
         "a snapshot that replaces a log that has its last entry",
@@ -202,7 +198,7 @@ MEMBERSHIP_MUTANTS = (
         "if index <= state.durable_index and state.is_hard_state_durable:",
         "if state.is_hard_state_durable:",
         "test_snapshots:test_p1_install_is_acknowledged_only_after_its_record_is_durable",
-        11,
+        first_seed=0,
     ),
     M(
         "a completion that vouches for the log after a snapshot",
@@ -210,7 +206,6 @@ MEMBERSHIP_MUTANTS = (
         "            task.safe_index = min(task.safe_index, kept)\n        self.log.reset(",
         "            task.safe_index = meta.index\n        self.log.reset(",
         "test_snapshots:test_completion_of_an_earlier_task_does_not_vouch_for_the_log_after_the_snapshot",
-        122,
     ),
     M(
         "entries applied to a state that a snapshot is about to replace",
@@ -218,7 +213,7 @@ MEMBERSHIP_MUTANTS = (
         "self.commit_index = self.emitted_index = meta.index",
         "self.commit_index = meta.index",
         "test_snapshots:test_nothing_is_handed_out_to_be_applied_until_the_switch_is_durable",
-        11,
+        first_seed=0,
     ),
     M(
         "a campaign with a snapshot pending",

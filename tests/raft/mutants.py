@@ -22,7 +22,7 @@ CORE_MUTANTS = (
         "return now_ns < self.until_ns and not self.is_off",
         "return self.until_ns > 0 and not self.is_off",
         "test_lease:test_lease_ends_by_a_fresh_clock_without_any_event",
-        38,
+        first_seed=46,
     ),
     M(
         "a lease from the time of the reply",
@@ -30,7 +30,7 @@ CORE_MUTANTS = (
         "self.lease.acked(peer, sent_ns, read_round)",
         "self.lease.acked(peer, now_ns, read_round)",
         "test_lease:test_lease_counts_from_the_send_time_that_a_quorum_acknowledged",
-        38,
+        first_seed=46,
     ),
     M(
         "a lease kept after a transfer (L1)",
@@ -38,7 +38,7 @@ CORE_MUTANTS = (
         "self._lease.is_off = True",
         "self._lease.is_off = self._lease.is_off",
         "test_lease:test_l1_lease_is_gone_before_timeout_now_leaves",
-        3,
+        first_seed=1,
     ),
     M(
         "a forced campaign that stays forced (L1)",
@@ -53,7 +53,6 @@ CORE_MUTANTS = (
         "elif self.settings.refuse_votes_after_boot:",
         "elif now_ns < 0:",
         "test_lease:test_l3_restarted_follower_refuses_votes_for_w",
-        339,
     ),
     M(
         "no vote refusal while a leader is heard",
@@ -61,7 +60,7 @@ CORE_MUTANTS = (
         "or now_ns < self.heard_ns + self.settings.election_timeout_ns",
         "",
         "test_lease:test_follower_refuses_votes_for_w_after_it_received_a_heartbeat",
-        21,
+        first_seed=97,
     ),
     M(
         "a lease kept by a clock that slept (L4)",
@@ -69,7 +68,7 @@ CORE_MUTANTS = (
         "self._leader.on_clock_suspect(now_ns)",
         "pass",
         "test_lease:test_l4_leaders_clock_that_jumped_costs_the_lease_until_a_fresh_round",
-        8,
+        first_seed=3,
     ),
     M(
         "no new promise by a clock that jumped (L4)",
@@ -77,7 +76,6 @@ CORE_MUTANTS = (
         "self._state.promise_anew(now_ns)",
         "pass",
         "test_lease:test_l4_followers_clock_that_jumped_makes_it_promise_anew",
-        336,
     ),
     M(
         "a leader that votes inside its own lease (L6)",
@@ -129,7 +127,7 @@ CORE_MUTANTS = (
         "self._hard_state.term != self.term or self._hard_state.vote != self.vote",
         "self._hard_state.term != self.term",
         "test_persistence:test_p1_vote_in_a_term_that_is_durable_already_is_persisted_too",
-        6,
+        first_seed=6,
     ),
     M(
         "a vote granted before it is durable (P1)",
@@ -137,7 +135,7 @@ CORE_MUTANTS = (
         "state.send_durable(sender, response)  # P1",
         "state.send(sender, response)",
         "test_persistence:test_p1_vote_is_granted_only_after_it_is_durable",
-        1,
+        first_seed=0,
     ),
     M(
         "a term spoken of before it is durable (P1)",
@@ -145,7 +143,7 @@ CORE_MUTANTS = (
         "        if self.is_hard_state_durable:\n            self._messages",
         "        if self.term:\n            self._messages",
         "test_persistence:test_p1_heartbeat_of_a_new_term_is_answered_only_after_the_term_is_durable",
-        3,
+        first_seed=4,
     ),
     M(
         "the own vote counted before its fsync (P2)",
@@ -153,7 +151,7 @@ CORE_MUTANTS = (
         "        self._begin(Role.CANDIDATE)\n",
         "        self._begin(Role.CANDIDATE)\n        self._votes.add(state.settings.node)\n",
         "test_persistence:test_p2_own_vote_counts_only_after_its_fsync",
-        2,
+        first_seed=2,
     ),
     M(
         "a vote request before persist (P3)",
@@ -161,7 +159,7 @@ CORE_MUTANTS = (
         "state.send_durable(peer, request)",
         "state.send(peer, request)",
         "test_persistence:test_p3_vote_request_waits_until_term_and_own_vote_are_durable",
-        1,
+        first_seed=0,
     ),
     M(
         "two votes in a term",
@@ -169,7 +167,7 @@ CORE_MUTANTS = (
         "is_free = state.vote is None or state.vote == sender",
         "is_free = sender != state.settings.node",
         "test_elections:test_3_6_1_one_vote_per_term",
-        14,
+        first_seed=3,
     ),
     M(
         "a vote for a log that is behind",
@@ -177,7 +175,7 @@ CORE_MUTANTS = (
         "return (last_term, last_index) >= (self.log.last_term, self.log.last_index)",
         "return last_index >= 0",
         "test_elections:test_3_6_1_vote_goes_only_to_a_log_that_is_up_to_date",
-        31,
+        first_seed=11,
     ),
     # Log and commit
     M(
@@ -186,7 +184,7 @@ CORE_MUTANTS = (
         "if index <= state.commit_index or index < self.term_start_index:",
         "if index <= state.commit_index:",
         "test_replication:test_3_6_2_entry_of_an_older_term_is_never_committed_by_counting",
-        30,
+        first_seed=7,
     ),
     M(
         "the leader's own log counted before its fsync (P2)",
@@ -194,7 +192,7 @@ CORE_MUTANTS = (
         "self._match_indexes[state.settings.node] = state.durable_index",
         "self._match_indexes[state.settings.node] = state.log.last_index",
         "test_persistence:test_tasks_of_a_leader_count_one_by_one",
-        9,
+        first_seed=9,
     ),
     M(
         "an append acknowledged before its fsync (P1)",
@@ -202,7 +200,7 @@ CORE_MUTANTS = (
         "if last <= state.durable_index and state.is_hard_state_durable:",
         "if last <= state.log.last_index and state.is_hard_state_durable:",
         "test_persistence:test_p1_append_is_acknowledged_only_after_it_is_durable",
-        1,
+        first_seed=0,
     ),
     M(
         "apply before it is durable here (P7)",
@@ -210,7 +208,7 @@ CORE_MUTANTS = (
         "return min(self.commit_index, self.durable_index)",
         "return self.commit_index",
         "test_persistence:test_p7_committed_entry_is_applied_only_when_durable_here",
-        1,
+        first_seed=1,
     ),
     M(
         "messages after a failed fsync (P9)",
@@ -232,7 +230,7 @@ CORE_MUTANTS = (
         "if log.term_at(entry.index) == entry.term:",
         "if log.term_at(entry.index) <= entry.term:",
         "test_replication:test_conflict_truncates_and_tells_from_where",
-        20,
+        first_seed=3,
     ),
     M(
         "truncation of matching entries",
@@ -240,7 +238,7 @@ CORE_MUTANTS = (
         "if log.term_at(entry.index) == entry.term:",
         "if log.term_at(entry.index) > entry.term:",
         "test_replication:test_entries_that_match_are_never_truncated",
-        20,
+        first_seed=11,
     ),
     M(
         "a completion that vouches for a replaced suffix (ABA)",
@@ -248,7 +246,6 @@ CORE_MUTANTS = (
         "task.safe_index = min(task.safe_index, kept)\n        if index",
         "task.safe_index = max(task.safe_index, kept)\n        if index",
         "test_persistence:test_hard_state_task_does_not_vouch_for_a_suffix_replaced_after_it",
-        200,
     ),
     M(
         "a commit that is not clamped to what was verified",
@@ -263,7 +260,7 @@ CORE_MUTANTS = (
         "and self._state.log.matches(index, term)",
         "and index <= self._state.log.last_index",
         "test_elections:test_commit_index_in_a_vote_counts_only_where_the_terms_agree",
-        40,
+        first_seed=125,
     ),
     M(
         "a quorum off by one",
@@ -271,7 +268,7 @@ CORE_MUTANTS = (
         "return count // 2 + 1",
         "return (count + 1) // 2",
         "test_replication:test_3_6_2_majority_of_four_is_three",
-        20,
+        first_seed=11,
     ),
     # Reads
     M(
@@ -287,7 +284,7 @@ CORE_MUTANTS = (
         " or state.commit_index < self._term_start_index:",
         ":",
         "test_reads:test_6_4_new_leader_waits_for_its_no_op",
-        40,
+        first_seed=4,
     ),
     M(
         "a lease read before the no-op",
@@ -295,7 +292,6 @@ CORE_MUTANTS = (
         "return self.lease.is_valid(now_ns) and self._has_committed_own()",
         "return self.lease.is_valid(now_ns)",
         "test_lease:test_lease_needs_a_committed_entry_of_its_own_term",
-        100,
     ),
     M(
         "a read answered without a round",
@@ -303,7 +299,6 @@ CORE_MUTANTS = (
         "if progress.acked_round >= number}",
         "if progress.acked_round >= 0}",
         "test_reads:test_6_4_read_is_answered_when_a_quorum_confirms_its_round",
-        100,
     ),
     M(
         "a refusal of an older term that echoes its round",

@@ -22,8 +22,8 @@ class Mutant(NamedTuple):
     new: str
     test: str
     """A directed test that catches it, as module:function."""
-    seeds: int = 0
-    """Random worlds, from seed 0, that it took to catch it when last measured; 0: the first 400 do not, or unknown."""
+    first_seed: int | None = None
+    """The first random world that caught it when last measured. The suite searches from there; None: not at all."""
 
 
 @contextmanager

@@ -12,16 +12,9 @@ from tests.planting import StaleFault
 from .mutants import MUTANTS
 from .planting import Mutant, directed_test_catches, planted, seed_that_catches
 
-CHEAP = tuple(mutant for mutant in MUTANTS if 0 < mutant.seeds <= 40)
+CHEAP = tuple(mutant for mutant in MUTANTS if mutant.first_seed is not None)
 SEEDS_MAX = 400
 """Any change of the core draws other worlds: what it took once may take longer the next time."""
-FIRST_SEEDS = {
-    "a lease without the clock check": 46,
-    "a lease from the time of the reply": 46,
-    "no vote refusal while a leader is heard": 97,
-    "a commit index in a vote that is not compared": 125,
-}
-"""No earlier seed found these faults when this was written."""
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
@@ -31,7 +24,7 @@ def test_directed_test_catches_the_mutant(mutant: Mutant) -> None:
 
 @pytest.mark.parametrize("mutant", CHEAP, ids=lambda mutant: mutant.name)
 def test_random_worlds_catch_the_mutant(mutant: Mutant) -> None:
-    assert seed_that_catches(mutant, range(FIRST_SEEDS.get(mutant.name, 0), SEEDS_MAX)) is not None
+    assert seed_that_catches(mutant, range(mutant.first_seed or 0, SEEDS_MAX)) is not None
 
 
 def test_at_least_ten_mutants_are_caught_by_random_worlds_in_ci() -> None:
