@@ -36,6 +36,8 @@ Revision = NewType("Revision", int)
 index what puts it above earlier ones: `DatabaseSlice`."""
 
 CATALOG_GROUP = GroupId(0)
+NO_INDEX = Index(0)
+NO_TERM = Term(0)
 
 REVISION_ORDINAL_BITS = 20
 

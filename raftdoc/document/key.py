@@ -43,9 +43,11 @@ OBJECT_ID: Final = 0x68
 BOOLEAN: Final = 0x70
 DATE: Final = 0x78
 
+INVERTED: Final = bytes(255 - byte for byte in range(256))
+"""For `bytes.translate`: turns an ascending key into the descending one, and back."""
+
 _IS_DOUBLE: Final = b"\x00"
 _IS_ABOVE: Final = b"\x01"
-_INVERTED: Final = bytes(255 - byte for byte in range(256))
 _DOUBLE = struct.Struct(">d")
 _UNSIGNED = struct.Struct(">Q")
 _SIGN_BIT: Final = 1 << 63
@@ -65,9 +67,9 @@ def encode_key(value: JsonValue, *, descending: bool = False) -> bytes:
         return b"\x30%b\x00" % value.encode()
     if type(value) is int and -_DOUBLE_EXACT_MAX <= value <= _DOUBLE_EXACT_MAX:
         key = _encode_whole(value)
-        return key.translate(_INVERTED) if descending else key
+        return key.translate(INVERTED) if descending else key
     key = b"".join(_encode(value))
-    return key.translate(_INVERTED) if descending else key
+    return key.translate(INVERTED) if descending else key
 
 
 def decode_key(data: bytes, offset: int = 0) -> tuple[JsonValue, int]:
@@ -82,7 +84,7 @@ def decode_key(data: bytes, offset: int = 0) -> tuple[JsonValue, int]:
         if data[offset] < 0x80:
             return _decode(data[offset], data, offset + 1)
         # Only the rest of the data is inverted, so that offsets stay what they are.
-        ascending = data[:offset] + data[offset:].translate(_INVERTED)
+        ascending = data[:offset] + data[offset:].translate(INVERTED)
         return _decode(ascending[offset], ascending, offset + 1)
     except (IndexError, ValueError, struct.error) as error:
         raise StateCorrupt(f"not a key at offset {offset}: {data[:64].hex()}: {error}") from error
@@ -92,7 +94,7 @@ def _encode_whole(value: int) -> bytes:
     """Return the key of an integer that is a double exactly."""
     double = _DOUBLE.pack(value)
     if value < 0:
-        return b"\x20%b\x00" % double.translate(_INVERTED)
+        return b"\x20%b\x00" % double.translate(INVERTED)
     return b"\x20%c%b\x00" % (double[0] | 0x80, double[1:])
 
 
@@ -154,7 +156,7 @@ def _encode_digits(value: Decimal) -> bytes:
     text += "0" * (len(text) % 2)
     pairs = bytes(int(text[at : at + 2]) + 1 for at in range(0, len(text), 2))
     data = (value.adjusted() + _EXPONENT_BIAS).to_bytes(2, "big") + pairs + b"\x00"
-    return data.translate(_INVERTED) if sign else data
+    return data.translate(INVERTED) if sign else data
 
 
 def _decode(tag: int, data: bytes, offset: int) -> tuple[JsonValue, int]:
@@ -232,7 +234,7 @@ def _decode_number(data: bytes, offset: int) -> tuple[JsonValue, int]:
 def _decode_digits(data: bytes, offset: int, *, is_negative: bool) -> tuple[JsonValue, int]:
     end = 0xFF if is_negative else 0x00
     stop = data.index(end, offset + 2)
-    content = data[offset:stop].translate(_INVERTED) if is_negative else data[offset:stop]
+    content = data[offset:stop].translate(INVERTED) if is_negative else data[offset:stop]
     exponent = int.from_bytes(content[:2], "big") - _EXPONENT_BIAS
     digits = "".join(f"{pair - 1:02d}" for pair in content[2:])
     number = Decimal((int(is_negative), tuple(map(int, digits.rstrip("0"))), exponent + 1 - len(digits.rstrip("0"))))

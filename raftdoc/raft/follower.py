@@ -6,13 +6,10 @@ Source: dissertation 3.5, 5.3 (fast backtracking).
 from __future__ import annotations
 
 from raftdoc.errors import HistoryDiffers
-from raftdoc.ids import Index, NodeId, Term
+from raftdoc.ids import NO_INDEX, NO_TERM, Index, NodeId, Term
 from raftdoc.raft.messages import AppendEntries, AppendResponse, Entry, HeartbeatResponse
 from raftdoc.raft.ready import Role
 from raftdoc.raft.state import State
-
-NO_INDEX = Index(0)
-NO_TERM = Term(0)
 
 
 class Follower:

@@ -9,14 +9,11 @@ Source: dissertation 5.1, 5.3.
 
 from __future__ import annotations
 
-from raftdoc.ids import Incarnation, Index, NodeId, Term
+from raftdoc.ids import NO_INDEX, NO_TERM, Incarnation, Index, NodeId
 from raftdoc.raft.messages import AppendResponse
 from raftdoc.raft.ready import Role
 from raftdoc.raft.snapshots import SnapshotMeta, SnapshotOffer, SnapshotVerdict
 from raftdoc.raft.state import State
-
-NO_INDEX = Index(0)
-NO_TERM = Term(0)
 
 
 class Installation:

@@ -17,9 +17,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
-from raftdoc.ids import Index, NodeId, Term
+from raftdoc.ids import NO_INDEX, NO_TERM, Index, NodeId, Term
 from raftdoc.raft.core import Raft
 from raftdoc.raft.membership import decode_configuration
 from raftdoc.raft.messages import (
@@ -35,9 +35,6 @@ from raftdoc.raft.messages import (
 )
 from raftdoc.raft.quorum import has_quorum
 from raftdoc.raft.ready import PersistTask, Role
-
-NO_INDEX: Final = Index(0)
-NO_TERM: Final = Term(0)
 
 
 class InvariantBroken(AssertionError):

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from raftdoc.ids import Index
+from raftdoc.ids import NO_INDEX, Index
 from raftdoc.limits import IDEMPOTENCY_RETENTION_MS
 
 OK = "ok"
-NO_INDEX = Index(0)
 
 
 class Whole(NamedTuple):

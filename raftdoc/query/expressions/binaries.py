@@ -11,11 +11,11 @@ from typing import Any, Final, NamedTuple
 from raftdoc.document.path import MISSING
 from raftdoc.document.tagged import binary_of, decode_base64
 from raftdoc.errors import InvalidQuery, shown
+from raftdoc.errors.mongo_codes import CONVERSION_FAILURE
 from raftdoc.query.expressions.scope import fault
 from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.type_names import type_name
 
-CONVERSION_FAILURE: Final = 241
 UUID_SUBTYPE: Final = 4
 _TEXT_FORMS: Final = frozenset({"base64", "base64url", "hex", "utf8", "uuid", "auto"})
 _SUBTYPES: Final = frozenset({*range(10), *range(128, 256)})

@@ -14,7 +14,7 @@ from typing import Final
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.document.tagged import DECIMAL_EXPONENT_MAX, binary_of, date_ms_of, decimal_of, object_id_of
 from raftdoc.errors import InvalidQuery, shown
-from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
+from raftdoc.errors.mongo_codes import CONVERSION_FAILURE, FAILED_TO_PARSE
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.expressions.binaries import Form, binary_from_text, binary_number, number_as_binary, text_from_binary
 from raftdoc.query.expressions.calendar import fields_of, is_date, tagged_date
@@ -25,7 +25,6 @@ from raftdoc.query.values.numbers import as_whole, double_as_decimal, finite, is
 from raftdoc.query.values.order import is_true
 from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, TYPE_NUMBERS, type_name
 
-CONVERSION_FAILURE: Final = 241
 DECIMAL_ADJUSTED_MIN: Final = -6176
 """If the exponent of its first digit is lower than this, a number is zero in decimal128."""
 _WRONG_COUNT: Final = 50723

@@ -7,6 +7,7 @@ from typing import Final
 
 from raftdoc.document.path import is_object
 from raftdoc.document.tagged import date_ms_of, object_id_of
+from raftdoc.errors.mongo_codes import CONVERSION_FAILURE
 from raftdoc.query.expressions.calendar import (
     MS_PER_DAY,
     DateFields,
@@ -30,7 +31,6 @@ from raftdoc.query.values.numbers import as_whole, is_number
 from raftdoc.query.values.type_names import type_name
 
 NO_DATE: Final = 16006
-CONVERSION_FAILURE: Final = 241
 
 _PARTS: Final[Mapping[str, Callable[[int], int]]] = {
     "$year": lambda ms: fields_of(ms).year,

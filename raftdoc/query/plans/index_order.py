@@ -21,6 +21,7 @@ from typing import Final
 import orjson
 
 from raftdoc.document import decode_key
+from raftdoc.document.key import INVERTED
 from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.query.context import BURST_STEPS_MAX
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -39,7 +40,6 @@ ID_BYTES: Final = 100
 """The approximate memory for an id besides its key."""
 PAUSE_ENTRIES: Final = 32
 """This is as much work as a scan does between its pauses."""
-_INVERTED: Final = bytes(255 - byte for byte in range(256))
 
 
 class OrderedRun:
@@ -199,7 +199,7 @@ def _keys_at(plan: Plan, sort: Sort | None, after: Position, field_count: int) -
     for place, (name, direction) in enumerate(plan.index.fields[:field_count]):
         length = _end(start, 0) if place < plan.point_count else 0
         key, is_descending = parts.get(name, (start[:length], direction < 0))
-        yield key if is_descending == (direction < 0) else key.translate(_INVERTED)
+        yield key if is_descending == (direction < 0) else key.translate(INVERTED)
         start = start[length:]
 
 

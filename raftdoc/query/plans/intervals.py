@@ -11,9 +11,8 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from raftdoc.document import encode_key
+from raftdoc.document.key import INVERTED
 from raftdoc.document.value import JsonValue
-
-_INVERTED: Final = bytes(255 - byte for byte in range(256))
 
 
 class Edge(NamedTuple):
@@ -26,7 +25,7 @@ class Edge(NamedTuple):
 
     def inverted_place(self) -> bytes:
         """Return the same edge for a field in descending order, where it is reached from the other side."""
-        key = self.key.translate(_INVERTED)
+        key = self.key.translate(INVERTED)
         return key if self.is_behind else behind(key)
 
 

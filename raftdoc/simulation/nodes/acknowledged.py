@@ -5,11 +5,10 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Final
 
-from raftdoc.ids import GroupId, Index
+from raftdoc.ids import NO_INDEX, GroupId, Index
 from raftdoc.limits import CLOCK_RATE_ERROR_MAX, NS_PER_MS
 from raftdoc.raft.invariants import require
 
-NO_INDEX: Final = Index(0)
 TOLERANCE: Final = 1 + 2 * CLOCK_RATE_ERROR_MAX
 """A node measures with its own clock."""
 

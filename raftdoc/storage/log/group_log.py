@@ -11,14 +11,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from raftdoc.ids import GroupId, Incarnation, Index, Term
+from raftdoc.ids import NO_INDEX, NO_TERM, GroupId, Incarnation, Index, Term
 from raftdoc.raft import Configuration
 from raftdoc.raft.messages import EntryKind, HardState
 from raftdoc.storage.log.records import LogRecord
 
 NO_INCARNATION = Incarnation(0)
-NO_INDEX = Index(0)
-NO_TERM = Term(0)
 NO_MEMBERS = Configuration(())
 
 
