@@ -16,7 +16,7 @@ import orjson
 from raftdoc.client.backoff import may_repeat, wait_s
 from raftdoc.client.call import NDJSON, query_of
 from raftdoc.client.caller import Caller
-from raftdoc.client.errors import DeadlineExceeded, InvalidAnswer, InvalidUse, RaftdocError, error_of_problem
+from raftdoc.client.errors import DeadlineExceeded, InvalidAnswer, InvalidUse, Lost, RaftdocError, error_of_problem
 from raftdoc.client.exchange import filter_document
 from raftdoc.client.options import CallOptions
 from raftdoc.client.typed import read_typed
@@ -95,6 +95,8 @@ class AsyncWatch(Generic[DocumentT]):
             raise InvalidUse("a watch can be read only once: call watch again")
         self._is_started = True
         attempt, is_known = 0, False
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + self._options.timeout_s
         while True:
             try:
                 async for line in self._lines():
@@ -109,8 +111,10 @@ class AsyncWatch(Generic[DocumentT]):
                     self.token = change.token
                     yield change
             except RaftdocError as error:
-                # What cannot be begun is said at once, as by any other call.
-                if not is_known or not (isinstance(error, DeadlineExceeded) or _goes_on(error)):
+                # Until the first line, a watch fails like any other read. A cut then is like one before the answer:
+                # the caller has learnt no position that the next stream could pass.
+                may_go_on = is_known or (isinstance(error, Lost) and loop.time() < deadline_s)
+                if not may_go_on or not (isinstance(error, DeadlineExceeded) or _goes_on(error)):
                     raise
                 pause_s = max(wait_s(attempt, error, self._random), error.retry_after_s)
             else:

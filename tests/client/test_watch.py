@@ -103,6 +103,21 @@ async def test_a_gap_is_an_error_and_never_passed_over(end: list[bytes | None]) 
     assert caught.value.code == "compacted"
 
 
+@pytest.mark.parametrize(("token", "asked"), [(None, ""), ("t0", "?since=t0")])
+async def test_a_watch_that_is_cut_before_its_first_line_begins_again(token: str | None, asked: str) -> None:
+    script = Script([HEAD, None], [HEAD, chunk('{"op":"tok'), None], [HEAD, chunk(insert(1))])
+    (change,) = await read(script, 1, lambda docs: docs.watch(resume_after=token))
+    assert change.token == "t1"
+    assert script.asked == [asked] * 3
+
+
+async def test_a_watch_that_never_gets_a_first_line_ends_after_its_timeout() -> None:
+    script = Script(*[[HEAD, None] for _ in range(1000)])
+    with pytest.raises(errors.RaftdocError):
+        await read(script, 1, lambda docs: docs.with_options(timeout_s=0.2).watch())
+    assert script.answers
+
+
 async def test_a_watch_that_cannot_begin_says_so() -> None:
     async with AsyncClient(["http://127.0.0.1:1"]) as client:
         with pytest.raises(errors.Unreachable):
