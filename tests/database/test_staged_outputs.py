@@ -410,3 +410,25 @@ async def test_the_last_saved_document_cannot_arrive_after_an_error_that_has_cha
     await store.arrive()
     await rewrite(world, OUT, NEW[:1], key="k")
     assert await shop(world) == {"stock": NEW[:1]}
+
+
+async def test_an_error_does_not_call_a_result_saved_that_lacks_its_last_document(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.staging.ATOMIC_BATCH_BYTES_MAX", 1)
+    details = []
+    for at in count():
+        for store in (Interrupted(world, at, lose), None):
+            error = await outcome_of(rewrite(world, OUT, NEW, key=f"k{at}", store=store))
+            found = await shop(world)
+            target = found.pop("stock")
+            if any(len(saved) < len(NEW) for saved in found.values()):
+                assert target == OLD
+                details.append(error.detail)
+        if NEW in found.values():
+            break
+        await reset(world)
+    assert details
+    for detail in details:
+        assert "was saved" not in detail
+        assert "with all 6 documents" in detail

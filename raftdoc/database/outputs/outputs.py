@@ -13,6 +13,7 @@ from typing import Final
 
 import orjson
 
+from raftdoc.access.staging import parse_staged
 from raftdoc.database.access.permits import filter_of
 from raftdoc.database.outputs.asked import Output
 from raftdoc.database.outputs.merging import Made, Merging, key_of, verbs_of
@@ -196,9 +197,15 @@ def _way_to_finish(progress: Progress, output: Output) -> str:
     """Return the end of the detail of an error: where the result is, if an attempt has saved it."""
     if progress.saved is None:
         return ""
+    finish = f"$out from it into {output.collection} as the same user"
+    if progress.written:
+        return f". The result was saved in {progress.saved}: if that still exists, {finish}"
+    # The write of the last document may be lost, or still on its way.
+    staged = parse_staged(progress.saved)
+    assert staged is not None, progress.saved
     return (
-        f". The result was saved in {progress.saved}: if that still exists, $out from it into {output.collection} as "
-        "the same user"
+        f". The result may be saved in {progress.saved}: if that still exists with all {staged.document_count} "
+        f"documents, {finish}. While it has fewer, this request has not changed {output.collection}"
     )
 
 
