@@ -683,3 +683,12 @@ async def test_an_out_that_reads_its_dropped_collection_advises_no_second_run(
     store = Stalled(database, 1, partial(database.drop_collection, world.request(), "shop", "report"))
     with pytest.raises(Conflict, match=r"A second run would read only that part$"):
         await write(world, {"$out": "report"}, made, store=store, source="report")
+
+
+@pytest.mark.parametrize("matched", ["merge", "replace", [{"$replaceWith": "$$new"}]])
+async def test_a_merge_keeps_the_type_of_a_stored_id(world: World, matched: object) -> None:
+    await put(world, {"_id": 7})
+    await write(world, {"$merge": {"into": "report", "whenMatched": matched}}, [{"_id": 7.0, "n": 1}])
+    stored = await get(world.database("n1"), world.request(), "shop", "report", 7)
+    assert stored is not None
+    assert stored.body == b'{"_id":7,"n":1}'

@@ -208,13 +208,15 @@ class Merging:
         if output.matched == "keepExisting":
             return None
         old = orjson.loads(stored.body)
-        new = document_of({"_id": old["_id"], **self._merged(old, made)}, bytes_max=self._bytes_max)
-        if new.id is None or id_key(new.id) != id_key(old["_id"]):
+        id, merged = check_id(old["_id"]), self._merged(old, made)
+        if "_id" in merged and id_key(check_id(merged["_id"])) != id_key(id):
             at = f"{output.pointer}/whenMatched"
             raise UpdateRefused("whenMatched cannot change the _id", pointer=at, mongo_code=IMMUTABLE_FIELD)
+        # 7.0 finds the id 7, and must not take its place.
+        new = document_of({**merged, "_id": id}, bytes_max=self._bytes_max)
         store = update_steps.replace if output.matched == "replace" else update_steps.updated
-        step = store(id_key(new.id), new.normal, expected=stored.revision)
-        return BulkItem(new.id, step, None, len(new.normal))
+        step = store(id_key(id), new.normal, expected=stored.revision)
+        return BulkItem(id, step, None, len(new.normal))
 
     def _merged(self, old: dict[str, Any], made: Made) -> dict[str, Any]:
         """Return what a document becomes that is there."""
