@@ -685,10 +685,20 @@ async def test_an_out_that_reads_its_dropped_collection_advises_no_second_run(
         await write(world, {"$out": "report"}, made, store=store, source="report")
 
 
-@pytest.mark.parametrize("matched", ["merge", "replace", [{"$replaceWith": "$$new"}]])
+@pytest.mark.parametrize("matched", ["merge", "replace", [{"$replaceWith": "$$new"}], [{"$replaceWith": {"n": 1}}]])
 async def test_a_merge_keeps_the_type_of_a_stored_id(world: World, matched: object) -> None:
     await put(world, {"_id": 7})
     await write(world, {"$merge": {"into": "report", "whenMatched": matched}}, [{"_id": 7.0, "n": 1}])
     stored = await get(world.database("n1"), world.request(), "shop", "report", 7)
     assert stored is not None
     assert stored.body == b'{"_id":7,"n":1}'
+
+
+async def test_a_replacement_by_merge_begins_with_its_id(world: World) -> None:
+    await world.database("n1").create_collection(world.request(), "shop", "stock", {"whole": True})
+    await world.database("n1").create_index(world.request(), "shop", "stock", {"fields": {"n": 1}, "unique": True})
+    await write(world, {"$out": "stock"}, [{"_id": 7, "n": 1}])
+    await write(world, {"$merge": {"into": "stock", "on": "n", "whenMatched": "replace"}}, [{"n": 1, "m": 2}])
+    stored = await get(world.database("n1"), world.request(), "shop", "stock", 7)
+    assert stored is not None
+    assert stored.body == b'{"_id":7,"n":1,"m":2}'

@@ -212,8 +212,8 @@ class Merging:
         if "_id" in merged and id_key(check_id(merged["_id"])) != id_key(id):
             at = f"{output.pointer}/whenMatched"
             raise UpdateRefused("whenMatched cannot change the _id", pointer=at, mongo_code=IMMUTABLE_FIELD)
-        # 7.0 finds the id 7, and must not take its place.
-        new = document_of({**merged, "_id": id}, bytes_max=self._bytes_max)
+        # The stored id comes first, and keeps its type: 7.0 also finds the id 7.
+        new = document_of({"_id": id} | merged | {"_id": id}, bytes_max=self._bytes_max)
         store = update_steps.replace if output.matched == "replace" else update_steps.updated
         step = store(id_key(id), new.normal, expected=stored.revision)
         return BulkItem(id, step, None, len(new.normal))
