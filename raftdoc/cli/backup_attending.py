@@ -29,13 +29,10 @@ from raftdoc.errors import InvalidRequest
 LINE_BYTES_MAX: Final = 1 << 28
 FAULT_CHARS_MAX: Final = 4000
 """The node reads lines of up to 64 KiB, and stores each status in the catalog."""
-NICE: Final = 10
-"""The node comes first where there are not enough processors."""
 
 
 async def attend() -> None:
     """Do what the first line says until the input ends."""
-    os.nice(NICE)
     reader = asyncio.StreamReader(LINE_BYTES_MAX)
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     line = await reader.readline()

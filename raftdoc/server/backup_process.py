@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import closing, suppress
@@ -15,6 +16,8 @@ from raftdoc.program import own_command
 
 END_S: Final = 5.0
 """How long it may tidy up."""
+NICE: Final = 10
+"""The node comes first where there are not enough processors."""
 
 
 async def write_backups(
@@ -32,9 +35,10 @@ async def write_backups(
     )
     assert process.stdin is not None
     assert process.stdout is not None
-    process.stdin.write(orjson.dumps(dict(task)) + b"\n")
     feeding = asyncio.create_task(_feed(process.stdin, news()))
     try:
+        _lower_priority(process)
+        process.stdin.write(orjson.dumps(dict(task)) + b"\n")
         async for line in process.stdout:
             await tell(Status(**orjson.loads(line)))
         if feeding.done():
@@ -43,6 +47,13 @@ async def write_backups(
     finally:
         feeding.cancel()
         await end_process(process, END_S)
+
+
+def _lower_priority(process: Process) -> None:
+    """Let the node come first, also while the process loads its code."""
+    # If the process has ended already, its exit code says why.
+    with suppress(ProcessLookupError):
+        os.setpriority(os.PRIO_PROCESS, process.pid, os.getpriority(os.PRIO_PROCESS, 0) + NICE)
 
 
 async def _feed(stream: asyncio.StreamWriter, news: AsyncIterator[bytes]) -> None:

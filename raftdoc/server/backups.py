@@ -32,6 +32,9 @@ log = logging.getLogger("raftdoc.server")
 LOOK_S: Final = 0.5
 PAUSE_S: Final = 5.0
 """Before a process that has ended is started again."""
+START_GAP_S: Final = 0.25
+"""Between the starts of two processes. Each start holds the loop. Many in a row would cost the node its leaderships,
+and then the next leader, which starts the same processes."""
 PROOF_MS: Final = 365 * 24 * 3600 * 1000
 """How long a process gets in. Nobody else has the proof. After half of this time, a new process gets a new one."""
 NOTE_TIMEOUT_MS: Final = 5000
@@ -51,6 +54,7 @@ class ScheduledBackups:
         self._records = RecordsLine(has_keys=settings.backup_key_file is not None)
         self._writers: dict[BackupSchedule, asyncio.Task[None]] = {}
         """By schedule, without its status."""
+        self._start_turn = asyncio.Lock()
         self._until = registry.gauge_family(
             "raftdoc_backup_until_seconds",
             "The last moment that the scheduled backups of a database have, in seconds since 1970.",
@@ -124,6 +128,8 @@ class ScheduledBackups:
         """Have a process write the backups of a database, again and again if it ends."""
         notes = _Notes(self._database, schedule, self._settings.node)
         while True:
+            async with self._start_turn:
+                await asyncio.sleep(START_GAP_S)
             with self._chores.attempt(f"writing backups of {schedule.database}", CATALOG_GROUP):
                 await self._run_process(schedule, notes)
             await asyncio.sleep(PAUSE_S)

@@ -1,9 +1,10 @@
-"""How a node ends the process that writes its backups."""
+"""How a node starts and ends the process that writes its backups."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import signal
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
@@ -15,6 +16,7 @@ import uvloop
 
 from raftdoc.backup.schedule import Status
 from raftdoc.cli.backup_attending import _tell
+from raftdoc.server import backup_process
 from raftdoc.server.backup_process import end_process, write_backups
 
 
@@ -54,8 +56,26 @@ def test_input_that_a_killed_process_has_not_read_is_no_unexpected_error() -> No
     assert not errors
 
 
+async def test_a_process_gives_way_to_the_node_before_it_has_loaded_its_code(monkeypatch: pytest.MonkeyPatch) -> None:
+    told: list[str | None] = []
+
+    async def news() -> AsyncIterator[bytes]:
+        yield b""
+
+    async def tell(status: Status) -> None:
+        told.append(status.fault)
+
+    script = """read task; printf '{"fault": "%s"}' $(nice)"""
+    monkeypatch.setattr(backup_process, "own_command", lambda: ("sh", "-c", script))
+    await write_backups({}, os.environ, tell, news)
+    assert told == [str(min(os.nice(0) + 10, 19))]
+
+
 class Attending:
     """Stands for the process: it tells nothing, and ends with its input."""
+
+    pid = 2**31 - 1
+    """No process has this id."""
 
     def __init__(self) -> None:
         self.stdout = asyncio.StreamReader()

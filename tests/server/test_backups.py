@@ -69,6 +69,25 @@ async def test_no_schedule_begins_before_the_catalog_is_current(monkeypatch: pyt
     await asyncio.wait([running])
 
 
+async def test_a_node_does_other_work_between_the_starts_of_two_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each start holds the loop. After many in a row the node leads nothing, and the next leader starts them all."""
+    events: asyncio.Queue[str] = asyncio.Queue()
+
+    async def start(*_: object) -> None:
+        events.put_nowait("start")
+        asyncio.get_running_loop().call_soon(events.put_nowait, "other work")
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(ScheduledBackups, "_run_process", start)
+    node: Any = SimpleNamespace()
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d"})
+    scheduled = ScheduledBackups(settings, node, node, Registry(), Chores(lambda: 0, Registry(), pytest.fail))
+    writers = [scheduled._writer(BackupSchedule(name, "/nowhere", b"{}", 0)) for name in ("shop", "blog")]
+    seen = [await events.get() for _ in range(4)]
+    await scheduled._end(writers)
+    assert seen == ["start", "other work"] * 2
+
+
 async def _run_once(
     monkeypatch: pytest.MonkeyPatch, status_json: bytes, end: int | OSError = 0, /, **values: str
 ) -> tuple[list[dict[str, Any]], list[Status]]:
