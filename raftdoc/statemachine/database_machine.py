@@ -41,9 +41,9 @@ from raftdoc.statemachine.draft import Draft, DraftSlice
 from raftdoc.statemachine.effort import CHANGE, DOCUMENT, ENDLESS, INDEX_ENTRY, JUDGEMENT, TakesLong
 from raftdoc.statemachine.index_reads import (
     Build,
+    ExpiryOutlook,
     IndexRef,
     builds,
-    expired,
     fewer_documents,
     next_expired,
     next_stop,
@@ -127,6 +127,7 @@ class DatabaseMachine:
         """The collections with an index that is being built, or by which documents expire."""
         for collection in self._collections.values():
             self._note_driven(collection)
+        self._outlook = ExpiryOutlook(engine)
         self._revisions_above = load_number(engine, keys, REVISIONS_NAME, 0)
         self._revisions_begin = load_number(engine, keys, REVISIONS_BEGIN_NAME, 0)
         closed = engine.get(keys.meta(CLOSED_NAME))
@@ -534,7 +535,7 @@ class DatabaseMachine:
 
     def expired(self, time_ms: int) -> list[IndexRef]:
         """Return the time-to-live indexes by which some document has expired at time_ms."""
-        return expired(self._engine, self._driven_collections(), time_ms) if self._driven else []
+        return self._outlook.expired(self.applied_index, self._driven_collections, time_ms) if self._driven else []
 
     def next_expired(self, ref: IndexRef, time_ms: int, after: bytes) -> bytes:
         """Return the first entry of a time-to-live index, from `after` on, that has expired at time_ms; empty: there is

@@ -10,9 +10,10 @@ includes its end bound `key`, use `after(key)` as stop: only value keys that beg
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple
 
+from raftdoc.ids import Index
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import IndexEntry
 from raftdoc.statemachine.collection import Collection
@@ -21,6 +22,9 @@ from raftdoc.statemachine.index_estimate import estimated_entries
 from raftdoc.statemachine.index_records import CollectionIndex, parse_entry
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import prefix_stop
+
+OUTLOOK_MS: Final = 10_000
+"""How far an idle database looks ahead for documents that will expire."""
 
 
 class IndexRef(NamedTuple):
@@ -137,6 +141,30 @@ def expired(engine: Engine, collections: Iterable[Collection], time_ms: int) -> 
         and index.definition.state == "ready"
         and any(engine.scan(*expired_range(index, time_ms)))
     ]
+
+
+class ExpiryOutlook:
+    """Remembers in which collections documents expire soon, so that an idle database does not read all its indexes."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._applied_index: Index | None = None
+        # Invariant: at that index, no document outside of `_soon` expires before `_stop_ms`.
+        self._stop_ms = 0
+        self._soon: list[Collection] = []
+
+    def expired(
+        self, applied_index: Index, collections: Callable[[], list[Collection]], time_ms: int
+    ) -> list[IndexRef]:
+        """Return the time-to-live indexes by which some document has expired at time_ms."""
+        if applied_index != self._applied_index:
+            # While clients write, an outlook would not last until the next look.
+            self._applied_index, self._stop_ms, self._soon = applied_index, time_ms, collections()
+        elif time_ms >= self._stop_ms:
+            stop_ms = time_ms + OUTLOOK_MS
+            self._soon = [each for each in collections() if expired(self._engine, [each], stop_ms)]
+            self._stop_ms = stop_ms
+        return expired(self._engine, self._soon, time_ms)
 
 
 def next_expired(engine: Engine, collection: Collection | None, ref: IndexRef, time_ms: int, after: bytes) -> bytes:

@@ -417,6 +417,32 @@ def test_documents_whose_date_is_over_are_deleted_by_log_time(direction) -> None
     assert is_sound(runner)
 
 
+def test_an_idle_database_does_not_read_its_indexes_at_each_look_for_expired_documents() -> None:
+    class Counting(MemoryEngine):
+        scan_count = 0
+
+        def scan(self, *bounds, **options):
+            self.scan_count += 1
+            return super().scan(*bounds, **options)
+
+    runner = Runner(engine=(engine := Counting()))
+    runner.run(index({"t": 1}, expire_after_s=0))
+    runner.run(put("late", {"t": date(60_000)}))
+    engine.scan_count = 0
+    assert not any(runner.machine.expired(time_ms) for time_ms in range(0, 5000, 200))
+    assert engine.scan_count <= 2
+    assert next(time_ms for time_ms in range(5000, 70_000, 200) if runner.machine.expired(time_ms)) == 60_000
+    assert not runner.machine.expired(5000), "the clock was set back"
+
+
+def test_a_document_that_is_written_after_an_idle_time_expires_at_once() -> None:
+    runner = Runner()
+    runner.run(index({"t": 1}, expire_after_s=0))
+    assert not any(runner.machine.expired(5000) for _ in range(3))
+    runner.run(put("old", {"t": date(0)}))
+    assert all(runner.machine.expired(5000) for _ in range(3))
+
+
 @pytest.mark.parametrize("direction", [1, -1])
 def test_expiry_goes_on_at_the_entry_that_comes_next(direction) -> None:
     runner = Runner()
