@@ -7,7 +7,7 @@ is imported again would replace nothing, and double every document. Each id is l
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from itertools import islice, product
 from typing import TYPE_CHECKING, Any, Final
@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 LOOKALIKES_MAX: Final = 32
 """Of one id: those of an object multiply with its members."""
 IDS_OF_REQUEST: Final = 1000
-"""This many of the longest ids fit into the body of a query."""
+TOO_MUCH: Final = ("too_large", "query_over_budget")
+"""The codes for ids that do not fit into a request, and for documents that do not fit into an answer."""
 UUID_SUBTYPES: Final = ("04", "03")
 ABSENT: Final = object()
 """Stands for a member that an object does not have."""
@@ -105,11 +106,25 @@ async def check_id_types(collection: AsyncCollection[Any], batch: Sequence[Recor
 
 async def _existing(collection: AsyncCollection[Any], ids: Sequence[DocumentId]) -> dict[bytes, DocumentId]:
     """Return those of the ids that a collection has, as it has them, by their keys."""
-    found: dict[bytes, DocumentId] = {}
-    for start in range(0, len(ids), IDS_OF_REQUEST):
-        documents = await collection.get_many(ids[start : start + IDS_OF_REQUEST])
-        found |= {id_key(document["_id"]): document["_id"] for document in documents}
-    return found
+    return {id_key(document["_id"]): document["_id"] async for document in stored_documents(collection, ids)}
+
+
+async def stored_documents(collection: AsyncCollection[Any], ids: Sequence[DocumentId]) -> AsyncIterator[Any]:
+    """Yield the documents that have these ids, however large they are together."""
+    from raftdoc.client.errors import Refused
+
+    start, count = 0, IDS_OF_REQUEST
+    while some := ids[start : start + count]:
+        try:
+            documents = await collection.get_many(some)
+        except Refused as error:
+            if error.code not in TOO_MUCH or len(some) == 1:
+                raise
+            count = len(some) // 2
+            continue
+        start += len(some)
+        for document in documents:
+            yield document
 
 
 def _remedy(record: Record, other: DocumentId) -> str:

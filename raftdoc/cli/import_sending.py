@@ -19,10 +19,10 @@ from raftdoc.cli.commands import first_fault
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Hint, Notes
 from raftdoc.cli.files.reading import Reading
-from raftdoc.cli.import_ids import check_id_types, may_have_lookalikes
+from raftdoc.cli.import_ids import check_id_types, may_have_lookalikes, stored_documents
 from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
 from raftdoc.cli.progress import Progress
-from raftdoc.document import id_key, is_same_json, with_id
+from raftdoc.document import DocumentId, id_key, is_same_json, with_id
 from raftdoc.errors import TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
 
@@ -377,26 +377,28 @@ class Import:
 
         if self._policy != Policy.KEEP:
             return set()
-        ids = {
-            record.text: record.id
-            for record, result in zip(batch, results, strict=True)
-            if record.id is not None and _is_same_id(result.error or {})
-        }
+        ids: dict[bytes, DocumentId] = {}
+        lines: dict[bytes, list[Record]] = {}
+        for record, result in zip(batch, results, strict=True):
+            if record.id is not None and _is_same_id(result.error or {}):
+                key = id_key(record.id)
+                ids[key] = record.id
+                lines.setdefault(key, []).append(record)
         collection = self._client.database(self._database).collection(self._collection)
         try:
-            found = {id_key(each["_id"]): each for each in await collection.get_many(ids.values())} if ids else {}
+            return {
+                record.text
+                async for stored in stored_documents(collection, list(ids.values()))
+                for record in lines[id_key(stored["_id"])]
+                if not is_same_json({"_id": record.id} | orjson.loads(record.text), stored)
+            }
         except AccessDenied:
             return set()
-        return {
-            text
-            for text, id in ids.items()
-            if (stored := found.get(id_key(id))) and not is_same_json({"_id": id} | orjson.loads(text), stored)
-        }
 
     async def _has(self, documents: Mapping[Any, bytes]) -> bool:
         """Return whether the documents that were created earlier under these ids are the same."""
-        found = await self._client.database(self._database).collection(self._collection).get_many(list(documents))
-        return all(is_same_json(orjson.loads(documents[each.pop("_id")]), each) for each in found)
+        found = stored_documents(self._client.database(self._database).collection(self._collection), list(documents))
+        return all([is_same_json(orjson.loads(documents[each.pop("_id")]), each) async for each in found])
 
     def _check_keeps(self, batch: Sequence[Record]) -> None:
         """Raise if other documents were sent in the place of these, and the caller has not said what is to be done.

@@ -99,6 +99,15 @@ def test_keep_tells_of_lines_whose_id_another_document_has(importer: Importer) -
     assert "line 1101" in said
 
 
+def test_an_import_compares_its_lines_with_more_documents_than_one_answer_holds(importer: Importer) -> None:
+    importer.rows.insert_many([{"_id": id, "text": "x" * 1_000_000} for id in range(17)])
+    table = "_id,n\n" + "".join(f"{id},1\n" for id in range(18))
+    assert "with another type" in importer.run(table, "--upsert", name="a.csv")
+    said = importer.run(numbered("_id"), "--keep")
+    assert "1083 created" in said
+    assert "17 left out" in said
+
+
 def import_beside(importer: Importer, other: Callable[[], object], *options: str) -> tuple[int, str]:
     """Import a file, and call `other` after its first batch. Return the exit code and the complaints."""
     send_rest = Import._send_rest
