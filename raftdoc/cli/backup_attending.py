@@ -29,6 +29,8 @@ from raftdoc.errors import InvalidRequest
 LINE_BYTES_MAX: Final = 1 << 28
 FAULT_CHARS_MAX: Final = 4000
 """The node reads lines of up to 64 KiB, and stores each status in the catalog."""
+FOLDER_LOOK_S: Final = 5.0
+"""How often the process looks for a folder that is missing."""
 
 
 async def attend() -> None:
@@ -73,11 +75,17 @@ async def _keep(task: dict[str, Any], news: News) -> None:
     if is_key_new:
         # Safety: the first backup may take hours, or fail, and a node without a key may become the leader meanwhile.
         _tell(status)
-    try:
-        place = open_place(task["place"], None if key_file is None else Path(key_file))
-    except (OSError, InvalidRequest) as error:
-        _tell(status._replace(fault=str(error)))
-        return
+    place = None
+    while place is None:
+        try:
+            place = open_place(task["place"], None if key_file is None else Path(key_file))
+        except (OSError, InvalidRequest) as error:
+            status = status._replace(fault=str(error))
+            _tell(status)
+            if not isinstance(error, NotADirectoryError):
+                # Only a new process gets new credentials.
+                return
+            await asyncio.sleep(FOLDER_LOOK_S)
     options = ClientOptions(tls_ca=tls_ca, credentials=credentials_of(token=task["token"]))
     async with AsyncClient(task["urls"], options) as client:
         archive, schedule = Archive(place, task["database"]), Schedule(**task["schedule"])

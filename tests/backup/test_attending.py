@@ -69,3 +69,25 @@ async def test_the_cluster_learns_of_the_key_before_the_first_backup_ends(
     task |= {"urls": ["http://127.0.0.1:9"], "key_file": str(tmp_path / "key"), "since_ms": 0}
     await backup_attending._keep(task, backup_attending.News())
     assert {status.is_encrypted for status in told} == {True}
+
+
+async def test_a_process_waits_for_a_folder_that_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A share that is gone concerns all schedules. New processes for each of them would keep the processors busy."""
+    events: list[str | None] = []
+    folder = tmp_path / "share"
+
+    def tell(status: Status) -> None:
+        events.append(status.fault)
+        if len(events) == 2:
+            folder.mkdir()
+
+    async def run(_: Keeping) -> None:
+        events.append("backups")
+
+    monkeypatch.setattr(Keeping, "run", run)
+    monkeypatch.setattr(backup_attending, "_tell", tell)
+    monkeypatch.setattr(backup_attending, "FOLDER_LOOK_S", 0)
+    task = {"database": "shop", "place": str(folder), "schedule": {}, "status": {}, "tls_ca": None, "token": "rdt_x"}
+    task |= {"urls": ["http://127.0.0.1:9"], "key_file": None, "since_ms": 0}
+    await backup_attending._keep(task, backup_attending.News())
+    assert events == [f"there is no folder {folder}"] * 2 + ["backups"]
