@@ -275,6 +275,15 @@ def test_documents_by_ids_come_in_the_order_of_the_ids(numbers: Pair) -> None:
     assert numbers.check("get_many", {"ids": []}) == []
 
 
+def test_one_document_by_its_id_is_never_too_large(monkeypatch: pytest.MonkeyPatch, numbers: Pair) -> None:
+    """Transactions and imports read in this way, and cannot ask for fewer."""
+    monkeypatch.setattr("raftdoc.query.reads.answers.LIST_BYTES_MAX", 1)
+    for database in (numbers.one, numbers.many):
+        assert len(ask(database, "get_many", {"ids": [3, "none"]}).documents) == 1
+        with pytest.raises(QueryOverBudget, match="ask for fewer"):
+            ask(database, "get_many", {"ids": [3, 0]})
+
+
 def test_pages_of_violations_are_complete() -> None:
     pair = Pair([{"a": number if number % 3 else "text"} for number in range(40)])
     for database in (pair.one, pair.many):

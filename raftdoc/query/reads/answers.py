@@ -5,7 +5,7 @@ The costs of an answer are in its Stats. The caller adds the time, because nothi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import orjson
@@ -139,18 +139,30 @@ def get_many_work(query: GetManyQuery) -> Work[FindAnswer]:
     """Return the work of reading documents by their ids, in this order. Missing documents are left out."""
 
     def work(reader: DocumentReader, context: Context) -> Steps[FindAnswer]:
-        documents: list[bytes] = []
-        byte_count = 0
-        for found in get_each(query, reader, context):
-            if found is None:
-                yield None
-                continue
-            documents.append(found[1])
-            byte_count += len(found[1])
-            check_size(byte_count, "/ids")
+        documents = yield from collect_found(get_each(query, reader, context))
         yield FindAnswer(documents, None, Stats(len(documents), 0, None))
 
     return work
+
+
+def collect_found(rows: Iterable[Sequence[Any] | None]) -> Generator[None, None, list[bytes]]:
+    """Return the documents that were found by their ids. Each row is a place and a document; None is a pause.
+
+    Raises:
+        QueryOverBudget: there are several, and they are larger than LIST_BYTES_MAX together.
+    """
+    documents: list[bytes] = []
+    byte_count = 0
+    for row in rows:
+        if row is None:
+            yield None
+            continue
+        documents.append(row[1])
+        byte_count += len(row[1])
+        # With its `_id`, the largest document is a little larger than the limit.
+        if len(documents) > 1:
+            check_size(byte_count, "/ids")
+    return documents
 
 
 def get_each(query: GetManyQuery, reader: DocumentReader, context: Context) -> Iterator[tuple[int, bytes] | None]:

@@ -13,7 +13,7 @@ from raftdoc.document import id_key
 from raftdoc.query.context import Context
 from raftdoc.query.plans.position_token import Position, decode_position
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, check_size, get_each, violations_work
+from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, collect_found, get_each, violations_work
 from raftdoc.query.reads.requests import GetManyQuery, ViolationsQuery
 from raftdoc.query.spread.rows import Packer, merged, rows_of
 from raftdoc.query.spread.share import (
@@ -57,15 +57,7 @@ def get_many_share(query: GetManyQuery, places: list[int]) -> ShareWork:
 
 
 def _merge_get_many(answers: Answers, context: Context) -> Steps[FindAnswer]:
-    documents: list[bytes] = []
-    byte_count = 0
-    for row in merged(map(rows_of, answers.values())):
-        if row is None:
-            yield None
-            continue
-        documents.append(row[1])
-        byte_count += len(row[1])
-        check_size(byte_count, "/ids")
+    documents = yield from collect_found(merged(map(rows_of, answers.values())))
     yield FindAnswer(documents, None, total(answers.values()))
 
 
