@@ -130,6 +130,8 @@ def require_output() -> None:
     """
     if sys.__stdout__ is None:
         raise CannotRun("the standard output is closed, and this command has to write to it: nothing was done")
+    # An earlier program may have left a pipe in the other mode: a slow reader would make the command fail.
+    os.set_blocking(sys.__stdout__.fileno(), True)
 
 
 def give_up_output(stream: TextIO | None = None) -> None:

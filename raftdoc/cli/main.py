@@ -86,6 +86,7 @@ def build_parser(names: Iterable[str] = COMMANDS) -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run `raftdoc` with these arguments (default: those of the process) and return the exit code."""
     _open_closed_streams()
+    _buffer_output()
     for stream in (sys.stdout, sys.stderr):
         # Documents have characters that a terminal may not: they are shown escaped, and nothing breaks off.
         if isinstance(stream, io.TextIOWrapper):
@@ -152,6 +153,16 @@ def _open_closed_streams() -> None:
             stream = open(os.devnull, mode, encoding="utf-8")  # noqa: SIM115  # until the process ends
             os.set_inheritable(stream.fileno(), True)
             setattr(sys, name, stream)
+
+
+def _buffer_output() -> None:
+    """Give the standard output a buffer if PYTHONUNBUFFERED has left it without one. Lines still appear at once.
+
+    Without a buffer, Python drops what one system call does not take: on a full disk, or in a pipe after Ctrl-Z.
+    """
+    stream = sys.stdout
+    if stream is sys.__stdout__ and isinstance(stream.buffer, io.RawIOBase):
+        sys.stdout = os.fdopen(stream.fileno(), "w", buffering=1, encoding=stream.encoding, closefd=False)
 
 
 def _with_joined_tokens(argv: Sequence[str]) -> list[str]:

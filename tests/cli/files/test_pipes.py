@@ -10,6 +10,7 @@ from random import Random
 
 import pytest
 
+from raftdoc.cli.commands import require_output
 from tests.cli.files.test_spreadsheets import ORDERS, workbook
 
 TABLE = b"on;n\n05/03/2024;1,5\n17/03/2024;2\n"
@@ -90,3 +91,21 @@ def test_a_named_pipe_with_a_list_in_one_object_is_asked_about(tmp_path: Path, o
     with pytest.raises(subprocess.CalledProcessError) as refused:
         imported(str(pipe), b'{"items":[{"a":1},{"a":2}]}', *options)
     assert b"--member items" in refused.value.stderr
+
+
+def test_a_short_write_is_no_success_with_unbuffered_output(tmp_path: Path) -> None:
+    limited = ["sh", "-c", 'ulimit -f 1 && exec "$@"', "sh", sys.executable, "-B", "-u", "-m", "raftdoc"]
+    line = [*limited, "import", "shop", "orders", "-", "--dry-run"]
+    data = b'{"a":"%b"}' % (b"x" * 2000)
+    with (tmp_path / "output").open("wb") as output:
+        done = subprocess.run(line, input=data, stdout=output, stderr=subprocess.PIPE, check=False)
+    assert (done.returncode, done.stderr) == (74, b"raftdoc: the output cannot be written: File too large\n")
+
+
+def test_output_waits_for_a_slow_reader_in_whatever_mode_the_pipe_was(monkeypatch: pytest.MonkeyPatch) -> None:
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    with open(reading, "rb"), open(writing, "wb") as pipe:
+        monkeypatch.setattr(sys, "__stdout__", pipe)
+        require_output()
+        assert os.get_blocking(writing)
