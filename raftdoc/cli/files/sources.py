@@ -84,11 +84,30 @@ def open_input(name: str) -> Iterator[Input]:
 def _decompressed(raw: io.BufferedReader) -> io.BufferedReader:
     """Return what a file holds. The name is not used: people rename files, and servers send files called `.gz` that are
     not compressed."""
+    if not raw.seekable():
+        raw = cast("io.BufferedReader", io.BufferedReader(_Filled(raw)))
     head = raw.peek(8)
     for magic, reader in DECOMPRESSORS.items():
         if head.startswith(magic):
             return io.BufferedReader(_Checked(reader(raw)), CHUNK_BYTES)
     return raw
+
+
+class _Filled(io.RawIOBase):
+    """A pipe that fills each buffer, as a file does. Else `peek` shows only what was written first, such as a byte."""
+
+    def __init__(self, pipe: io.BufferedReader) -> None:
+        self._pipe = pipe
+        self._has_ended = False
+        """A terminal reports its end only once."""
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        count = 0 if self._has_ended else self._pipe.readinto(buffer)
+        self._has_ended = count < len(buffer)
+        return count
 
 
 class _Checked(io.RawIOBase):

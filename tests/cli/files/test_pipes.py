@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import gzip
+import io
 import os
 import subprocess
 import sys
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 
 from raftdoc.cli.commands import require_output
+from raftdoc.cli.files.notes import Notes
+from raftdoc.cli.files.reading import ReadOptions, open_documents
 from tests.cli.files.test_spreadsheets import ORDERS, workbook
 
 TABLE = b"on;n\n05/03/2024;1,5\n17/03/2024;2\n"
@@ -109,3 +114,27 @@ def test_output_waits_for_a_slow_reader_in_whatever_mode_the_pipe_was(monkeypatc
         monkeypatch.setattr(sys, "__stdout__", pipe)
         require_output()
         assert os.get_blocking(writing)
+
+
+class Dripping(io.RawIOBase):
+    """A pipe whose writer sends one byte at a time."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = io.BytesIO(data)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        return self._data.readinto(memoryview(buffer)[:1])
+
+
+@pytest.mark.parametrize(
+    "data",
+    [b'\n{"a":"x","b":"y"}', b"a,b\nx,y\n", gzip.compress(b"a,b\nx,y\n")],
+    ids=["an empty line first", "a table", "compressed"],
+)
+def test_the_format_of_a_pipe_does_not_depend_on_its_first_write(monkeypatch: pytest.MonkeyPatch, data: bytes) -> None:
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(Dripping(data)), encoding="utf-8"))
+    with open_documents("-", ReadOptions(), Notes()) as reading:
+        assert [record.text for record in reading.records] == [b'{"a":"x","b":"y"}']
