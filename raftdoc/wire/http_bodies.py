@@ -12,8 +12,8 @@ from raftdoc.wire.http_fields import Header
 if TYPE_CHECKING:
     from asyncio import Future
 
-_CHUNK_SIZE: Final = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t\x20-\x7e\x80-\xff]*)?")
-_CHUNK_SIZE_BEGUN: Final = re.compile(rb"[0-9A-Fa-f]{0,15}(?:;[\t\x20-\x7e\x80-\xff]*)?\r?")
+_CHUNK_SIZE: Final = re.compile(rb"(0?[0-9A-Fa-f]{1,15})(?:;[\t\x20-\x7e\x80-\xff]*)?")
+_CHUNK_SIZE_BEGUN: Final = re.compile(rb"0?[0-9A-Fa-f]{0,15}(?:;[\t\x20-\x7e\x80-\xff]*)?\r?")
 
 
 class Flow(Protocol):

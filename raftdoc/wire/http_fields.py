@@ -72,7 +72,7 @@ def read_header(text: bytes) -> Header:
     repeated = _NONE
     for line in lines:
         spelled, colon, value = line.partition(b":")
-        name = _LOWER.get(spelled) or _checked(spelled, colon)
+        name = (colon and _LOWER.get(spelled)) or _checked(spelled, colon)
         if name in fields:
             repeated |= {name}
             fields[name] += b", " + value.strip(b" \t")

@@ -104,6 +104,7 @@ def test_an_offer_to_speak_another_protocol_is_passed_over() -> None:
         b"GET / HTTP/1.1\r\nHost: t\r\n: x\r\n\r\n",
         b"GET / HTTP/1.1\r\nHost: t\rX: y\r\n\r\n",
         b"GET / HTTP/1.1\r\nHost: t\r\n" + b"X: 1\r\n" * 130,
+        b"GET / HTTP/1.1\r\nHost\r\n\r\n",
         b"PUT / HTTP/1.1\r\nHost: t\r\nContent-Length: +2\r\n\r\n{}",
         b"PUT / HTTP/1.1\r\nHost: t\r\nContent-Length: 2, 2\r\n\r\n{}",
         b"PUT / HTTP/1.1\r\nHost: t\r\nTransfer-Encoding: chunked, chunked\r\n\r\n0\r\n\r\n",
@@ -211,3 +212,10 @@ async def test_where_two_parsers_read_a_request_it_is_the_same_one(seed: int) ->
             assert own == other, data
             both += 1
     assert both > 200
+
+
+@pytest.mark.parametrize("size", [1, 1000])
+def test_the_size_of_a_chunk_may_be_padded_with_zeros(size: int) -> None:
+    stream = CHUNKS.replace(b"3;x", b"%016x;x" % 3).replace(b"\n0\r", b"\n%016x\r" % 0)
+    _, ((_, body),) = parsed(*(stream[at : at + size] for at in range(0, len(stream), size)))
+    assert (body.take(), body.is_whole) == (b"abcd", True)
