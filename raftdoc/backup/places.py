@@ -9,6 +9,7 @@ from typing import Final
 from raftdoc.backup.schedule import PLACES, STORES
 from raftdoc.backup.target import Folder, Target
 from raftdoc.errors import InvalidRequest
+from raftdoc.storage.folders import make_folder
 
 URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 
@@ -34,7 +35,7 @@ def open_place(place: str, key_file: Path | None = None, *, is_new: bool = False
     else:
         folder = Path(place)
         if is_new:
-            folder.mkdir(parents=True, exist_ok=True)
+            make_folder(folder)
         elif not folder.is_dir():
             raise NotADirectoryError(f"there is no folder {folder}")
         target = Folder(folder)

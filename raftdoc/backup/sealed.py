@@ -15,8 +15,9 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from raftdoc.backup.manifest import Undecrypted
-from raftdoc.backup.target import Target, sync_folder
+from raftdoc.backup.target import Target
 from raftdoc.errors import InvalidRequest
+from raftdoc.storage.folders import sync_folder
 
 MAGIC: Final = b"raftdoc sealed 1\n"
 KEY_BYTES: Final = 32

@@ -8,6 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
 
+from raftdoc.storage.folders import sync_folder
+
 PART: Final = ".part"
 FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
@@ -166,18 +168,3 @@ def _pass_over_missing(error: OSError) -> None:
     # A file system has this folder at its top, and only root can read it.
     if not isinstance(error, FileNotFoundError) and Path(error.filename or "").name != "lost+found":
         raise error
-
-
-def sync_folder(folder: Path) -> None:
-    """Make the names in a folder durable, as far as its file system can.
-
-    Source: fsync(2), EINVAL. Some shares are like this, and write names at once or when they want to.
-    """
-    file = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(file)
-    except OSError as error:
-        if error.errno != errno.EINVAL:
-            raise
-    finally:
-        os.close(file)

@@ -35,6 +35,7 @@ from raftdoc.cli.connection import add_connection, client_of
 from raftdoc.cli.files.names import is_device, is_standard_input, output_name
 from raftdoc.cli.progress import Progress
 from raftdoc.limits import FILE_NAME_BYTES_MAX
+from raftdoc.storage.folders import make_folder, sync_folder
 
 if TYPE_CHECKING:
     from raftdoc.client.blocking import Database
@@ -249,7 +250,7 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
         return EXIT_BAD_NEWS
     # A `Path` forgets that it was written as a folder.
     if arguments.target is not None and arguments.target.endswith(("/", "/.")):
-        target.mkdir(parents=True, exist_ok=True)
+        make_folder(target)
     with Progress("MiB") as shown:
         path = (target / own_name if target.is_dir() else target).resolve()
         _fetch(database, info, path, lambda at: shown.show(at // MIB, at / info.length if info.length else None))
@@ -277,7 +278,7 @@ def _get_folder(database: Database, name: str, target: Path) -> int:
             raise CannotRun(f"{info.name} would be written outside of {target}: fetch it by itself")
         if path.is_file() and _is_same(path, info):
             return None
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(path.parent)
         _fetch(database, info, path, lambda at: None)
         return info.length
 
@@ -296,7 +297,7 @@ def _check_letters(infos: Sequence[FileInfo], target: Path) -> None:
     for info in infos:
         other = known.setdefault(info.name.lower(), info.name)
         if other != info.name:
-            target.mkdir(parents=True, exist_ok=True)
+            make_folder(target)
             if not _tells_letters_apart(target):
                 raise CannotRun(f"{target} takes {other} and {info.name} for one file: fetch them to another disk")
             return
@@ -313,7 +314,6 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
     Raises:
         CannotRun: another command is fetching it; or other bytes have come than those that were stored.
     """
-    from raftdoc.backup.target import sync_folder
     from raftdoc.cli.files.bad_file import BadFile
     from raftdoc.cli.files.outputs import beside, keep_permissions, open_alone
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftdoc.storage.folder_lock import alone_in
+from raftdoc.storage.folders import make_folder, sync_folder
 from raftdoc.tls.authority import Authority, Pair, make_authority
 from raftdoc.tls.certificates import Certificate, is_issued_by, read_certificates
 from raftdoc.tls.contexts import UnusableFile, server_context
@@ -60,7 +61,7 @@ class Store:
             pair = make_authority(name, now_s=now_s, days=days)
         except ValueError as error:
             raise Refused(str(error)) from None
-        self._directory.mkdir(parents=True, exist_ok=True)
+        make_folder(self._directory)
         with alone_in(self._directory):
             self._check_free(CA)
             self._write(CA, pair)
@@ -177,3 +178,4 @@ def _replace(file: Path, text: bytes, mode: int) -> None:
         stream.flush()
         os.fsync(descriptor)
     new.rename(file)
+    sync_folder(file.parent)

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.cli.commands import CannotRun
 from raftdoc.storage.folder_lock import alone_in
+from raftdoc.storage.folders import make_folder, sync_folder
 
 NAME: Final = "credentials"
 OF_OTHERS: Final = 0o077
@@ -70,7 +71,7 @@ def replace_login(file: Path, urls: Collection[str], login: Login | None) -> Non
     Raises:
         CannotRun, OSError: the file cannot be read, or not written.
     """
-    file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_folder(file.parent, 0o700)
     with alone_in(file.parent):
         others = [each for each in read_logins(file) if not each.reaches(urls)]
         write_logins(file, others if login is None else [login, *others])
@@ -86,16 +87,19 @@ def write_logins(file: Path, logins: Iterable[Login]) -> None:
     if not text:
         file.unlink(missing_ok=True)
         return
-    file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_folder(file.parent, 0o700)
     # mkstemp lets only the owner read it, from the beginning.
     descriptor, name = tempfile.mkstemp(dir=file.parent, prefix=f"{file.name}.")
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as new:
             new.write(text)
+            new.flush()
+            os.fsync(descriptor)
         Path(name).replace(file)
     except OSError:
         Path(name).unlink(missing_ok=True)
         raise
+    sync_folder(file.parent)
 
 
 def _section(login: Login) -> str:

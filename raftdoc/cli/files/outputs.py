@@ -19,12 +19,12 @@ from typing import IO, Any, Final, cast
 import orjson
 import zstandard
 
-from raftdoc.backup.target import sync_folder
 from raftdoc.cli.commands import give_up_output, require_output
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.columnar import write_parquet
 from raftdoc.cli.files.names import SEPARATORS, STANDARD, is_device
 from raftdoc.cli.files.table_output import write_table
+from raftdoc.storage.folders import sync_folder
 
 NAME_BYTES_MAX: Final = 255
 """Of a file, on most file systems."""

@@ -1,0 +1,33 @@
+"""What a command has made is still there after a power failure. The fsync of a file does not cover its name."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raftdoc.backup.places import open_place
+from raftdoc.cli.access.logins import Login, replace_login
+from raftdoc.cli.dev_place import _identity
+from raftdoc.tls.store import Store
+
+MAKERS: dict[str, Callable[[Path], object]] = {
+    "a backup": lambda top: open_place(str(top / "a/b"), is_new=True).write("shop/first/manifest.json", b"x"),
+    "a CA": lambda top: Store(top / "a/b").make_ca("ca", now_s=1e9, days=1),
+    "a login": lambda top: replace_login(top / "a/b/credentials", [], Login("http://n1", "token")),
+    "the identity of dev": lambda top: _identity(top, 1),
+}
+
+
+@pytest.mark.parametrize("name", MAKERS)
+def test_new_files_are_durable_with_their_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    synced: dict[int, object] = {}
+
+    def content(file: int | Path) -> object:
+        return sorted(os.listdir(file)) if os.path.isdir(file) else os.stat(file).st_size
+
+    monkeypatch.setattr(os, "fsync", lambda file: synced.update({os.fstat(file).st_ino: content(file)}))
+    MAKERS[name](tmp_path)
+    assert not [path for path in (tmp_path, *tmp_path.rglob("*")) if synced.get(path.stat().st_ino) != content(path)]
