@@ -160,8 +160,8 @@ def _buffer_output() -> None:
 
     Without a buffer, Python drops what one system call does not take: on a full disk, or in a pipe after Ctrl-Z.
     """
-    stream = sys.stdout
-    if stream is sys.__stdout__ and isinstance(stream.buffer, io.RawIOBase):
+    stream = sys.__stdout__
+    if stream is not None and stream is sys.stdout and isinstance(stream.buffer, io.RawIOBase):
         sys.stdout = os.fdopen(stream.fileno(), "w", buffering=1, encoding=stream.encoding, closefd=False)
 
 
