@@ -38,7 +38,7 @@ async def write_backups(
     feeding = asyncio.create_task(_feed(process.stdin, news()))
     try:
         _lower_priority(process)
-        process.stdin.write(orjson.dumps(dict(task)) + b"\n")
+        _write(process.stdin, orjson.dumps(dict(task)) + b"\n")
         async for line in process.stdout:
             await tell(Status(**orjson.loads(line)))
         if feeding.done():
@@ -56,12 +56,18 @@ def _lower_priority(process: Process) -> None:
         os.setpriority(os.PRIO_PROCESS, process.pid, os.getpriority(os.PRIO_PROCESS, 0) + NICE)
 
 
+def _write(stream: asyncio.StreamWriter, line: bytes) -> None:
+    """Write to a process, unless it has ended: then uvloop would raise a RuntimeError, which hides the exit code."""
+    if not stream.is_closing():
+        stream.write(line)
+
+
 async def _feed(stream: asyncio.StreamWriter, news: AsyncIterator[bytes]) -> None:
     """Write all news. A process that does not read them has ended."""
     # If the news fail, the process has to end: else its backups would keep the users and tokens that it was told last.
     with closing(stream), suppress(ConnectionError):
         async for line in news:
-            stream.write(line)
+            _write(stream, line)
             await stream.drain()
 
 

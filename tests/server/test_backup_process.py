@@ -79,7 +79,7 @@ class Attending:
 
     def __init__(self) -> None:
         self.stdout = asyncio.StreamReader()
-        self.stdin = SimpleNamespace(write=len, close=self.stdout.feed_eof, wait_closed=self.wait)
+        self.stdin = SimpleNamespace(write=len, is_closing=bool, close=self.stdout.feed_eof, wait_closed=self.wait)
         self.returncode = 0
 
     async def start(self, *_: object, **__: object) -> Attending:
@@ -110,3 +110,22 @@ async def test_a_node_can_read_the_status_with_any_fault(capfdbinary: pytest.Cap
     stream.feed_data(capfdbinary.readouterr().out)
     words = orjson.loads(await stream.readline())["fault"].split()
     assert (words[0], words[-1]) == ("verification:", "differ")
+
+
+def test_a_process_that_has_ended_before_its_input_is_written_tells_its_code(monkeypatch: pytest.MonkeyPatch) -> None:
+    start = asyncio.create_subprocess_exec
+
+    async def ended(*_: object, **__: object) -> asyncio.subprocess.Process:
+        process = await start("sh", "-c", "exit 3", stdin=PIPE, stdout=PIPE)
+        assert process.stdin is not None
+        await process.stdin.wait_closed()
+        return process
+
+    async def news() -> AsyncIterator[bytes]:
+        yield b"{}\n"
+
+    async def tell(_: object) -> None:
+        raise AssertionError
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", ended)
+    assert uvloop.run(write_backups({}, {}, tell, news)) == 3
