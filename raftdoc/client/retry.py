@@ -299,7 +299,9 @@ class Journey(Generic[T]):
         if self._applied is not None:
             raise self._applied
         call = self._call
-        if was_unknown and call.idempotency_key is not None and error.status in REMEMBERED_STATUSES:
+        # Safety: the cluster does not remember that a write was cancelled. The same request would do the rest of it.
+        is_remembered = error.status in REMEMBERED_STATUSES and error.code != "cancelled"
+        if was_unknown and call.idempotency_key is not None and is_remembered:
             try:
                 return await self._finish(await self._attempt(None, self._refuser), call)
             except RaftdocError as again:

@@ -204,6 +204,22 @@ async def test_a_refusal_from_memory_holds_for_the_attempt_that_was_lost_sight_o
     assert (caught.value.outcome, answers) == ("not_applied", [])
 
 
+@pytest.mark.parametrize("was_lost", [False, True])
+async def test_a_write_that_an_administrator_has_cancelled_is_not_sent_again(was_lost: bool) -> None:
+    """Under the same key, the node would do the rest of it."""
+    lost = problem(503, "outcome_unknown", retryable=True, outcome="unknown")
+    answers = [lost, problem(409, "cancelled")] if was_lost else [problem(409, "cancelled", outcome="unknown")]
+    answers.append(answer(200, b'{"deleted": 9}'))
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(answers.pop(0))
+
+    async with running(ScriptedServer(act)) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.RaftdocError, match="cancelled") as caught:
+            await client["d"]["c"].delete_many({})
+    assert (caught.value.outcome, caught.value.retryable, len(answers)) == ("unknown", False, 1)
+
+
 async def test_the_node_that_has_refused_is_asked_what_it_remembers_and_not_one_that_may_be_dead() -> None:
     refusal = "duplicate_key"
     lost = problem(503, "outcome_unknown", retryable=True, outcome="unknown")

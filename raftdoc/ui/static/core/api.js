@@ -101,7 +101,7 @@ export async function send(method, path, options = {}) {
     } catch (error) {
       if (!(error instanceof Problem)) throw error;
       fillOutcome(error);
-      const mayRetry = error.isRetryable || error.outcome === "unknown";
+      const mayRetry = error.isRetryable || (error.outcome === "unknown" && error.code !== "cancelled");
       wasUnknown ||= error.outcome === "unknown";
       if (wasUnknown && error.outcome !== "applied" && !isRemembered(error)) error.outcome = "unknown";
       if (!mayRetry || error.code === "key_expired" || performance.now() > until) throw error;
