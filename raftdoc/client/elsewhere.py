@@ -37,6 +37,8 @@ class NamesElsewhere:
 
     # Not for type checkers: they would take every name for an attribute.
     if not TYPE_CHECKING:
+        # Without this, `for` and `in` would ask for `client[0]`, `client[1]` and so on, for ever.
+        __iter__ = None
 
         def __getattr__(self, name: str) -> object:
             kind = type(self).__name__

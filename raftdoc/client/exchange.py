@@ -30,9 +30,10 @@ def path_segment(text: str) -> str:
     Raises:
         InvalidUse: it cannot be one.
     """
-    if text in {"", ".", ".."}:
+    segment = segment_of(text)
+    if segment in {"", ".", ".."}:
         raise InvalidUse(f"{text!r} cannot be the id of a document or the name of an index")
-    return segment_of(text)
+    return segment
 
 
 def results_of(

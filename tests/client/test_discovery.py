@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -76,6 +77,24 @@ def test_databases_and_collections_are_no_attributes() -> None:
         with pytest.raises(AttributeError, match=r"a collection is database\['orders'\]"):
             getattr(found["shop"], "orders")  # noqa: B009
         assert not hasattr(found["shop"]["orders"], "__deepcopy__")
+
+
+async def test_a_client_or_a_database_is_not_iterable() -> None:
+    """Python would ask for `client[0]`, `client[1]` and so on: `"shop" in client` would never end."""
+    urls = ["http://127.0.0.1:9"]
+    with blocking.Client(urls) as blocked:
+        async with client.AsyncClient(urls) as asynchronous:
+            for each in (blocked, asynchronous, blocked.with_options(), asynchronous.with_options()):
+                holders: list[Any] = [each, each["shop"]]
+                for holder in holders:
+                    with pytest.raises(TypeError, match="not iterable"):
+                        iter(holder)
+
+
+def test_an_index_is_dropped_by_its_name_and_not_by_its_fields() -> None:
+    fields: Any = [("qty", 1)]
+    with blocking.Client(["http://127.0.0.1:9"]) as found, pytest.raises(errors.InvalidUse, match="a name must be"):
+        found["shop"]["orders"].drop_index(fields)
 
 
 def test_the_types_that_a_program_names_come_from_raftdoc() -> None:
