@@ -20,6 +20,13 @@ from raftdoc.client.values import BulkWriteResult, OperationResult
 MISSING: Final = "document_not_found"
 TOO_NEW: Final = frozenset({"unknown_option", "upgrade_unfinished"})
 """Codes with which a cluster refuses what came with a later release."""
+NOT_SENT: Final = {
+    "code": "cancelled",
+    "detail": "this operation was not sent, because an administrator has cancelled another one of the bulk",
+    "status": 409,
+    "retryable": False,
+    "outcome": "not_applied",
+}
 
 SendLines = Callable[[Sequence[Request], int, bool], Awaitable[Answer]]
 """Sends lines of a bulk. The number says which request of the call it is, from 0; True: it goes past missing ones."""
@@ -79,10 +86,20 @@ class BulkWrite:
             lines = [place for place in places if self._requests[place].is_line]
             if lines:
                 await self._lines(lines)
+            is_cancelled = any(map(self._is_cancelled, self._done))
             for place in places:
-                if not self._requests[place].is_line:
+                if self._requests[place].is_line:
+                    continue
+                if is_cancelled:
+                    self._done[place] = Done(OperationResult(409, error=dict(NOT_SENT)))
+                else:
                     await self._alone(place)
+                    is_cancelled = self._is_cancelled(place)
         return self._sum()
+
+    def _is_cancelled(self, place: int) -> bool:
+        error = self._done[place].result.error
+        return error is not None and error.get("code") == "cancelled"
 
     async def _in_order(self, places: list[int]) -> None:
         while places:

@@ -206,14 +206,15 @@ async def test_documents_that_are_not_there_cost_an_ordered_bulk_one_more_reques
 @pytest.mark.parametrize("key", [None, "k"])
 @pytest.mark.parametrize("ordered", [True, False])
 @pytest.mark.parametrize("failing", [0, 1, 2])
+@pytest.mark.parametrize("code", ["conflict", "cancelled"])
 async def test_a_bulk_of_several_requests_sends_the_same_ones_under_the_key_of_its_error(
-    key: str | None, ordered: bool, failing: int
+    key: str | None, ordered: bool, failing: int, code: str
 ) -> None:
     """Else the cluster would do again what the first call has done."""
 
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:
         if len(server.received) == failing + 1:
-            writer.write(problem(409, "cancelled", retryable=False))
+            writer.write(problem(409, code, retryable=False))
         else:
             line = json.dumps({**DONE, "matched": 1, "modified": 1}).encode()
             writer.write(answer(200, b"\n".join([line for _ in request.body.splitlines()])))
@@ -266,3 +267,17 @@ async def test_a_pipeline_that_has_written_is_retryable_only_under_an_own_key(ke
         with pytest.raises(errors.DeadlineExceeded) as caught:
             await client["d"]["c"].with_options(idempotency_key=key).aggregate([{"$merge": "e"}])
     assert (caught.value.outcome, caught.value.retryable) == ("applied", key is not None)
+
+
+@pytest.mark.parametrize("has_line", [False, True])
+async def test_an_unordered_bulk_sends_nothing_after_a_request_that_was_cancelled(has_line: bool) -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(problem(409, "cancelled", outcome="unknown"))
+
+    server = ScriptedServer(act)
+    update = UpdateOne({"x": 1}, {"$inc": {"n": 1}})
+    async with running(server) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.BulkWriteError) as caught:
+            await client["d"]["c"].bulk_write([InsertOne({}) if has_line else update, update], ordered=False)
+    outcomes = [result.error and result.error["outcome"] for result in caught.value.results]
+    assert (len(server.received), outcomes) == (1, ["unknown", "not_applied"])

@@ -334,18 +334,22 @@ def test_an_import_that_is_stopped_says_how_far_it_came(look: Look, raftdoc_data
     expect(page.get_by_text("The import was stopped: 2,000 documents created.")).to_be_visible()
 
 
+@pytest.mark.parametrize("was_lost", [False, True])
 def test_a_write_that_an_administrator_has_cancelled_is_not_sent_again(
-    look: Look, raftdoc_database: Any, goods: Any
+    look: Look, raftdoc_database: Any, goods: Any, was_lost: bool
 ) -> None:
-    cancelled = {"code": "cancelled", "outcome": "unknown", "detail": "Not wanted."}
+    cancelled = {"code": "cancelled", "outcome": "not_applied" if was_lost else "unknown", "detail": "Not wanted."}
     page = look.at(f"data/{raftdoc_database.name}/goods")
     page.route("**/goods/docs", lambda route: route.fulfill(status=409, json=cancelled), times=1)
+    if was_lost:
+        page.route("**/goods/docs", lambda route: route.fulfill(status=502), times=1)
     with page.expect_file_chooser() as chooser:
         page.get_by_role("button", name="Import").click()
     chooser.value.set_files({"name": "a.ndjson", "mimeType": "application/x-ndjson", "buffer": b'{"_id": "new"}'})
     dialog = page.get_by_role("dialog")
     dialog.get_by_role("button", name="Import").click()
     expect(dialog.get_by_text("Not wanted.")).to_be_visible()
+    expect(dialog.get_by_text("may be there")).to_be_visible()
     assert goods.get("new") is None
 
 

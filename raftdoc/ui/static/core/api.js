@@ -42,7 +42,7 @@ export class Problem extends Error {
  * @param {Problem} refusal
  */
 export function isRemembered(refusal) {
-  return REMEMBERED_STATUSES.includes(refusal.status);
+  return REMEMBERED_STATUSES.includes(refusal.status) && refusal.code !== "cancelled";
 }
 
 /**
