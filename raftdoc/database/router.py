@@ -223,6 +223,7 @@ class Router:
         Raises:
             DeadlineExceeded: its `outcome` says whether the command may still take effect.
             OutcomeUnknown: it was sent and lost sight of, and has no idempotency key.
+            Unavailable: no leader took it, and this node cannot follow the catalog because its disk is full.
         """
         attempt, is_unknown, last = 0, isinstance(after, OutcomeUnknown), after
         while True:
@@ -231,6 +232,8 @@ class Router:
                 await self.back_off(attempt, deadline_ns, last, is_unknown=is_unknown)
                 attempt += 1
             try:
+                if request is not None and isinstance(last, NoLeader):
+                    self._check_room_for_catalog()
                 waiter: asyncio.Future[Outcome] = self._loop.create_future()
                 self._attempt(group, command, deadline_ns, waiter, request)
                 outcome = await waiter
@@ -330,6 +333,17 @@ class Router:
     def _missing(self, group: GroupId) -> RaftdocError:
         hosts = self._hosts(group)
         return NotHosted(group, hosts) if hosts else self._directory.missing(group)
+
+    def _check_room_for_catalog(self) -> None:
+        """Raise Unavailable if a full disk keeps this node's catalog behind.
+
+        Leaders refuse the writes of a node that lacks a change of access or a rename, so waiting may be in vain.
+        """
+        catalog = self._node.replicas[CATALOG_GROUP]
+        leader = catalog.core.leader
+        told = None if leader is None else self._node.staleness.applied_index(leader, CATALOG_GROUP)
+        if told is not None and (error := catalog.refusal_to_wait(told)):
+            raise error
 
     def _learn(self, group: GroupId, error: RaftdocError) -> None:
         """Take from a failure who leads a group that has no replica here."""

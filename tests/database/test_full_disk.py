@@ -7,6 +7,7 @@ import asyncio
 import pytest
 from world import World
 
+from raftdoc.database.access.accounts import UserChange
 from raftdoc.database.outcomes import applied
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.errors import DiskFull, QuorumAtRisk, Unavailable
@@ -46,6 +47,21 @@ async def test_a_full_node_that_lacks_writes_refuses_reads_at_once_and_is_not_re
         world.members[full].files.capacity_bytes = had
         await world.until("it is ready", lambda: not database.readiness())
         assert len(await database.collections(world.request(), "shop")) == 1
+
+
+async def test_a_full_node_that_lacks_a_change_of_access_refuses_writes_before_their_deadline() -> None:
+    async with World() as world:
+        await world.create()
+        leader = await world.leader()
+        leads_catalog = world.node(leader).replicas[CATALOG_GROUP].core.leader
+        full = next(id for id in world.ids if id not in (leader, leads_catalog))
+        await world.database(full).collections(world.request(), "shop")
+        await fill(world, full)
+        ada = UserChange(password="correct horse", roles=("root",))
+        await world.database(leader).accounts.set_user(world.request(), "ada", ada, must_exist=False)
+        with pytest.raises(Unavailable, match="the disk of this node is full") as caught:
+            await world.database(full).delete_document(world.request(), "shop", "orders", "a", if_match=None)
+        assert caught.value.outcome == "not_applied"
 
 
 async def test_what_one_request_has_done_does_not_change_the_error_of_another() -> None:
