@@ -709,7 +709,8 @@ class Node:
             if self.snapshots is not None and (ready.snapshots or ready.installed is not None):
                 self._take_snapshots(self.snapshots, replica, ready)
             replica.handle(ready)
-            if ready.role is not None:
+            if ready.role is not None and ready.role != replica.logged_role:
+                replica.logged_role = ready.role
                 roles.append((replica.group, ready.role))
             task = ready.persist
             if task is not None:

@@ -13,7 +13,7 @@ from raftdoc.limits import APPLY_REST_MS, DIGEST_INTERVAL_ENTRIES, NS_PER_MS, NS
 from raftdoc.node.health import Verdict
 from raftdoc.node.proposals import Proposals
 from raftdoc.node.reads import Reads
-from raftdoc.raft import Raft, Ready, Rejection, RejectReason, Role
+from raftdoc.raft import Raft, Ready, Rejection, RejectReason, Role, RoleChange
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.commands import batch
 from raftdoc.statemachine.effort import TakesLong
@@ -99,6 +99,7 @@ class Replica:
         "incarnation",
         "is_busy",
         "is_working_out",
+        "logged_role",
         "machine",
         "matched_everywhere",
         "proposals",
@@ -112,6 +113,8 @@ class Replica:
         self.group = group
         self.incarnation = incarnation
         self.core = core
+        self.logged_role: RoleChange | None = None
+        """The core reports its role again in each round of pre-votes; the log has it only once."""
         self.machine = machine
         self.proposals = Proposals(group)
         self.reads = Reads()
