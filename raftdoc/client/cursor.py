@@ -20,7 +20,7 @@ PAGE_DOCUMENTS_MAX: Final = 10_000
 QUICK_SHARE: Final = 0.1
 """The next page may be larger if the last one took less than this share of the call's time."""
 
-Sort: TypeAlias = "str | Sequence[tuple[str, int]] | Mapping[str, int]"
+Sort: TypeAlias = "str | Sequence[str | tuple[str, int]] | Mapping[str, int]"
 """A field, or fields with 1 (rising) or -1 (falling)."""
 
 
@@ -39,15 +39,18 @@ def optional_sort(sort: Sort | None) -> dict[str, int] | None:
 
 
 def sort_document(sort: Sort, direction: int = 1) -> dict[str, int]:
-    """Return a sort in the form of the API.
+    """Return a sort in the form of the API. A field without a direction of its own gets `direction`.
 
     Raises:
-        InvalidUse: the number is not valid.
+        InvalidUse: the sort has another form.
     """
     if isinstance(sort, str):
         return {sort: direction}
+    pairs: Any = sort
+    if isinstance(sort, Sequence):
+        pairs = [(each, direction) if isinstance(each, str) else each for each in sort]
     try:
-        return dict(sort)
+        return dict(pairs)
     except (TypeError, ValueError):
         raise InvalidUse(f"a sort must be a field, or pairs of a field and 1 or -1, not {sort!r:.60}") from None
 

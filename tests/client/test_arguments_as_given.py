@@ -77,3 +77,11 @@ def test_a_document_that_contains_itself_is_refused(raftdoc_database: Database) 
     row["in"] = row
     with pytest.raises(InvalidUse, match="cannot be sent as JSON"):
         raftdoc_database["rows"].insert_many(iter([row]))
+
+
+def test_a_list_of_fields_to_sort_by_may_leave_out_directions(raftdoc_database: Database) -> None:
+    """A name of two letters is not a pair of a field and a direction."""
+    docs = raftdoc_database["rows"]
+    docs.insert_many([{"_id": id, "at": at} for id, at in enumerate([2, 1, 1])])
+    assert [found["_id"] for found in docs.find().sort(["at", ("_id", -1)])] == [2, 1, 0]
+    assert [found["_id"] for found in docs.find().sort(["at", "_id"], -1)] == [0, 2, 1]
