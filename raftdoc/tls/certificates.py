@@ -32,11 +32,14 @@ class Certificate(NamedTuple):
         if now_s > self.ends_s:
             return f"it expired {_days(-self.days_left(now_s))} ago"
         if now_s < self.begins_s:
-            return f"it is not valid for another {_days((self.begins_s - now_s) / S_PER_DAY)}: check the clocks"
+            return f"it becomes valid in {_days((self.begins_s - now_s) / S_PER_DAY)}: check the clocks"
         return ""
 
 
 def _days(days: float) -> str:
+    # Minutes would fill the log, because a node repeats a refusal whenever its text changes.
+    if days * 24 < 2:
+        return "less than 2 hours"
     return f"{days:.0f} days" if days >= 2 else f"{days * 24:.0f} hours"
 
 

@@ -129,6 +129,8 @@ class Sender:
         """The wire version of the link. Before the first link, the highest version of this node."""
         self._is_down = False
         self._failure_count = 0
+        self._renewal_fault: str | None = None
+        """Why the last renewal has failed. The log has it only once."""
         self._kicked = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -182,9 +184,11 @@ class Sender:
         tls_fault, self.tls_fault = self.tls_fault, ""
         new = self._make_link()
         reason = await self._dial(new)
+        if reason not in (None, self._renewal_fault):
+            log.warning("link not renewed, the old one stays peer=%s reason=%s", self.peer, reason)
+        self._renewal_fault = reason
         if reason is not None:
             self.tls_fault = new.tls_fault or tls_fault
-            log.warning("link not renewed, the old one stays peer=%s reason=%s", self.peer, reason)
             return False
         if self._link is not old or not old.is_open:
             # It broke in the meantime, and is dialled again without help.

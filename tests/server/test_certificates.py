@@ -117,7 +117,7 @@ async def test_files_that_cannot_be_used_are_refused_and_told_once(
     for spoil, reason in (
         (lambda: shutil.copy(key(other), place.directory / "peer.key"), "must hold the key of the certificate"),
         (lambda: place.put("peer", begins_in_days=-20, days=10), "is not valid: it expired 10 days ago"),
-        (lambda: place.put("peer", begins_in_days=5), "is not valid: it is not valid for another 5 days"),
+        (lambda: place.put("peer", begins_in_days=5), "is not valid: it becomes valid in 5 days"),
         (lambda: (place.directory / "peer.crt").write_text(""), "must hold"),
         ((place.directory / "peer.crt").unlink, "cannot be read: No such file"),
     ):

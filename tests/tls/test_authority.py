@@ -91,9 +91,11 @@ def test_only_the_key_of_the_ca_can_issue(made: Pair, authority: Authority) -> N
     ("at_s", "fault"),
     [
         (NOW_S, ""),
+        (NOW_S + 365 * DAY_S + 20, "it expired less than 2 hours ago"),
+        (NOW_S - 2 * HOUR_S, "it becomes valid in less than 2 hours: check the clocks"),
         (NOW_S + 365 * DAY_S + 5 * HOUR_S, "it expired 5 hours ago"),
         (NOW_S + 370 * DAY_S, "it expired 5 days ago"),
-        (NOW_S - 4 * HOUR_S, "it is not valid for another 3 hours: check the clocks"),
+        (NOW_S - 4 * HOUR_S, "it becomes valid in 3 hours: check the clocks"),
     ],
 )
 def test_a_certificate_says_why_it_is_not_valid(authority: Authority, at_s: float, fault: str) -> None:

@@ -161,3 +161,17 @@ async def test_a_new_certificate_that_peers_refuse_does_not_cost_the_old_link(
     tls.dialling = certificates.tls(N1).dialling
     await until(lambda: world.value(N1, RENEWED) == len(Lane))
     assert a.reports == b.reports == []
+
+
+async def test_a_link_that_cannot_be_renewed_tells_its_reason_once(
+    world: TcpWorld, certificates: PeerCertificates, caplog: pytest.LogCaptureFixture
+) -> None:
+    tls = certificates.tls(N1)
+    a = await world.start(N1, tls=tls)
+    await connect([a, await world.start(N2, tls=certificates.tls(N2))])
+    assert isinstance(a.transport, TcpTransport)
+    sender = next(iter(a.transport._senders.values()))
+    for named, is_renewed in (("n3", False), ("n3", False), ("n1", True), ("n3", False)):
+        tls.dialling = certificates.tls(N1, named=named).dialling
+        assert await sender.renew() == is_renewed
+    assert sum(line.startswith("link not renewed") for line in caplog.messages) == 2
