@@ -8,6 +8,9 @@ from typing import Any
 import orjson
 import pytest
 
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.rights import Rights
+from raftdoc.api.resources.batch import Answers
 from raftdoc.errors import NoLeader
 from raftdoc.levels import LEVEL_MAX
 
@@ -124,3 +127,43 @@ async def test_the_request_itself_has_no_key(shop: Api) -> None:
     body = orjson.dumps(put("1", {}))
     answer = await shop("POST", BATCH, body, **NDJSON, Idempotency_Key="k")
     assert (answer.status, answer.json()["code"]) == (400, "invalid_request")
+
+
+@pytest.mark.parametrize("is_slow", [False, True], ids=["at once", "after a wait"])
+async def test_a_node_reads_only_a_few_documents_ahead_of_the_client(
+    shop: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch, is_slow: bool
+) -> None:
+    await shop("PUT", f"{ORDERS}/42", {"text": "x" * 10_000})
+    backend.is_slow = is_slow
+    get, take, held = backend.get_document, Answers.take, [0]
+
+    def counted_get(*arguments: Any) -> Any:
+        held.append(held[-1] + 1)
+        return get(*arguments)
+
+    def counted_take(answers: Answers) -> bytes:
+        piece = take(answers)
+        held.append(held[-1] - piece.count(b"\n"))
+        return piece
+
+    monkeypatch.setattr(backend, "get_document", counted_get)
+    monkeypatch.setattr(Answers, "take", counted_take)
+    lines = results(await send(shop, *[{"collection": "orders", "get": "42"}] * 600, put("43", {})))
+    assert [(line["n"], line["status"]) for line in lines] == list(enumerate([200] * 600 + [201]))
+    assert max(held) < 400
+
+
+async def test_reads_that_have_waited_for_the_client_need_its_rights_again(
+    shop: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop("PUT", f"{ORDERS}/42", {"text": "x" * 60_000})
+    take = Answers.take
+
+    def take_and_revoke(answers: Answers) -> bytes:
+        bob = Caller(Identity("bob", "password"), Rights("bob", []), 0)
+        monkeypatch.setattr(backend.access, "renewed", lambda _: bob)
+        return take(answers)
+
+    monkeypatch.setattr(Answers, "take", take_and_revoke)
+    first, *_, last = results(await send(shop, *[{"collection": "orders", "get": "42"}] * 30))
+    assert (first["status"], last["status"]) == (200, 403)

@@ -6,11 +6,13 @@
 
 Writes have the forms of the lines of a bulk. Each line is an operation of its own, with its own outcome: one that fails
 or takes long holds up no other. All writes are proposed together, so that they share an entry of the log and an fsync.
+Reads begin only as fast as the client takes their answers: a short line can ask for a large document.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -37,7 +39,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId, check_id, id_text, parse_json
 from raftdoc.errors import InvalidRequest, LoginRequired, NotFound, RaftdocError, shown, unknown_member
-from raftdoc.limits import BODY_DEPTH_MAX
+from raftdoc.limits import BODY_DEPTH_MAX, MIB
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import Mode
 
@@ -46,6 +48,10 @@ KINDS: Final = ("get", *VERBS)
 MEMBERS: Final = frozenset({"collection", KEY, *KINDS})
 BEGUN_AT_ONCE: Final = 128
 """Lines between which the loop gets its turn: some milliseconds of work, and one entry of the log."""
+OPEN_READS_MAX: Final = 256
+"""Reads of one batch that wait for their documents. A batch of the Python client has no more lines."""
+PIECE_BYTES: Final = MIB
+"""Answers are sent in pieces of about this size. No read begins while a whole piece waits for the client."""
 
 
 class Line(NamedTuple):
@@ -86,14 +92,53 @@ class Batches:
         read_count = sum([line.is_read for line in lines])
         self._count_lines(read_count, len(lines) - read_count)
         is_fresh, answers = is_key_fresh(call.fields), Answers(len(lines))
+        reads = deque[tuple[int, Line]]()
         for number, line in enumerate(lines):
             if number and not number % BEGUN_AT_ONCE:
                 await asyncio.sleep(0)
+            if line.is_read and not answers.has_room:
+                reads.append((number, line))
+                continue
             request = Request(call.request.deadline_ns, caller=call.request.caller, is_key_fresh=is_fresh)
-            self._begin(request, database, line, partial(answers.put, number))
-        if not answers.left:
+            self._begin(request, database, line, answers.expect(number, line))
+        if answers.is_one_piece:
             return Response(200, NDJSON, answers.take())
-        return Streamed(200, NDJSON, answers.pieces())
+        return Streamed(200, NDJSON, self._pieces(call, database, reads, answers))
+
+    async def _pieces(
+        self, call: Call, database: str, reads: deque[tuple[int, Line]], answers: Answers
+    ) -> AsyncIterator[bytes]:
+        """Yield all answers, each as soon as it is ready. Begin the remaining reads when there is room for them."""
+        deadline_ns = call.request.deadline_ns
+        while True:
+            if piece := answers.take():
+                sent_ns = self._now_ns()
+                yield piece
+                # A slow client does not use up the time of the reads that wait for it.
+                deadline_ns += self._now_ns() - sent_ns
+            elif not answers.left:
+                return
+            elif not (reads and answers.has_room):
+                await answers.wait()
+            if reads:
+                await asyncio.sleep(0)
+                self._begin_reads(call, database, reads, answers, deadline_ns)
+
+    def _begin_reads(
+        self, call: Call, database: str, reads: deque[tuple[int, Line]], answers: Answers, deadline_ns: int
+    ) -> None:
+        """Begin the next reads, with the rights that the caller has now."""
+        for _ in range(BEGUN_AT_ONCE):
+            if not (reads and answers.has_room):
+                return
+            number, line = reads.popleft()
+            put = answers.expect(number, line)
+            try:
+                call.request.caller = self._backend.access.renewed(call.request.caller)
+            except LoginRequired as error:
+                put(_refusal(error))
+            else:
+                self._begin(Request(deadline_ns, caller=call.request.caller), database, line, put)
 
     async def _receive(self, call: Call) -> list[Line]:
         """Return what every line asks for; nothing is done before the last one is known to be good."""
@@ -204,41 +249,57 @@ class Answers:
 
     def __init__(self, count: int) -> None:
         self.left = count
-        self._ready = bytearray()
+        self._open_read_count = 0
+        self._ready = deque[bytes]()
+        self._ready_bytes = 0
         self._fault: BaseException | None = None
         self._wake: asyncio.Future[None] | None = None
 
-    def put(self, number: int, line: bytes | BaseException) -> None:
+    @property
+    def has_room(self) -> bool:
+        """Whether another read may begin."""
+        return self._open_read_count < OPEN_READS_MAX and self._ready_bytes < PIECE_BYTES
+
+    @property
+    def is_one_piece(self) -> bool:
+        """Whether `take` returns all answers."""
+        return not self.left and self._ready_bytes <= PIECE_BYTES
+
+    def expect(self, number: int, line: Line) -> Callable[[bytes | BaseException], None]:
+        """Note that a line begins, and return what takes its answer."""
+        self._open_read_count += line.is_read
+        return partial(self._put, number, line.is_read)
+
+    def _put(self, number: int, is_read: bool, line: bytes | BaseException) -> None:
         """Take the answer to a line: an object without its first brace, or what is no answer but a fault."""
         self.left -= 1
+        self._open_read_count -= is_read
         if isinstance(line, bytes):
-            self._ready += b'{"n":%d,%b\n' % (number, line)
+            self._ready.append(b'{"n":%d,%b\n' % (number, line))
+            self._ready_bytes += len(self._ready[-1])
         else:
             self._fault = line
         if self._wake is not None and not self._wake.done():
             self._wake.set_result(None)
 
     def take(self) -> bytes:
-        """Return what is ready.
+        """Return the next piece of what is ready.
 
         Raises:
             BaseException: the fault of a line.
         """
         if self._fault is not None:
             raise self._fault
-        ready, self._ready = bytes(self._ready), bytearray()
-        return ready
+        piece = bytearray()
+        while self._ready and len(piece) < PIECE_BYTES:
+            piece += self._ready.popleft()
+        self._ready_bytes -= len(piece)
+        return bytes(piece)
 
-    async def pieces(self) -> AsyncIterator[bytes]:
-        """Yield all answers, each as soon as it is ready."""
-        while True:
-            if ready := self.take():
-                yield ready
-            if not self.left and not self._ready:
-                return
-            if not self._ready:
-                self._wake = asyncio.get_running_loop().create_future()
-                await self._wake
+    async def wait(self) -> None:
+        """Wait for the next answer."""
+        self._wake = asyncio.get_running_loop().create_future()
+        await self._wake
 
 
 def _done(finish: Callable[[Any], bytes], put: Callable[[Any], None], future: asyncio.Future[Any]) -> None:
