@@ -71,7 +71,11 @@ def add_parser(commands: Subparsers) -> None:
         action.add_argument("database")
         action.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
     restore.add_argument(
-        "--only", metavar="COLLECTION/ID", action="append", help="put single documents back into the living database"
+        "--only",
+        metavar="COLLECTION/ID",
+        type=_document_name,
+        action="append",
+        help="put single documents back into the living database",
     )
     keep = actions.add_parser("keep", help="back a database up until Ctrl-C", allow_abbrev=False)
     add_connection(keep)
@@ -251,6 +255,17 @@ async def _bring_back(arguments: argparse.Namespace, archive: Archive, name: str
 
     async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
         return await restore(archive, arguments.at, NewDatabase(client, name), progress, parts=arguments.parts)
+
+
+def _document_name(text: str) -> str:
+    """Return a name such as `orders/42`, for argparse."""
+    collection, _, id = text.partition("/")
+    if not collection or not id:
+        raise argparse.ArgumentTypeError(
+            f"it must name one document, such as orders/42, not {text!r}. To get a whole collection back, restore the "
+            "database with --as NAME, and export the collection from there"
+        )
+    return text
 
 
 def _put_back(arguments: argparse.Namespace, archive: Archive) -> int:

@@ -29,3 +29,12 @@ def test_a_moment_that_was_not_asked_for_is_named(
     for id, at, code, taken_ms in [(1, between, 0, first_ms), (2, between, 1, first_ms), (2, [], 0, last_ms)]:
         assert main(["backup", "restore", *where, "--only", f"orders/{id}", *at]) == code
         assert shown_time(taken_ms) in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["orders", "orders/", "/42"])
+def test_a_name_without_collection_or_id_is_not_called_missing(
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main(["backup", "restore", "shop", str(tmp_path), "--only", name])
+    assert "it must name one document" in capsys.readouterr().err
