@@ -432,3 +432,36 @@ async def test_an_error_does_not_call_a_result_saved_that_lacks_its_last_documen
     for detail in details:
         assert "was saved" not in detail
         assert "with all 6 documents" in detail
+
+
+class CutOff(Delayed):
+    """A store that loses its first transaction with writes, and answers nothing from then on."""
+
+    is_cut_off = False
+
+    def __init__(self, world: World, meanwhile: Callable[[], Awaitable[Any]]) -> None:
+        super().__init__(world)
+        self._meanwhile = meanwhile
+
+    def __getattr__(self, name: str) -> Any:
+        is_lost = self.is_cut_off and name not in ("now_ns", "own_request")
+        return (lambda *_, **__: lose()) if is_lost else super().__getattr__(name)
+
+    async def commit_transaction(self, *arguments: Any, **options: Any) -> Any:
+        if arguments[-1]:
+            self.is_cut_off = True
+            await self._meanwhile()
+            await lose()
+        return await super().commit_transaction(*arguments, **options)
+
+
+async def test_an_attempt_that_is_cut_off_does_not_speak_for_another_one(world: World) -> None:
+    def retry() -> Awaitable[Any]:
+        return outcome_of(rewrite(world, OUT, NEW, key="k", store=Interrupted(world, 13, kill)))
+
+    error = await outcome_of(rewrite(world, OUT, NEW, key="k", store=CutOff(world, retry)))
+    found = await shop(world)
+    assert found.pop("stock") != OLD
+    assert [len(saved) for name, saved in found.items() if name in error.detail] == [len(NEW) - 1]
+    assert "has not changed" not in error.detail
+    assert "with the same key" in error.detail

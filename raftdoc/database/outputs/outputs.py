@@ -203,9 +203,14 @@ def _way_to_finish(progress: Progress, output: Output) -> str:
     # The write of the last document may be lost, or still on its way.
     staged = parse_staged(progress.saved)
     assert staged is not None, progress.saved
+    if progress.place or not progress.has_key:
+        otherwise = f"If it exists with fewer, this request has not changed {output.collection} so far"
+    else:
+        # Another attempt may have saved its own result first, and changed the target.
+        otherwise = "Otherwise send the same request with the same key"
     return (
         f". The result may be saved in {progress.saved}: if that still exists with all {staged.document_count} "
-        f"documents, {finish}. While it has fewer, this request has not changed {output.collection}"
+        f"documents, {finish}. {otherwise}"
     )
 
 
