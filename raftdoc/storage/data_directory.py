@@ -503,11 +503,19 @@ def _make(path: Path, cluster: ClusterId, node: NodeId, now_ms: int, random: byt
 
 
 def _check_text(path: Path) -> None:
-    """Raise DiskFailed for a path that is not UTF-8: the RocksDB binding accepts no others."""
+    """Raise DiskFailed for a path that is not UTF-8: the RocksDB binding accepts no others.
+
+    The binding ignores the locale. In Latin-1, it would put the state of `café` into another directory.
+    """
     try:
-        str(path).encode()
+        spelled = str(path).encode()
     except UnicodeEncodeError:
         raise DiskFailed(f"the path of a data directory must be UTF-8, not {os.fsencode(path)!r}") from None
+    # Release 0.1.0 made such pairs of directories, and their nodes have to start.
+    if spelled != os.fsencode(path) and not (
+        os.path.exists(path / "identity.json") and os.path.isdir(spelled + b"/state")
+    ):
+        raise DiskFailed(f"the path {path} is not ASCII, and the locale is not UTF-8: set PYTHONUTF8=1")
 
 
 def _make_private(state: Path) -> None:

@@ -442,3 +442,15 @@ def test_a_record_that_cannot_be_read_is_a_fault_of_the_disk(tmp_path: Path, nam
     with pytest.raises(DiskFailed, match=name):
         start()
     directory.close()
+
+
+def test_a_path_that_rocksdb_would_spell_with_other_bytes_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_directory(tmp_path / "née").close()
+    monkeypatch.setattr(os, "fsencode", lambda path: str(path).encode("latin-1"))
+    with pytest.raises(DiskFailed, match="PYTHONUTF8=1"):
+        open_directory(tmp_path / "créée")
+    assert not (tmp_path / "créée").exists()
+    # A node that already has its state at the other place still starts.
+    open_directory(tmp_path / "née").close()
