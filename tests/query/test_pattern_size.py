@@ -118,3 +118,8 @@ def test_what_is_no_pattern_has_a_size(source: str) -> None:
 )
 def test_usual_patterns_are_not_taken_for_large(source: str, size_max: int) -> None:
     assert pattern_size(source) <= size_max
+
+
+def test_a_repeat_may_have_more_digits_than_python_converts() -> None:
+    assert pattern_size("a{" + "0" * 5000 + "2}") == pattern_size("a{2}")
+    assert pattern_size("a{0," + "9" * 5000 + "}") > pattern_size("a{0,999999999}")

@@ -72,8 +72,13 @@ def _total(source: str, size_of: Callable[[re.Match[str]], int], overhead: int) 
 
 
 def _times(repeat: re.Match[str]) -> int:
-    least = int(repeat["least"])
-    return max(1, least + 1 if repeat["comma"] and not repeat["most"] else int(repeat["most"] or least))
+    least = _count(repeat["least"])
+    return max(1, least + 1 if repeat["comma"] and not repeat["most"] else _count(repeat["most"] or repeat["least"]))
+
+
+def _count(digits: str) -> int:
+    """Return the number in a repeat. Ten digits are beyond every limit, and int() refuses thousands of them."""
+    return int(digits.lstrip("0")[:10] or 0)
 
 
 def _size(token: re.Match[str], text: str, *, is_unicode: bool) -> int:
