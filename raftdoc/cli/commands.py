@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import codecs
 import errno
+import json
 import os
 import shlex
 import shutil
@@ -137,6 +139,11 @@ def require_output() -> None:
 def give_up_output(stream: TextIO | None = None) -> None:
     """Write no more to a stream (None: the standard output): what is left in its buffer would fail again at the end."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), (stream or sys.stdout).fileno())
+
+
+def json_line(value: object) -> str:
+    """Return JSON for a program that reads the standard output. It expects UTF-8, so other encodings get only ASCII."""
+    return json.dumps(value, ensure_ascii=codecs.lookup(sys.stdout.encoding or "utf-8").name != "utf-8")
 
 
 def counted(count: int, what: str) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -181,7 +180,7 @@ def _fault(arguments: argparse.Namespace, kind: str | None, fields: list[str] | 
     if fields is not None and not all(fields):
         return f"--fields must be names with commas between them, not {shown(arguments.fields)}"
     try:
-        is_object = isinstance(parse_json(os.fsencode(arguments.filter or "{}")), dict)
+        is_object = isinstance(parse_json((arguments.filter or "{}").encode(errors="surrogateescape")), dict)
     except MalformedJson as error:
         return f"--filter is not valid JSON: {error.detail}"
     return None if is_object else "--filter must be a JSON object"

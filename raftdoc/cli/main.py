@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import codecs
 import difflib
 import io
+import json
 import os
 import re
 import sys
@@ -13,7 +15,16 @@ from importlib import import_module
 from typing import Final, NoReturn
 
 import raftdoc
-from raftdoc.cli.commands import EXIT_BAD_NEWS, EXIT_READER_GONE, EXIT_USAGE, FULL, CannotRun, complain, give_up_output
+from raftdoc.cli.commands import (
+    EXIT_BAD_NEWS,
+    EXIT_READER_GONE,
+    EXIT_USAGE,
+    FULL,
+    CannotRun,
+    complain,
+    give_up_output,
+    require_output,
+)
 from raftdoc.cli.connection import refusal, unavailable
 from raftdoc.client.errors import AccessDenied, LoginRequired, RaftdocError, Unreachable
 
@@ -87,10 +98,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run `raftdoc` with these arguments (default: those of the process) and return the exit code."""
     _open_closed_streams()
     _buffer_output()
+    codecs.register_error("raftdoc.json", _escaped)
     for stream in (sys.stdout, sys.stderr):
         # Documents have characters that a terminal may not: they are shown escaped, and nothing breaks off.
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")
+            stream.reconfigure(errors="raftdoc.json")
     argv = sys.argv[1:] if argv is None else argv
     parser = build_parser(argv[:1] if argv and argv[0] in COMMANDS else COMMANDS)
     arguments, unknown = parser.parse_known_args(_with_joined_tokens(argv))
@@ -130,15 +142,26 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(arguments: argparse.Namespace, argv: Sequence[str]) -> int:
+    if arguments.command != "serve" and sys.__stdout__ is not None:
+        # All commands wait for a slow reader. A node must not, and its log may go to the same pipe.
+        require_output()
     try:
         code: int = arguments.run(arguments)
-    except UnicodeEncodeError:
+    except UnicodeEncodeError as error:
+        if "utf-8" not in (error.encoding, sys.getfilesystemencoding()):
+            raise CannotRun(f"the encoding of the locale cannot spell {error.object!r}: set PYTHONUTF8=1") from None
         # Such arguments can be names of files, which are any bytes, but not of what is in a cluster.
         given = next((argument for argument in argv if argument.encode(errors="ignore").decode() != argument), None)
         if given is None:
             raise
         raise CannotRun(f"{given!a} is not valid UTF-8") from None
     return code
+
+
+def _escaped(error: UnicodeError) -> tuple[str, int]:
+    """Return the escapes of JSON for characters that an encoding lacks. Those of Python are not valid in a document."""
+    assert isinstance(error, UnicodeEncodeError), error
+    return json.dumps(error.object[error.start : error.end])[1:-1], error.end
 
 
 def _open_closed_streams() -> None:

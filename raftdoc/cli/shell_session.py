@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
@@ -254,7 +253,7 @@ def _id(value: object) -> Any:
     """Return an id: a word is a string, unless it begins with `=`. In quotation marks, `=` is a letter like others."""
     if isinstance(value, Word) and value.startswith("="):
         try:
-            return parse_json(os.fsencode(value[1:]))
+            return parse_json(value[1:].encode(errors="surrogateescape"))
         except MalformedJson as error:
             raise BadLine(
                 f"{value[1:]} is not a valid id ({error.detail}); an id that is a string is written without `=`"

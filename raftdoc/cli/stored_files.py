@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import hashlib
-import json
 import os
 import re
 import sys
@@ -27,6 +26,7 @@ from raftdoc.cli.commands import (
     add_group,
     complain,
     counted,
+    json_line,
     not_empty,
     require_input,
     table,
@@ -157,6 +157,9 @@ def run_put(database: Database, arguments: argparse.Namespace) -> int:
 def _standard_input() -> Iterator[bytes]:
     while piece := sys.stdin.buffer.read(PIECE_BYTES):
         yield piece
+        if len(piece) < PIECE_BYTES:
+            # A terminal reports its end only once.
+            return
 
 
 def _put_folder(database: Database, source: Path, name: str | None) -> int:
@@ -364,7 +367,7 @@ def run_ls(database: Database, arguments: argparse.Namespace) -> int:
     infos = database.files(arguments.prefix)
     if arguments.json:
         for info in infos:
-            print(json.dumps(asdict(info), ensure_ascii=False))
+            print(json_line(asdict(info)))
         return 0
     rows = [(info.length, _time(info.uploaded_ms), info.name) for info in infos]
     if rows:

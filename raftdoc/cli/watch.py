@@ -15,6 +15,8 @@ from raftdoc.cli.commands import (
     Subparsers,
     add_command,
     complain,
+    give_up_output,
+    json_line,
     require_output,
     whole_object,
 )
@@ -68,6 +70,10 @@ def run(arguments: argparse.Namespace) -> int:
         try:
             changes = source.watch(filter, snapshot=arguments.snapshot, resume_after=since)
             print_changes(changes, as_json if arguments.json else as_text)
+        except KeyboardInterrupt:
+            # A change that is still in the buffer comes again with --since. The exit would wait to print it, too.
+            give_up_output()
+            raise
         except InvalidUse as error:
             complain(error.detail)
             return EXIT_USAGE
@@ -124,4 +130,4 @@ def as_json(change: Change[Any]) -> str:
         "document": change.document,
         "token": change.token,
     }
-    return json.dumps({name: value for name, value in members.items() if value is not None}, ensure_ascii=False)
+    return json_line({name: value for name, value in members.items() if value is not None})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import getpass
+import io
 import secrets
 import sys
 import warnings
@@ -37,6 +38,9 @@ def read_line() -> str:
     Raises:
         CannotRun: it is empty, or no text.
     """
+    if isinstance(sys.stdin, io.TextIOWrapper) and not sys.stdin.isatty():
+        # A file must give the same password in every locale.
+        sys.stdin.reconfigure(encoding="utf-8")
     try:
         line = sys.stdin.readline().rstrip("\r\n")
     except UnicodeDecodeError:

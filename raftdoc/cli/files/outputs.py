@@ -34,7 +34,7 @@ NO_LOCKS: Final = frozenset({errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS})
 
 def beside(path: Path, ending: str) -> Path:
     """Return where a file lies until it is complete: beside its place, with a name that is not too long."""
-    name = os.fsencode(path.name)[: NAME_BYTES_MAX - len(ending)].decode(errors="ignore")
+    name = os.fsencode(path.name)[: NAME_BYTES_MAX - len(ending)].decode(sys.getfilesystemencoding(), "ignore")
     return path.with_name(name + ending)
 
 
