@@ -23,7 +23,7 @@ from raftdoc.cli.import_ids import check_id_types, may_have_lookalikes, stored_d
 from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
 from raftdoc.cli.progress import Progress
 from raftdoc.document import DocumentId, id_key, is_same_json, with_id
-from raftdoc.errors import TooLarge
+from raftdoc.errors import Cancelled, TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
 
 if TYPE_CHECKING:
@@ -344,6 +344,7 @@ class Import:
                 # Some of them may be new: what is there already stays as it is.
                 key = run.key(f"{position}-{_digest(lines)}")
                 continue
+            _check_wanted(results)
             undecided = [result for result in results if result.error is not None and result.error.get("retryable")]
             if not undecided:
                 break
@@ -471,6 +472,15 @@ class Import:
                 tally.created += 1
             else:
                 tally.replaced += 1
+
+
+def _check_wanted(results: Sequence[OperationResult]) -> None:
+    """Raise if an administrator has cancelled a batch halfway: the run must stay open for the rest of it."""
+    from raftdoc.client.errors import error_of_problem
+
+    for result in results:
+        if result.error is not None and result.error.get("code") == Cancelled.code:
+            raise error_of_problem(result.status, result.error)
 
 
 def _digest(lines: Sequence[bytes]) -> str:

@@ -26,8 +26,9 @@ from raftdoc.cli.import_runs import (
     source_of,
 )
 from raftdoc.cli.import_sending import BATCH_DOCUMENTS, Import, Tally, batches_of
+from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import AccessDenied
+from raftdoc.client.errors import AccessDenied, Conflict
 from raftdoc.client.values import CollectionInfo
 
 MINE = Source("here", "these")
@@ -238,3 +239,18 @@ async def test_an_import_that_goes_on_compares_earlier_documents_as_json(text: b
     work, _ = _importing(Policy.GO_ON)
     work._client = cast(AsyncClient, SimpleNamespace(database=lambda _: database))
     assert await work._has({"made": text}) is is_same
+
+
+@pytest.mark.parametrize("other", [b'{"status":201}', b'{"status":503,"error":{"code":"no_leader","retryable":true}}'])
+async def test_a_batch_that_is_cancelled_halfway_interrupts_the_import(other: bytes) -> None:
+    """As refusals, its documents would let the run end. The same command would then create all others again."""
+    answers = [Answer(207, {}, other + b'\n{"status":409,"error":{"code":"cancelled","outcome":"not_applied"}}')]
+
+    async def call(*_: Any, **__: Any) -> Answer:
+        return answers.pop()
+
+    client, tally = cast(AsyncClient, SimpleNamespace(call=call, database=_Database(1).database)), Tally(Notes())
+    sending = Import(client, "shop", "orders", tally, is_upsert=False, is_drop=False, policy=Policy.GO_ON)
+    with pytest.raises(Conflict, match="cancelled"):
+        await sending._send(Run("mark", 1, is_old=False), 0, 0, [Record(b"{}", None, 1), Record(b"{}", None, 2)])
+    assert tally.refused == 0
