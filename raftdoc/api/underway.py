@@ -31,8 +31,10 @@ class Underway:
             if call.started_ns == started_ns:
                 if call.route.is_write and call.request.cancellation is None:
                     raise Conflict(WHOLE)
+                # A client would take a cut stream for a failure, and resume it. Only a second cancellation cuts it.
+                ends_itself = call.route.is_write or (call.is_resting and not call.request.is_cancelled)
                 call.request.cancel()
-                if not call.route.is_write:
+                if not ends_itself:
                     future.cancel()
                 return True
         return False

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 
+from raftdoc.api.connection import Connection
 from raftdoc.api.server import HttpServer
-from tests.api.wire import Wire
+from tests.api.wire import Wire, request_bytes
 
 from .conftest import PASSWORD, Ask
 
@@ -69,4 +71,32 @@ async def test_databases_have_no_name_for_those_who_may_not_see_them(
     assert (await locked("DELETE", f"/v1/diagnostics/requests/{shown['id']}", by="mo")).status == 403
     assert (await locked("DELETE", f"/v1/diagnostics/requests/{shown['id']}", by="ada")).status == 204
     assert (await asked).code == "cancelled"
+    await wire.close()
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+async def test_a_reader_that_is_behind_is_told_that_its_feed_was_cancelled(
+    locked: Ask, serve: Callable[[str], Awaitable[HttpServer]], monkeypatch: pytest.MonkeyPatch, is_repeated: bool
+) -> None:
+    """A watch, a backup or a copy would take a cut connection for a failure, and go on."""
+    stream, behind = Connection.stream, asyncio.Queue[Connection]()
+
+    async def stream_slowly(connection: Connection, *arguments: Any) -> None:
+        connection.pause_writing()
+        behind.put_nowait(connection)
+        await stream(connection, *arguments)
+
+    monkeypatch.setattr(Connection, "stream", stream_slowly)
+    wire = await Wire.open((await serve("n2")).port)
+    session = (await locked("POST", "/v1/login", by="ada")).json()["session"]
+    await wire.send(request_bytes("GET", FEED, Accept="application/x-ndjson", Authorization=f"Bearer {session}"))
+    connection = await behind.get()
+    shown = await doing(locked, "follow_collection")
+    for _ in range(1 + is_repeated):
+        assert (await locked("DELETE", f"/v1/diagnostics/requests/{shown['id']}", by="ada")).status == 204
+    if is_repeated:
+        assert not (await wire.rest()).endswith(b"0\r\n\r\n")
+    else:
+        connection.resume_writing()
+        assert (await wire.answer()).lines()[-1]["$error"]["code"] == "cancelled"
     await wire.close()

@@ -151,6 +151,7 @@ class Call:
         "channel",
         "fields",
         "is_pretty",
+        "is_resting",
         "message",
         "parameters",
         "payload",
@@ -179,6 +180,8 @@ class Call:
         self.body = b""
         self.is_pretty = False
         """The answer is for a person to read."""
+        self.is_resting = False
+        """Its stream waits for the client to read, and will then check whether the request was cancelled."""
         self.to = ""
         """For the audit: what a pipeline or a rename writes to, such as `shop.orders`."""
 

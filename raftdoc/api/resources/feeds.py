@@ -209,11 +209,14 @@ class Feeds:
             is_over = bool(told.batch.events) and told.batch.events[-1].operation == "end"
             # The reader may take his time. Meanwhile nothing is held here for him.
             del told
+            call.is_resting = True
             yield texts.pop()
+            call.is_resting = False
             if self._is_ending or is_over:
                 return
             deadline_ns = self._backend.now_ns() + (TOKEN_EVERY_MS + self._timeout_ms) * NS_PER_MS
             try:
+                call.request.check_wanted()
                 request = Request(deadline_ns, caller=self._renew(call, feed))
                 work = self._wait(request, feed, since, wait_ms)
                 told = await told_if_cancelled(self._next(work), lambda: call.request.is_cancelled)

@@ -192,10 +192,13 @@ class Queries:
             count += len(page.documents)
             documents_examined += page.stats.documents_examined
             keys_examined += page.stats.keys_examined
+            call.is_resting = True
             yield b"".join([document + b"\n" for document in page.documents])
+            call.is_resting = False
             if page.after is None or count >= query.limit:
                 break
             try:
+                call.request.check_wanted()
                 # His rights may have changed while he read.
                 call.request.caller = self._backend.access.renewed(call.request.caller)
                 following = self._page(call, request, _rest(query, page, count))
