@@ -216,6 +216,8 @@ def describe(error: RaftdocError, command: Body, *, is_feed: bool = False) -> Bo
     message = _message(error, _written_by(command))
     if next(iter(command), "") in OF_CATALOG and "autocommit" not in command:
         message += OUTCOMES.get(error.outcome, "")
+    elif isinstance(error, Cancelled) and _has_several_writes(command) and "autocommit" not in command:
+        message += "; some writes of the command may be done"
     answer = {"ok": 0.0, "errmsg": message, "code": number, "codeName": name_of(number), **_details(error)}
     labels = _labels(error, command)
     if is_feed and error.retryable:
@@ -232,12 +234,12 @@ def describe_write(error: RaftdocError, position: int, namespace: str) -> Body:
 
 
 def is_for_all(error: RaftdocError) -> bool:
-    """Return whether an error says something about the node, and nothing about a document.
+    """Return whether an error says something about the node or the command, and nothing about a document.
 
     `AccessDenied` and `LoginRequired` are not among them: a grant with a filter refuses single documents, and a login
     can end between two writes. No driver sends such a command again, so its answer has to count what was done.
     """
-    return is_transient(error) or error.outcome == "unknown"
+    return is_transient(error) or error.outcome == "unknown" or isinstance(error, Cancelled)
 
 
 def is_transient(error: RaftdocError) -> bool:

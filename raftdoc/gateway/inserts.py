@@ -74,6 +74,7 @@ class Inserts:
         self, command: Command, collection: str, items: Mapping[int, BulkItem], first: int, *, is_ordered: bool
     ) -> dict[int, RaftdocError]:
         """Create documents; return the errors by their positions."""
+        command.request.check_wanted()
         transaction = self._transactions.around(command)
         if transaction is not None:
             refused = await self._held.create(transaction, command, collection, items)
@@ -118,6 +119,7 @@ class Inserts:
         """Create documents that several groups have, up to the first one that cannot be created."""
         key = place.request.idempotency
         for piece in _pieces(items):
+            place.request.check_wanted()
             refused = await self._create_piece(place, piece, key)
             if refused:
                 return refused

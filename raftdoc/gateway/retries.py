@@ -14,7 +14,7 @@ from bson.objectid import ObjectId
 from raftdoc.database.fingerprints import Fingerprint
 from raftdoc.database.requests import Request
 from raftdoc.document import DocumentId, encode_json
-from raftdoc.errors import RaftdocError
+from raftdoc.errors import Cancelled, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.failures import CommandRefused, is_for_all
@@ -47,6 +47,9 @@ def check_key(command: Command) -> None:
 
 def ends_command(command: Command, error: RaftdocError, count: int) -> bool:
     """Return whether an error that met `count` writes together is told as that of the whole command, without counts."""
+    if isinstance(error, Cancelled):
+        # Else the driver would go on with the other commands of an unordered bulk.
+        return True
     if key_of(command) is not None:
         # The driver sends all of it again, and what was done is not done again.
         return is_for_all(error)

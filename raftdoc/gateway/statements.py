@@ -168,6 +168,7 @@ class Statements:
     async def _run_one(self, command: Command, collection: str, statement: Statement | RaftdocError) -> Result:
         if isinstance(statement, RaftdocError):
             return statement
+        command.request.check_wanted()
         try:
             if statement.asked.get("hint"):
                 await self.check_hint(command, collection, statement.wanted, statement.asked["hint"])

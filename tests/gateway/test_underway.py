@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import pytest_asyncio
 from bson.code import Code
-from pymongo import AsyncMongoClient
-from pymongo.errors import OperationFailure
+from pymongo import AsyncMongoClient, DeleteOne, InsertOne, UpdateOne
+from pymongo.errors import ClientBulkWriteException, OperationFailure
 from world import World
 
 from raftdoc.database.database import Database
@@ -28,9 +28,11 @@ class Gate:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
         self.event = asyncio.Event()
+        self.reached = asyncio.Event()
         method = getattr(Database, name)
 
         async def wait(*arguments: Any, **options: Any) -> Any:
+            self.reached.set()
             await self.event.wait()
             return await method(*arguments, **options)
 
@@ -170,3 +172,40 @@ async def test_who_asks_for_the_requests_under_way_needs_the_right_to_see_and_to
                 with pytest.raises(OperationFailure) as refused:
                     await client.admin.command(command)
                 assert refused.value.code == 13
+
+
+@pytest.mark.parametrize("ordered", [True, False])
+@pytest.mark.parametrize(
+    "following", [InsertOne({}, namespace="shop.orders"), DeleteOne({"_id": 1}, namespace="shop.orders")]
+)
+async def test_a_cancelled_command_begins_no_further_write_by_id(
+    world: World, client: Any, filled: Any, monkeypatch: pytest.MonkeyPatch, following: Any, ordered: bool
+) -> None:
+    gate = Gate(monkeypatch, "create_document")
+    writing = asyncio.ensure_future(
+        client.bulk_write([InsertOne({}, namespace="shop.log"), following], ordered=ordered)
+    )
+    await gate.reached.wait()
+    await world.database("n1").diagnostics.activity.cancel(world.request(), (await doing(world))["id"])
+    gate.event.set()
+    with pytest.raises(ClientBulkWriteException) as caught:
+        await writing
+    assert "Interrupted" in str(caught.value.error)
+    assert await filled.count_documents({}) == 20
+
+
+@pytest.mark.parametrize("retries", [True, False])
+async def test_a_command_that_is_cancelled_halfway_fails_as_a_whole(
+    world: World, gateway: GatewayServer, filled: Any, monkeypatch: pytest.MonkeyPatch, retries: bool
+) -> None:
+    """After errors of single writes, a driver would send the other commands of an unordered bulk."""
+    gate = Gate(monkeypatch, "change_documents")
+    writes: list[Any] = [*[UpdateOne({"city": "Lyon"}, {"$inc": {"n": 1}})] * 2, DeleteOne({"_id": 1})]
+    async with AsyncMongoClient("127.0.0.1", gateway.port, retryWrites=retries) as client:
+        writing = asyncio.ensure_future(client.shop.orders.bulk_write(writes, ordered=False))
+        await gate.reached.wait()
+        await world.database("n1").diagnostics.activity.cancel(world.request(), (await doing(world))["id"])
+        gate.event.set()
+        with pytest.raises(OperationFailure, match="may be done") as caught:
+            await writing
+    assert (caught.value.code, await filled.count_documents({})) == (INTERRUPTED, 20)
