@@ -106,6 +106,8 @@ class Answer(NamedTuple):
     """Under which the write was sent."""
     parsed: dict[str, Any] | None = None
     """The body, if it was read as a part of a larger one."""
+    has_lost_attempt: bool = False
+    """Another attempt at this write has an unknown outcome. It may have done more than this answer says."""
 
     def object(self) -> dict[str, Any]:
         """Return the body.

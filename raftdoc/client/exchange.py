@@ -41,7 +41,8 @@ def results_of(
 ) -> tuple[OperationResult, ...]:
     """Return the results of an answer with one JSON line for each of `count` operations; None: of any number.
 
-    It may end early with an operation that failed: those after it were not tried.
+    It may end early with an operation that failed: those after it were not tried. But an attempt that was lost may have
+    come further, so what this one has left undecided is `unknown` then.
 
     Raises:
         InvalidAnswer: it has others.
@@ -53,7 +54,23 @@ def results_of(
     ends_early = count is not None and 0 < len(results) < count and results[-1].error is not None
     if count is not None and len(results) != count and not ends_early:
         raise answer.invalid(f"the answer says what became of {len(results)} of {count} operations")
-    return results
+    if not answer.has_lost_attempt:
+        return results
+    if count is not None and ends_early and _is_undecided(results[-1]):
+        results += (OperationResult(results[-1].status, error=results[-1].error),) * (count - len(results))
+    return tuple([_in_doubt(result) if _is_undecided(result) else result for result in results])
+
+
+def _is_undecided(result: OperationResult) -> bool:
+    """Return whether an operation failed before the cluster looked at what it remembers under the key."""
+    error = result.error
+    if error is None:
+        return False
+    return result.status >= 500 or result.status in (401, 429) or error.get("code") == "cancelled"
+
+
+def _in_doubt(result: OperationResult) -> OperationResult:
+    return OperationResult(result.status, result.id, error={**(result.error or {}), "outcome": "unknown"})
 
 
 def _result_of(line: Mapping[str, Any], read: Read) -> OperationResult:
@@ -73,6 +90,8 @@ def bulk_error(
     """
     failures = [result.error for result in results if result.error is not None]
     outcome = _outcome_of(failures, is_begun=len(results) > len(failures))
+    if unknown_count := sum(failure.get("outcome") == "unknown" for failure in failures):
+        detail += f", but the outcome of {unknown_count} is unknown"
     origin: dict[str, Any] = {}
     if answer is not None:
         origin = {"status": answer.status, "idempotency_key": answer.idempotency_key}

@@ -72,7 +72,11 @@ class Retrier:
             RaftdocError: see the tree of `errors`.
         """
         self.budget.on_call()
-        return await Journey(self, call, deadline_s, _read, _forget).go()
+        journey = Journey(self, call, deadline_s, _read, _forget)
+        answer = await journey.go()
+        if journey.was_unknown or (journey.was_doubled and call.is_write):
+            return answer._replace(has_lost_attempt=True)
+        return answer
 
     async def stream(
         self,
@@ -169,6 +173,7 @@ class Journey(Generic[T]):
         "_retrier",
         "_tried",
         "discard",
+        "was_doubled",
         "was_unknown",
     )
 
@@ -193,6 +198,8 @@ class Journey(Generic[T]):
         """The error of an attempt that has done the write, and failed after that."""
         self._refuser: NodeState | None = None
         """The last node that has answered with an error."""
+        self.was_doubled = False
+        """Whether two attempts have run side by side."""
         self.was_unknown = False
         """Whether an attempt at a write was lost sight of."""
 
@@ -334,4 +341,5 @@ class Journey(Generic[T]):
 
     async def ask_another(self) -> T:
         """Make the same call at another node."""
+        self.was_doubled = True
         return await self.go()

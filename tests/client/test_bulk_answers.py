@@ -281,3 +281,25 @@ async def test_an_unordered_bulk_sends_nothing_after_a_request_that_was_cancelle
             await client["d"]["c"].bulk_write([InsertOne({}) if has_line else update, update], ordered=False)
     outcomes = [result.error and result.error["outcome"] for result in caught.value.results]
     assert (len(server.received), outcomes) == (1, ["unknown", "not_applied"])
+
+
+@pytest.mark.parametrize("was_lost", [False, True])
+@pytest.mark.parametrize(("status", "code"), [(409, "cancelled"), (504, "deadline_exceeded"), (409, "duplicate_key")])
+async def test_lines_that_a_retry_did_not_reach_may_be_done_by_the_attempt_that_was_lost(
+    was_lost: bool, status: int, code: str
+) -> None:
+    failed = {"status": status, "error": {"code": code, "outcome": "not_applied"}}
+    answers = [problem(503, "outcome_unknown", retryable=True, outcome="unknown")] if was_lost else []
+    answers.append(answer(207, f"{json.dumps(DONE)}\n{json.dumps(failed)}".encode()))
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(answers.pop(0))
+
+    async with running(ScriptedServer(act)) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.BulkWriteError) as caught:
+            await client["d"]["c"].bulk_write([InsertOne({}) for _ in range(3)])
+    outcomes = [result.error and result.error["outcome"] for result in caught.value.results]
+    if was_lost and code != "duplicate_key":
+        assert (caught.value.outcome, outcomes) == ("unknown", [None, "unknown", "unknown"])
+    else:
+        assert (caught.value.outcome, outcomes) == ("applied", [None, "not_applied"])
