@@ -130,6 +130,8 @@ def _run(session: ShellSession, line: str) -> bool:
         raise
     except RaftdocError as error:
         complain(f"{error.code}: {error.detail}", *_places(error))
+        if error.outcome != "not_applied" and error.idempotency_key is not None:
+            complain("check the data before you repeat this line: the shell gives it a new key, so it can write twice")
         return False
     return True
 

@@ -16,10 +16,11 @@ from hypothesis import strategies as st
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
 
-from raftdoc.cli.shell import history
+from raftdoc.cli.shell import _run, history
 from raftdoc.cli.shell_completion import ShellCompleter, wanted
 from raftdoc.cli.shell_session import COMMANDS, COMPLETION_S_MAX, ShellSession, run_line
 from raftdoc.cli.shell_words import BadLine, Json, cut, is_open
+from raftdoc.client.errors import Conflict
 from raftdoc.testing import LocalCluster
 
 VALUES = st.recursive(
@@ -303,3 +304,16 @@ def test_tab_offers_names_and_waits_only_briefly_for_them(line: str, word: str) 
     client: Any = SimpleNamespace(with_options=lambda timeout_s: views[timeout_s])
     offers = ShellCompleter(ShellSession(client)).get_completions(Document(line), CompleteEvent())
     assert [offer.text for offer in offers] == [word]
+
+
+@pytest.mark.parametrize(("outcome", "is_warned"), [("unknown", True), ("applied", True), ("not_applied", False)])
+def test_the_shell_warns_before_a_write_that_may_be_done_is_typed_again(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], outcome: str, is_warned: bool
+) -> None:
+    def fail(*_: object) -> str:
+        raise Conflict("send the same request with the same key", outcome=outcome, idempotency_key="k")
+
+    monkeypatch.setattr("raftdoc.cli.shell_session.run_line", fail)
+    session: Any = None
+    assert not _run(session, 'update stock {} {"$inc": {"n": 1}}')
+    assert ("can write twice" in capsys.readouterr().err) == is_warned
