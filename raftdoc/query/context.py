@@ -132,6 +132,13 @@ class Budget:
 
 
 @dataclass(slots=True)
+class Gathered:
+    """What parts have gathered for the merge. If their threads race, they count too little: the merge checks again."""
+
+    byte_count: int = 0
+
+
+@dataclass(slots=True)
 class Context:
     now: JsonValue = field(default_factory=lambda: EPOCH)
     """The value of `$$NOW`, a tagged date."""
@@ -146,6 +153,8 @@ class Context:
     """Groups and documents that stages keep in memory until the end, a group before what is in it. Who runs the query
     then frees them one by one: all in one go would stop everything else, for half a second at 64 MiB. None: nobody
     does."""
+    gathered: Gathered = field(default_factory=Gathered)
+    """The parts of one node share it, so that they stop as soon as the merge would refuse their rows."""
 
     def charge(self, steps: int, pointer: str) -> None:
         """Count the steps of a loop in an expression.

@@ -14,10 +14,11 @@ from world import World
 from raftdoc.database.parts.queries import PartQueries
 from raftdoc.database.requests import Request
 from raftdoc.document import id_key, with_id
-from raftdoc.errors import DeadlineExceeded, DuplicateKey, IndexRequired, InvalidCursor, NotFound
+from raftdoc.errors import DeadlineExceeded, DuplicateKey, IndexRequired, InvalidCursor, NotFound, QueryOverBudget
 from raftdoc.ids import Index
 from raftdoc.query.reads.asked import KINDS, Asked
 from raftdoc.query.reads.requests import go_on
+from raftdoc.query.spread.rows import Packer
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.update_steps import ChangeKind, Step
 
@@ -164,6 +165,38 @@ async def test_errors_are_those_of_one_part(world: World) -> None:
             await ask(world, node, "none", "orders/find", {})
         with pytest.raises(IndexRequired):
             await ask(world, node, "shop", "orders/find", {"filter": {"customer": "c1"}, "require_index": True})
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "pointer"),
+    [
+        ("get_many", {"ids": list(range(80))}, "/ids"),
+        ("aggregate", {"pipeline": []}, "/pipeline"),
+        ("aggregate", {"pipeline": [{"$sort": {"_id": -1}}]}, "/pipeline/0"),
+    ],
+)
+async def test_the_parts_of_a_node_stop_when_they_have_too_much_together(
+    monkeypatch: pytest.MonkeyPatch, kind: str, body: Body, pointer: str
+) -> None:
+    add, rows = Packer.add, []
+
+    def counted_add(packer: Packer, row: Any) -> None:
+        rows.append(row)
+        add(packer, row)
+
+    monkeypatch.setattr(Packer, "add", counted_add)
+    monkeypatch.setattr("raftdoc.query.reads.answers.LIST_BYTES_MAX", 20_000)
+    monkeypatch.setattr("raftdoc.query.spread.rows.PIPELINE_BYTES_MAX", 20_000)
+    monkeypatch.setattr("raftdoc.query.spread.rows.CHUNK_BYTES", 1000)
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 8})
+        items = [(n, orjson.dumps({"_id": n, "text": "x" * 1000})) for n in range(80)]
+        await database.create_documents(world.request(), "shop", "notes", items, atomic=False)
+        with pytest.raises(QueryOverBudget, match="more than 20000 bytes") as refused:
+            await ask(world, "n1", "shop", f"notes/{kind}", body)
+    assert refused.value.pointer == pointer
+    assert len(rows) < 30
 
 
 async def test_any_node_goes_on_with_the_pages_of_another(world: World) -> None:

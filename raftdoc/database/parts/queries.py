@@ -32,7 +32,7 @@ from raftdoc.document.place import part_of, place_of
 from raftdoc.errors import InvalidRequest, Moved, NotFound, OnePartOnly, QueryOverBudget, RaftdocError
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import NS_PER_MS
-from raftdoc.query.context import Budget, Context
+from raftdoc.query.context import Budget, Context, Gathered
 from raftdoc.query.plans.brevity import is_brief
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.spread.share import Again, Moment, Needed, Parts, ShareAnswer, Terms
@@ -348,7 +348,7 @@ class PartQueries:
                 return await work(group, reader, part, terms)
 
         async def work(group: GroupId, reader: DatabaseReader, part: int, terms: Terms) -> ShareAnswer:
-            context = Context(budget=_budget(shared, is_on_loop=is_on_loop))
+            context = Context(budget=_budget(shared, is_on_loop=is_on_loop), gathered=gathered)
             documents = reader.collection(collection, sight, taken_for=spread)
             with closing(shared.work(part, terms)(documents, context)) as steps:
                 share = await self._queries.finish(
@@ -359,6 +359,7 @@ class PartQueries:
 
         sight = None if request.caller is None else sight_of(request, database, collection)
         is_on_loop = is_brief(shared.value.body)
+        gathered = Gathered()
         states: list[Request] = []
         try:
             if all(map(self._is_led_here, wanted)):

@@ -13,7 +13,7 @@ from raftdoc.document import id_key
 from raftdoc.query.context import Context
 from raftdoc.query.plans.position_token import Position, decode_position
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, collect_found, get_each, violations_work
+from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, check_size, collect_found, get_each, violations_work
 from raftdoc.query.reads.requests import GetManyQuery, ViolationsQuery
 from raftdoc.query.spread.rows import Packer, merged, rows_of
 from raftdoc.query.spread.share import (
@@ -49,6 +49,10 @@ def get_many_share(query: GetManyQuery, places: list[int]) -> ShareWork:
                 yield None
                 continue
             place, document = found
+            # One document alone may be larger than the limit.
+            if context.gathered.byte_count:
+                check_size(context.gathered.byte_count + len(document), "/ids")
+            context.gathered.byte_count += len(document)
             packer.add((places[place].to_bytes(4, "big"), document))
             count += 1
         yield ShareAnswer(packer.chunks(), Stats(count, 0, None))

@@ -135,7 +135,7 @@ def aggregate_share(
             sent = FORMS[form](rest, before.run(passing.documents(rows), context), passing, context)
         if form in ("all", "first") and _only_counts(rest):
             sent = _without_content(sent)
-        packer, count, byte_count = Packer(_pointer(place, rest)), 0, 0
+        packer, count, byte_count = Packer(_pointer(place, rest), context.gathered), 0, 0
         for row in sent:
             if row is None:
                 yield None

@@ -17,6 +17,7 @@ import msgpack
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import PIPELINE_BYTES_MAX
+from raftdoc.query.context import Gathered
 from raftdoc.query.spread.share import ShareAnswer
 
 Row: TypeAlias = list[Any]
@@ -29,12 +30,12 @@ _PLACE: Final = itemgetter(0)
 class Packer:
     """Packs the rows of one part."""
 
-    def __init__(self, pointer: str) -> None:
-        """`pointer` is that of what needs the rows."""
+    def __init__(self, pointer: str, gathered: Gathered | None = None) -> None:
+        """`pointer` is that of what needs the rows. Packers with the same `gathered` share one limit."""
         self._pointer = pointer
         self._packer = msgpack.Packer(autoreset=False)
         self._chunks: list[bytes] = []
-        self._left = PIPELINE_BYTES_MAX
+        self._gathered = gathered or Gathered()
 
     def add(self, row: Sequence[Any]) -> None:
         """Add a row.
@@ -45,7 +46,7 @@ class Packer:
         self._packer.pack(row)
         if self._packer.getbuffer().nbytes >= CHUNK_BYTES:
             self._close_chunk()
-            if self._left < 0:
+            if self._gathered.byte_count > PIPELINE_BYTES_MAX:
                 raise _over_memory(self._pointer)
 
     def chunks(self) -> list[bytes]:
@@ -58,7 +59,7 @@ class Packer:
         self._packer.reset()
         if chunk:
             self._chunks.append(chunk)
-            self._left -= len(chunk)
+            self._gathered.byte_count += len(chunk)
 
 
 def check_memory(answers: Iterable[ShareAnswer], pointer: str) -> None:
