@@ -190,8 +190,10 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         failed = sum(result.error is not None for result in results)
         if failed or len(results) < len(lines):
             failed += len(lines) - len(results)
-            detail, has_own_key = f"{failed} of {len(lines)} documents were not created", self._has_own_key
-            raise bulk_error(detail, results, answer, has_own_key=has_own_key)
+            detail = f"{failed} of {len(lines)} documents were not created"
+            if any(result.error and result.error.get("outcome") == "unknown" for result in results):
+                detail = f"{len(lines) - failed} of {len(lines)} documents were created"
+            raise bulk_error(detail, results, answer, has_own_key=self._has_own_key)
         return InsertManyResult(tuple([result.id for result in results if result.id is not None]))
 
     # Updates and deletions ------------------------------------------------------------------------

@@ -22,6 +22,8 @@ T = TypeVar("T")
 _CODING_OF_TAG: Final = re.compile(rf'-(?:{"|".join(CODINGS)})"$')
 KEY_REUSED: Final = "key_reused"
 """The code for a key under which another request was decided."""
+_UNDECIDED_CODES: Final = ("cancelled", "database_not_found", "upgrade_unfinished")
+"""The cluster does not remember these under a key, unlike others with their statuses."""
 
 
 def path_segment(text: str) -> str:
@@ -56,17 +58,17 @@ def results_of(
         raise answer.invalid(f"the answer says what became of {len(results)} of {count} operations")
     if not answer.has_lost_attempt:
         return results
-    if count is not None and ends_early and _is_undecided(results[-1]):
+    if count is not None and ends_early and is_undecided(results[-1]):
         results += (OperationResult(results[-1].status, error=results[-1].error),) * (count - len(results))
-    return tuple([_in_doubt(result) if _is_undecided(result) else result for result in results])
+    return tuple([_in_doubt(result) if is_undecided(result) else result for result in results])
 
 
-def _is_undecided(result: OperationResult) -> bool:
+def is_undecided(result: OperationResult) -> bool:
     """Return whether an operation failed before the cluster looked at what it remembers under the key."""
     error = result.error
     if error is None:
         return False
-    return result.status >= 500 or result.status in (401, 429) or error.get("code") == "cancelled"
+    return result.status >= 500 or result.status in (401, 429) or error.get("code") in _UNDECIDED_CODES
 
 
 def _in_doubt(result: OperationResult) -> OperationResult:

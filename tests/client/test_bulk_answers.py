@@ -284,7 +284,10 @@ async def test_an_unordered_bulk_sends_nothing_after_a_request_that_was_cancelle
 
 
 @pytest.mark.parametrize("was_lost", [False, True])
-@pytest.mark.parametrize(("status", "code"), [(409, "cancelled"), (504, "deadline_exceeded"), (409, "duplicate_key")])
+@pytest.mark.parametrize(
+    ("status", "code"),
+    [(409, "cancelled"), (504, "deadline_exceeded"), (404, "database_not_found"), (409, "duplicate_key")],
+)
 async def test_lines_that_a_retry_did_not_reach_may_be_done_by_the_attempt_that_was_lost(
     was_lost: bool, status: int, code: str
 ) -> None:
@@ -303,3 +306,8 @@ async def test_lines_that_a_retry_did_not_reach_may_be_done_by_the_attempt_that_
         assert (caught.value.outcome, outcomes) == ("unknown", [None, "unknown", "unknown"])
     else:
         assert (caught.value.outcome, outcomes) == ("applied", [None, "not_applied"])
+
+
+async def test_insert_many_does_not_say_that_a_document_in_doubt_was_not_created() -> None:
+    error = await error_of(USES["insert_many"], [DONE, failed("unknown")])
+    assert error.detail == "1 of 2 documents were created, but the outcome of 1 is unknown"
