@@ -222,7 +222,7 @@ class Lane:
                     for line in lines:
                         result = orjson.loads(line)
                         each = open_.pop(result["n"])
-                        each.was_unknown = each.was_unknown or journey.was_unknown
+                        each.was_unknown = each.was_unknown or journey.has_lost_attempt
                         pause_s = self._take(each, result, head.field("Raftdoc-Node"), attempt)
                         if pause_s is not None:
                             again.append(each)
@@ -234,7 +234,7 @@ class Lane:
         except RaftdocError as error:
             if not has_begun and error.status in WRONG_STATUSES:
                 for each in waiting:
-                    each.was_unknown = each.was_unknown or journey.was_unknown
+                    each.was_unknown = each.was_unknown or journey.has_lost_attempt
                 await self._send_apart(waiting, error)
                 return [], 0.0
             is_broken_off = has_begun and isinstance(error, Lost)

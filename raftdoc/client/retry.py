@@ -74,7 +74,7 @@ class Retrier:
         self.budget.on_call()
         journey = Journey(self, call, deadline_s, _read, _forget)
         answer = await journey.go()
-        if journey.was_unknown or (journey.was_doubled and call.is_write):
+        if journey.has_lost_attempt:
             return answer._replace(has_lost_attempt=True)
         return answer
 
@@ -202,6 +202,11 @@ class Journey(Generic[T]):
         """Whether two attempts have run side by side."""
         self.was_unknown = False
         """Whether an attempt at a write was lost sight of."""
+
+    @property
+    def has_lost_attempt(self) -> bool:
+        """Whether another attempt than the one that was answered may have done the write, or may do it yet."""
+        return self.was_unknown or (self.was_doubled and self._call.is_write)
 
     async def go(self) -> T:
         """Return the result of the first attempt that has one.

@@ -13,6 +13,7 @@ from raftdoc.client import errors
 from raftdoc.client.batches import LANES_MAX
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import ClientOptions
+from tests.client.scripted import answer
 from tests.client.virtual import Cluster, Health
 
 CALLS = 100
@@ -238,3 +239,21 @@ def test_each_call_ends_by_its_own_deadline() -> None:
 
     for result in cluster.run(use, timeout_s=5.0):
         assert isinstance(result, errors.OutcomeUnknown | errors.DeadlineExceeded), result
+
+
+def test_a_refusal_says_nothing_of_the_same_line_that_is_under_way_at_another_node() -> None:
+    cluster = Cluster(2, level=2)
+    refusal = b'{"n":0,"status":401,"error":{"code":"login_required","outcome":"not_applied"}}\n'
+    answers = [answer(200, refusal)]
+    cluster.do_batch = lambda body: answers.pop() if answers else Cluster.do_batch(cluster, body)  # type: ignore[method-assign]
+
+    async def use(client: AsyncClient) -> object:
+        await warm(client)
+        # The first node seems dead, but then it answers before the second one.
+        cluster.nodes[0].line_s = cluster.nodes[1].work_s = 4.0
+        return (await asyncio.gather(*[client["d"]["c"].put(id, {}) for id in "abc"], return_exceptions=True))[-1]
+
+    error = cluster.run(use)
+    assert isinstance(error, errors.RaftdocError)
+    assert error.idempotency_key in cluster.done
+    assert error.outcome == "unknown"
