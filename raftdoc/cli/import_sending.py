@@ -23,7 +23,7 @@ from raftdoc.cli.import_ids import check_id_types, may_have_lookalikes, stored_d
 from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
 from raftdoc.cli.progress import Progress
 from raftdoc.document import DocumentId, id_key, is_same_json, with_id
-from raftdoc.errors import Cancelled, TooLarge
+from raftdoc.errors import TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
 
 if TYPE_CHECKING:
@@ -344,12 +344,12 @@ class Import:
                 # Some of them may be new: what is there already stays as it is.
                 key = run.key(f"{position}-{_digest(lines)}")
                 continue
-            _check_wanted(results)
+            _check_may_go_on(results)
             undecided = [result for result in results if result.error is not None and result.error.get("retryable")]
             if not undecided:
                 break
             if loop.time() > deadline_s:
-                detail = (undecided[0].error or {}).get("detail")
+                detail = _reason(undecided[0].error or {})
                 raise Unavailable(
                     f"the outcome of the {len(undecided)} documents from {batch[0].place} on is unknown: {detail}"
                 )
@@ -474,12 +474,13 @@ class Import:
                 tally.replaced += 1
 
 
-def _check_wanted(results: Sequence[OperationResult]) -> None:
-    """Raise if an administrator has cancelled a batch halfway: the run must stay open for the rest of it."""
+def _check_may_go_on(results: Sequence[OperationResult]) -> None:
+    """Raise what has ended a batch halfway, unless a retry may help: the run must stay open for the rest of it."""
     from raftdoc.client.errors import error_of_problem
+    from raftdoc.client.exchange import is_undecided
 
     for result in results:
-        if result.error is not None and result.error.get("code") == Cancelled.code:
+        if result.error is not None and is_undecided(result) and not result.error.get("retryable"):
             raise error_of_problem(result.status, result.error)
 
 
@@ -515,7 +516,11 @@ def _fault(record: Record, error: Mapping[str, Any]) -> str:
         return f"{record.place}: a document with the _id {id} already exists; --upsert replaces it"
     if error.get("code") == DUPLICATE_KEY:
         return f"{record.place}: another document has the same key in the unique index {error['index']}"
-    return f"{record.place}: {error.get('detail') or error.get('title') or error.get('code')}"
+    return f"{record.place}: {_reason(error)}"
+
+
+def _reason(error: Mapping[str, Any]) -> str:
+    return str(error.get("detail") or error.get("title") or error.get("code"))
 
 
 def batches_of(records: Iterator[Record], *, is_upsert: bool) -> Iterator[list[Record]]:

@@ -8,8 +8,10 @@ from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, cast
 
+import orjson
 import pytest
 
+from raftdoc.cli import import_sending
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.reading import Reading
@@ -28,7 +30,7 @@ from raftdoc.cli.import_runs import (
 from raftdoc.cli.import_sending import BATCH_DOCUMENTS, Import, Tally, batches_of
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import AccessDenied, Conflict
+from raftdoc.client.errors import AccessDenied, Conflict, RaftdocError
 from raftdoc.client.values import CollectionInfo
 
 MINE = Source("here", "these")
@@ -254,3 +256,38 @@ async def test_a_batch_that_is_cancelled_halfway_interrupts_the_import(other: by
     with pytest.raises(Conflict, match="cancelled"):
         await sending._send(Run("mark", 1, is_old=False), 0, 0, [Record(b"{}", None, 1), Record(b"{}", None, 2)])
     assert tally.refused == 0
+
+
+async def _refused_count(status: int, code: str, *, retryable: bool = False) -> int:
+    """Send a batch whose second line always fails in this way."""
+    error = {"code": code, "title": "The title", "retryable": retryable, "outcome": "not_applied"}
+
+    async def call(*_: Any, **__: Any) -> Answer:
+        return Answer(207, {}, b'{"status":201}\n' + orjson.dumps({"status": status, "error": error}))
+
+    client, tally = cast(AsyncClient, SimpleNamespace(call=call, database=_Database(1).database)), Tally(Notes())
+    sending = Import(client, "shop", "orders", tally, is_upsert=False, is_drop=False, policy=Policy.GO_ON)
+    await sending._send(Run("mark", 1, is_old=False), 0, 0, [Record(b"{}", None, 1), Record(b"{}", None, 2)])
+    return tally.refused
+
+
+@pytest.mark.parametrize(
+    ("status", "code"),
+    [(401, "login_required"), (404, "database_not_found"), (409, "upgrade_unfinished"), (500, "internal")],
+)
+async def test_a_failure_that_is_not_about_its_document_interrupts_the_import(status: int, code: str) -> None:
+    with pytest.raises(RaftdocError) as caught:
+        await _refused_count(status, code)
+    assert caught.value.code == code
+
+
+@pytest.mark.parametrize(("status", "code"), [(403, "access_denied"), (409, "limit_reached")])
+async def test_a_refusal_that_the_cluster_remembers_does_not_interrupt_the_import(status: int, code: str) -> None:
+    """The same command would get it again, and never come past it."""
+    assert await _refused_count(status, code) == 1
+
+
+async def test_an_import_that_gives_up_on_a_batch_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(import_sending, "UNDECIDED_S_MAX", -1)
+    with pytest.raises(RaftdocError, match="The title"):
+        await _refused_count(507, "disk_full", retryable=True)
