@@ -414,6 +414,9 @@ class NewDatabase:
             if name > collection:
                 await self._drop(name)
         key = id_key(check_id(id))
+        deletion = Record(
+            "delete", collection, id, time_ms=0, place="", position=0, revision=0, document=None, line=b""
+        )
         is_more = collection in names
         while is_more:
             body = orjson.dumps({"sort": {"_id": -1}, "projection": {"_id": 1}, "limit": CREATED_AT_ONCE})
@@ -422,9 +425,9 @@ class NewDatabase:
                 "POST", path, self._options, body=body, database=self.stored_name, conditions=[RESTORING]
             )
             last = [document["_id"] for document in answer.member("documents", list)]
-            behind = [b'{"delete":{"_id":%b}}\n' % orjson.dumps(each) for each in last if id_key(check_id(each)) > key]
+            behind = [deletion._replace(id=each) for each in last if id_key(check_id(each)) > key]
             if behind:
-                await self._send_call("POST", f"/collections/{collection}/bulk", b"".join(behind), media=NDJSON)
+                _check(await self._write(collection, behind))
             is_more = len(behind) == CREATED_AT_ONCE
 
     async def drop_others(self, names: Collection[str]) -> None:

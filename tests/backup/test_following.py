@@ -420,6 +420,21 @@ async def test_documents_that_a_change_of_the_leader_left_in_doubt_are_sent_agai
         assert cluster.sent == [1, 1, 1, 1]
 
 
+async def test_a_copy_that_goes_on_repeats_the_deletions_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A document that the source has deleted since would stay, and the whole copy would fail at its end."""
+
+    class Filled(ChangingLeaders):
+        async def call(self, *arguments: Any, **details: Any) -> Answer:
+            if "/bulk" in arguments[1]:
+                return await super().call(**details)
+            return Answer(200, {}, b'{"collections":[{"name":"orders"}],"documents":[{"_id":2},{"_id":1},{"_id":0}]}')
+
+    monkeypatch.setattr(new_database, "PAUSE_S", 0)
+    cluster = Filled(1)
+    await NewDatabase(cast("AsyncClient", cluster), "shop").cut_back("orders", 0)
+    assert cluster.sent == [2, 1]
+
+
 async def test_a_document_that_stays_in_doubt_ends_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(new_database, "CALL_TIMEOUT_S", 1e-9)
     async with NewDatabase(cast("AsyncClient", ChangingLeaders(100)), "shop") as new:
