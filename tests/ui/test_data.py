@@ -468,6 +468,36 @@ def test_a_line_with_an_unknown_outcome_is_not_told_as_not_written(
     assert "9007199254740993: The deadline passed" in told
 
 
+def test_an_import_stops_at_a_request_that_was_cancelled_halfway(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    """The browser may have sent it twice, and the first attempt may have done what the second did not reach."""
+    cancelled = '{"_id":1,"status":409,"error":{"code":"cancelled","outcome":"not_applied"}}\n'
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    body = '{"status":201}\n' * 1_500 + cancelled * 500
+    page.route("**/goods/bulk?*", lambda route: route.continue_())
+    page.route("**/goods/bulk?*", lambda route: route.fulfill(status=207, body=body), times=1)
+    told = import_a_table(page, "name\n" + "Cap\n" * 2_001)
+    assert goods.count_documents({"name": "Cap"}) == 0
+    assert "1,500 documents created, 500 may be there, 1 not written" in told
+    assert "Documents 1,501 to 2,000 of this file may be there" in told
+
+
+@pytest.mark.parametrize("status", [401, 503])
+def test_an_import_repeats_a_request_whose_lines_failed_for_now(
+    look: Look, raftdoc_database: Any, goods: Any, status: int
+) -> None:
+    def fail(route: Any) -> None:
+        route.fetch()
+        error = {"retryable": status == 503, "outcome": "not_applied"}
+        route.fulfill(status=207, json={"_id": 1, "status": status, "error": error})
+
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    page.route("**/goods/docs", lambda route: route.continue_())
+    page.route("**/goods/docs", fail, times=1)
+    import_a_cap(page)
+    assert "1 document created\n" in result_of_import(page)
+    assert goods.count_documents({"name": "Cap"}) == 1
+
+
 def test_an_import_is_sent_again_if_a_proxy_gives_up(look: Look, raftdoc_database: Any, goods: Any) -> None:
     def give_up(route: Any) -> None:
         route.fetch()

@@ -13,6 +13,7 @@ const RETRY_MS = 60_000;
 const PAUSE_MS = 300;
 const PAUSE_MAX_MS = 3_000;
 const REMEMBERED_STATUSES = [404, 409, 412, 422];
+const UNDECIDED_CODES = ["cancelled", "database_not_found", "upgrade_unfinished"];
 
 /** An answer with an error, or none at all (`status` 0). */
 export class Problem extends Error {
@@ -42,7 +43,17 @@ export class Problem extends Error {
  * @param {Problem} refusal
  */
 export function isRemembered(refusal) {
-  return REMEMBERED_STATUSES.includes(refusal.status) && refusal.code !== "cancelled";
+  return REMEMBERED_STATUSES.includes(refusal.status) && !UNDECIDED_CODES.includes(refusal.code);
+}
+
+/**
+ * Return whether a line of a bulk failed for another reason than its document. An earlier attempt may have done it,
+ * also one that the browser has repeated without telling the page.
+ *
+ * @param {any} line of the answer
+ */
+export function isUndecided(line) {
+  return line.status >= 500 || line.status === 401 || line.error?.outcome === "unknown" || UNDECIDED_CODES.includes(line.error?.code);
 }
 
 /**
@@ -53,6 +64,7 @@ export function isRemembered(refusal) {
  * @property {AbortSignal | null} [signal]
  * @property {boolean} [once] do the write exactly once, however often it has to be sent
  * @property {string} [key] with `once`: the idempotency key, if the caller may send the same write again later
+ * @property {(text: string) => boolean} [isPartial] with `once`: whether another attempt may do what this answer has left
  * @property {(why: Problem) => void} [onWait] told before a write is sent again
  * @property {string[]} [exact] members of the answer that stay Json: what users wrote, with every digit and in its order
  * @property {boolean} [noLogin] fail with 401 instead of asking for a login
@@ -96,8 +108,10 @@ export async function send(method, path, options = {}) {
     try {
       const answer = await attempt(method, path, headers, body, options);
       // An answer that breaks off does not tell what was written.
-      await textOf(answer.clone(), options.signal);
-      return answer;
+      const text = await textOf(answer.clone(), options.signal);
+      if (!options.isPartial?.(text) || performance.now() > until) return answer;
+      wasUnknown = true;
+      await sleep(pause, options.signal);
     } catch (error) {
       if (!(error instanceof Problem)) throw error;
       fillOutcome(error);

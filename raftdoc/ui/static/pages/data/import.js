@@ -176,21 +176,45 @@ async function send(place, lines, replaces, signal, tell) {
     const chunk = chunkFrom(lines, begin);
     try {
       const answer = replaces
-        ? await api.send("POST", `${api.collectionPath(place.database, place.name, "bulk")}?ordered=false`, { body: chunk.map((line, index) => asReplacement(line, begin + index + 1)).join("\n"), type: "application/x-ndjson", once: true, signal })
-        : await api.send("POST", api.collectionPath(place.database, place.name, "docs"), { body: chunk.join("\n"), type: "application/x-ndjson", once: true, signal });
-      for (const line of (await answer.text()).split("\n").filter(Boolean)) tally(result, plain(parse(line), ["_id"]));
+        ? await api.send("POST", `${api.collectionPath(place.database, place.name, "bulk")}?ordered=false`, { body: chunk.map((line, index) => asReplacement(line, begin + index + 1)).join("\n"), type: "application/x-ndjson", once: true, isPartial, signal })
+        : await api.send("POST", api.collectionPath(place.database, place.name, "docs"), { body: chunk.join("\n"), type: "application/x-ndjson", once: true, isPartial, signal });
+      const told = resultsOf(await answer.text());
+      for (const line of told) tally(result, line);
+      if (result.unknown) {
+        const undecided = told.map(api.isUndecided);
+        result.failed += lines.length - begin - chunk.length;
+        result.errors.unshift(doubtText(begin + undecided.indexOf(true), begin + undecided.lastIndexOf(true) + 1));
+        if (begin + chunk.length < lines.length) result.errors.push(`The documents from ${count(begin + chunk.length + 1)} on were not sent.`);
+        break;
+      }
     } catch (error) {
       if (signal.aborted) break;
       const end = begin + (error instanceof api.Problem && error.outcome === "unknown" ? chunk.length : 0);
       result.failed += lines.length - end;
       result.errors.unshift(problemText(error, begin));
-      if (end > begin) result.errors.unshift(`Documents ${count(begin + 1)} to ${count(end)} of this file may be there, or some of them: look before you import them again.`);
+      if (end > begin) result.errors.unshift(doubtText(begin, end));
       break;
     }
     begin += chunk.length;
     tell(begin);
   }
   return result;
+}
+
+/** @param {string} text of an answer @returns {any[]} */
+function resultsOf(text) {
+  return text.split("\n").filter(Boolean).map((line) => plain(parse(line), ["_id"]));
+}
+
+/** Return whether lines have failed only for now. After a 401, the next attempt asks for a login. @param {string} text */
+function isPartial(text) {
+  const undecided = resultsOf(text).filter(api.isUndecided);
+  return undecided.length > 0 && undecided.every((line) => line.error?.retryable || line.status === 401);
+}
+
+/** @param {number} begin @param {number} end */
+function doubtText(begin, end) {
+  return `Documents ${count(begin + 1)} to ${count(end)} of this file may be there, or some of them: look before you import them again.`;
 }
 
 /** @param {string[]} lines @param {number} begin */
@@ -222,7 +246,7 @@ function tally(result, line) {
   if (line.status === 201) result.created++;
   else if (line.status < 300) result.replaced++;
   else {
-    if (line.error?.outcome === "unknown") result.unknown++;
+    if (api.isUndecided(line)) result.unknown++;
     else result.failed++;
     if (result.errors.length < ERRORS_SHOWN) result.errors.push(`${idText(line._id)}: ${line.error?.detail ?? line.error?.title ?? line.status}`);
   }
