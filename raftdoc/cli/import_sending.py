@@ -516,6 +516,8 @@ def _fault(record: Record, error: Mapping[str, Any]) -> str:
         return f"{record.place}: a document with the _id {id} already exists; --upsert replaces it"
     if error.get("code") == DUPLICATE_KEY:
         return f"{record.place}: another document has the same key in the unique index {error['index']}"
+    if error.get("index") and not error.get("detail"):
+        return f"{record.place}: the index {error['index']} cannot take the document"
     return f"{record.place}: {_reason(error)}"
 
 

@@ -134,3 +134,8 @@ def test_an_import_fails_if_its_collection_is_dropped_meanwhile(importer: Import
 def test_an_import_that_drops_tells_of_the_documents_of_other_writers(importer: Importer) -> None:
     code, said = import_beside(importer, lambda: importer.rows.insert_one({}), "--drop")
     assert (code, "has 1101 documents, but this import wrote 1100" in said) == (0, True)
+
+
+def test_an_import_names_the_index_that_cannot_take_a_document(importer: Importer) -> None:
+    importer.rows.create_index(["a", "b"], name="both_lists")
+    assert "both_lists" in importer.run('{"_id": 1, "a": [1, 2], "b": [3, 4]}\n{"_id": 2}\n')
