@@ -172,8 +172,8 @@ class Journey(Generic[T]):
         "_refuser",
         "_retrier",
         "_tried",
+        "_was_doubled",
         "discard",
-        "was_doubled",
         "was_unknown",
     )
 
@@ -198,7 +198,7 @@ class Journey(Generic[T]):
         """The error of an attempt that has done the write, and failed after that."""
         self._refuser: NodeState | None = None
         """The last node that has answered with an error."""
-        self.was_doubled = False
+        self._was_doubled = False
         """Whether two attempts have run side by side."""
         self.was_unknown = False
         """Whether an attempt at a write was lost sight of."""
@@ -206,7 +206,7 @@ class Journey(Generic[T]):
     @property
     def has_lost_attempt(self) -> bool:
         """Whether another attempt than the one that was answered may have done the write, or may do it yet."""
-        return self.was_unknown or (self.was_doubled and self._call.is_write)
+        return self.was_unknown or (self._was_doubled and self._call.is_write)
 
     async def go(self) -> T:
         """Return the result of the first attempt that has one.
@@ -346,5 +346,5 @@ class Journey(Generic[T]):
 
     async def ask_another(self) -> T:
         """Make the same call at another node."""
-        self.was_doubled = True
+        self._was_doubled = True
         return await self.go()

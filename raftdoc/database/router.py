@@ -337,7 +337,7 @@ class Router:
     def _check_room_for_catalog(self) -> None:
         """Raise Unavailable if a full disk keeps this node's catalog behind.
 
-        Leaders refuse the writes of a node that lacks a change of access or a rename, so waiting may be in vain.
+        This node may lack a rename or a change of access. Leaders then refuse its writes until its disk has room.
         """
         catalog = self._node.replicas[CATALOG_GROUP]
         leader = catalog.core.leader
