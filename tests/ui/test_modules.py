@@ -9,6 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from raftdoc import errors
+from raftdoc.client.exchange import is_undecided
+from raftdoc.client.values import OperationResult
+
 from .conftest import look_at
 
 if TYPE_CHECKING:
@@ -64,6 +68,18 @@ def test_a_fault_in_json_is_named_with_its_place(run: Any, text: str, fault: str
 def test_a_revision_is_the_same_whoever_compressed_the_document(run: Any, tag: str) -> None:
     answered = "(m, tag) => m.revisionOf(new Response(null, { headers: { ETag: tag } }))"
     assert run("core/api.js", answered, tag) == '"3e0"'
+
+
+def test_the_page_and_the_client_doubt_the_same_lines_of_a_bulk(run: Any) -> None:
+    codes = [each.code for each in vars(errors).values() if isinstance(getattr(each, "code", None), str)]
+    assert "cancelled" in codes
+    cases = [(409, code) for code in (*codes, "database_not_found")] + [(status, "") for status in range(400, 510)]
+    by_page = run(
+        "core/api.js",
+        "(m, cases) => cases.map(([status, code]) => m.isUndecided({ status, error: { code } }))",
+        [*map(list, cases)],
+    )
+    assert by_page == [is_undecided(OperationResult(status, error={"code": code})) for status, code in cases]
 
 
 FIELDS = {"state": "string", "number": "string", "qty": "number", "price": "$numberDecimal", "at": "$date"}

@@ -53,7 +53,7 @@ export function isRemembered(refusal) {
  * @param {any} line of the answer
  */
 export function isUndecided(line) {
-  return line.status >= 500 || line.status === 401 || line.error?.outcome === "unknown" || UNDECIDED_CODES.includes(line.error?.code);
+  return line.status >= 500 || [401, 429].includes(line.status) || line.error?.outcome === "unknown" || UNDECIDED_CODES.includes(line.error?.code);
 }
 
 /**
