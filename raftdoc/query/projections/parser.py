@@ -26,9 +26,8 @@ from raftdoc.query.projections.tree import (
     SliceOf,
 )
 from raftdoc.query.values.literals import child_pointer, is_number, number_of
-from raftdoc.query.values.type_names import type_name
+from raftdoc.query.values.type_names import INT32_MAX, type_name
 
-INT32_MAX: Final = (1 << 31) - 1
 PROJECTION_DEPTH_MAX: Final = 100
 
 
