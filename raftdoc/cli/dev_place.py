@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import secrets
 import shlex
@@ -16,7 +15,7 @@ from urllib.parse import quote
 from raftdoc.cli.commands import program
 from raftdoc.limits import CERTIFICATE_WARNING_DAYS
 from raftdoc.program import own_command
-from raftdoc.storage.folders import sync_folder
+from raftdoc.storage.folders import write_private_file
 from raftdoc.tls.store import Store
 
 LOOPBACK = "127.0.0.1"
@@ -241,18 +240,10 @@ def _identity(data: Path, node_count: int) -> Identity:
         (data / SECRET).touch(mode=0o600)
         # Safety: the directory may have the secret of another cluster, and perhaps its only copy.
         if not (data / SECRET).stat().st_size:
-            _write_line(data / SECRET, secrets.token_hex(32))
-        _write_line(file, json.dumps({"cluster_id": f"dev-{secrets.token_hex(8)}", "nodes": node_count}))
+            write_private_file(data / SECRET, secrets.token_hex(32) + "\n")
+        write_private_file(file, json.dumps({"cluster_id": f"dev-{secrets.token_hex(8)}", "nodes": node_count}) + "\n")
     identity = json.loads(file.read_text())
     return Identity(str(identity["cluster_id"]), int(identity["nodes"]))
-
-
-def _write_line(file: Path, line: str) -> None:
-    """Write a file durably: without it, the nodes would not start again after a power failure."""
-    with file.open("w", encoding="utf-8") as stream:
-        print(line, file=stream, flush=True)
-        os.fsync(stream.fileno())
-    sync_folder(file.parent)
 
 
 def taken_ports(place: Place) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import tempfile
 from contextlib import suppress
 from pathlib import Path
 
@@ -31,3 +32,18 @@ def make_folder(folder: Path, mode: int = 0o777) -> None:
         # A user who may write to a folder, but not read it, cannot sync it.
         with suppress(PermissionError):
             sync_folder(each.parent)
+
+
+def write_private_file(file: Path, text: str) -> None:
+    """Create or replace a file that only its owner can read. It appears whole, and is durable on return."""
+    descriptor, name = tempfile.mkstemp(dir=file.parent, prefix=f"{file.name}.")
+    try:
+        with os.fdopen(descriptor, "w", encoding="utf-8") as new:
+            new.write(text)
+            new.flush()
+            os.fsync(descriptor)
+        Path(name).replace(file)
+    except OSError:
+        Path(name).unlink(missing_ok=True)
+        raise
+    sync_folder(file.parent)

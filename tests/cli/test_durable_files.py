@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -10,7 +12,7 @@ import pytest
 
 from raftdoc.backup.places import open_place
 from raftdoc.cli.access.logins import Login, replace_login
-from raftdoc.cli.dev_place import _identity
+from raftdoc.cli.dev_place import SECRET, _identity
 from raftdoc.tls.store import Store
 
 MAKERS: dict[str, Callable[[Path], object]] = {
@@ -31,3 +33,16 @@ def test_new_files_are_durable_with_their_names(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(os, "fsync", lambda file: synced.update({os.fstat(file).st_ino: content(file)}))
     MAKERS[name](tmp_path)
     assert not [path for path in (tmp_path, *tmp_path.rglob("*")) if synced.get(path.stat().st_ino) != content(path)]
+
+
+def test_a_full_disk_leaves_dev_no_identity_that_it_cannot_read(tmp_path: Path) -> None:
+    (tmp_path / SECRET).write_text("a secret")
+    # The limit is for the whole process, which also writes the output of the tests.
+    script = f"""
+import pathlib, resource
+from raftdoc.cli.dev_place import _identity
+resource.setrlimit(resource.RLIMIT_FSIZE, (8, 8))
+_identity(pathlib.Path({str(tmp_path)!r}), 1)
+"""
+    assert b"File too large" in subprocess.run([sys.executable, "-c", script], capture_output=True, check=False).stderr
+    assert os.listdir(tmp_path) == [SECRET]

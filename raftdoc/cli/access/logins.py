@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import json
 import os
-import tempfile
 import tomllib
 from collections.abc import Collection, Iterable
 from pathlib import Path
@@ -20,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.cli.commands import CannotRun
 from raftdoc.storage.folder_lock import alone_in
-from raftdoc.storage.folders import make_folder, sync_folder
+from raftdoc.storage.folders import make_folder, write_private_file
 
 NAME: Final = "credentials"
 OF_OTHERS: Final = 0o077
@@ -88,18 +87,7 @@ def write_logins(file: Path, logins: Iterable[Login]) -> None:
         file.unlink(missing_ok=True)
         return
     make_folder(file.parent, 0o700)
-    # mkstemp lets only the owner read it, from the beginning.
-    descriptor, name = tempfile.mkstemp(dir=file.parent, prefix=f"{file.name}.")
-    try:
-        with os.fdopen(descriptor, "w", encoding="utf-8") as new:
-            new.write(text)
-            new.flush()
-            os.fsync(descriptor)
-        Path(name).replace(file)
-    except OSError:
-        Path(name).unlink(missing_ok=True)
-        raise
-    sync_folder(file.parent)
+    write_private_file(file, text)
 
 
 def _section(login: Login) -> str:
