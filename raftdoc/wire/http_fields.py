@@ -81,6 +81,9 @@ def read_header(text: bytes) -> Header:
     if repeated and not repeated.isdisjoint(_SENT_ONCE):
         raise MalformedHttp("Host, Content-Length and Transfer-Encoding can be sent only once")
     codings = _elements(fields.get(b"transfer-encoding"))
+    if not codings and b"transfer-encoding" in fields:
+        # Safety: the message would seem to have no body, and an upload would empty its file.
+        raise MalformedHttp("Transfer-Encoding must be chunked, not empty")
     length = _bytes_of(fields.get(b"content-length"), codings)
     return Header(fields, repeated, length, codings, frozenset(_elements(fields.get(b"connection"))), len(text))
 
