@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raftdoc.document import id_key
 from raftdoc.errors import DuplicateKey, QueryOverBudget, RaftdocError
-from raftdoc.limits import INTEGER_MAX
+from raftdoc.limits import DOCUMENT_ROOM_BYTES, INTEGER_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.reads.asked import KINDS
 from raftdoc.query.reads.requests import go_on, parse_find, parse_violations, with_page_bytes
@@ -282,6 +282,19 @@ def test_one_document_by_its_id_is_never_too_large(monkeypatch: pytest.MonkeyPat
         assert len(ask(database, "get_many", {"ids": [3, "none"]}).documents) == 1
         with pytest.raises(QueryOverBudget, match="ask for fewer"):
             ask(database, "get_many", {"ids": [3, 0]})
+
+
+@pytest.mark.parametrize("rest", [[], [{"$limit": 2}], [{"$sort": {"a": 1}}], [{"$project": {"a": 1}}]])
+def test_the_answer_of_a_pipeline_has_room_for_the_id_of_the_largest_document(
+    monkeypatch: pytest.MonkeyPatch, numbers: Pair, rest: list[Body]
+) -> None:
+    monkeypatch.setattr("raftdoc.query.reads.answers.LIST_BYTES_MAX", 1)
+    one, two = ({"$match": {"_id": {"$in": ids}}} for ids in ([3], [3, 0]))
+    for database in (numbers.one, numbers.many):
+        assert len(ask(database, "aggregate", {"pipeline": [one, *rest]}).documents) == 1
+        for pipeline in ([two, *rest], [one, {"$set": {"a": "x" * DOCUMENT_ROOM_BYTES}}, *rest]):
+            with pytest.raises(QueryOverBudget, match="the answer is more"):
+                ask(database, "aggregate", {"pipeline": pipeline})
 
 
 def test_pages_of_violations_are_complete() -> None:

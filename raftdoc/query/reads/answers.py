@@ -13,7 +13,7 @@ import orjson
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
-from raftdoc.limits import LIST_BYTES_MAX, SCAN_SLICE_BYTES, VIOLATIONS_EXAMINED_MAX
+from raftdoc.limits import DOCUMENT_ROOM_BYTES, LIST_BYTES_MAX, SCAN_SLICE_BYTES, VIOLATIONS_EXAMINED_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans.execute import Counters, Document, Rows
@@ -212,8 +212,19 @@ def whole_answer(
             continue
         written.append(write(document))
         byte_count += len(written[-1])
-        check_size(byte_count, "/pipeline")
+        check_result_size(byte_count, len(written))
     yield FindAnswer(written, None, stats())
+
+
+def check_result_size(byte_count: int, document_count: int) -> None:
+    """Check the size of the result of a pipeline.
+
+    Raises:
+        QueryOverBudget: it is larger than LIST_BYTES_MAX.
+    """
+    # With its `_id`, the largest document is a little larger than the limit. A pipeline can make far larger ones.
+    room = DOCUMENT_ROOM_BYTES if document_count == 1 else 0
+    check_size(byte_count - room, "/pipeline")
 
 
 def check_size(byte_count: int, pointer: str) -> None:

@@ -28,7 +28,7 @@ from raftdoc.query.aggregate import Pipeline, needed
 from raftdoc.query.context import Context
 from raftdoc.query.plans.execute import Counters, Rows
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, check_size, whole_answer
+from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, check_result_size, whole_answer
 from raftdoc.query.reads.find import may_go_on, run_by_id, seen
 from raftdoc.query.reads.requests import AggregateQuery
 from raftdoc.query.sorter import Sorter
@@ -144,7 +144,7 @@ def aggregate_share(
             count += 1
             if not rest and not is_joined:
                 byte_count += len(row[1])
-                check_size(byte_count, "/pipeline")
+                check_result_size(byte_count, count)
             if count == row_count:
                 break
         examined = counters.documents_examined
