@@ -108,6 +108,9 @@ class ObjectStore:
 def _reason(error: Exception) -> str:
     """Return what a store says, or else what the library does, in one line."""
     text = str(error)
+    # The library cannot skip such an object. Its first line has the name without escapes, so a terminal would hide it.
+    if "object with invalid path" in text and (name := re.search(r'^ +path: (".*"),$', text, re.MULTILINE)):
+        return f"the name of an object prevents the listing: rename or delete {name[1]} with a tool of the store"
     # Azure adds lines with the time and the id of the request.
     code, message = (re.search(rf"<{member}>([^<\n]+)", text) for member in ("Code", "Message"))
     if code is not None and message is not None:

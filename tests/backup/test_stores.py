@@ -62,6 +62,13 @@ def archive(server: str) -> SmallArchive:
     return SmallArchive(stores.ObjectStore(PLACE))
 
 
+def test_an_object_whose_name_stops_a_listing_is_named_with_the_remedy(server: str) -> None:
+    ask("PUT", f"{server}/bucket/backups/Icon%0D", b"x")
+    with pytest.raises(OSError, match=r'rename or delete .*"backups/Icon\\r"') as refused:
+        stores.ObjectStore(PLACE).files("")
+    assert str(refused.value).isprintable()
+
+
 def test_a_store_that_forgets_a_file_is_found_out(archive: SmallArchive) -> None:
     base = archive.add(0, 5)
     lost = archive.add(5, 7, base=base)
