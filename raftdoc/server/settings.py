@@ -475,7 +475,7 @@ SETTINGS: tuple[Setting, ...] = (
         values.count(1, 100_000),
         limits.HTTP_CONNECTIONS_MAX,
         "COUNT",
-        "maximum number of open HTTP connections",
+        "maximum number of open HTTP connections. The port for MongoDB clients can have as many again",
     ),
     Setting(
         "slow_ms",
