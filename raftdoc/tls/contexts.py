@@ -27,7 +27,8 @@ def server_context(certificate: Path, key: Path, ca: Path | None = None, *, is_m
         UnusableFile: a file cannot be read, or is not what it must be.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    # A session that is taken up again would not look at the certificates, which may have been replaced.
+    # A resumed session would not check the certificates, which may have been replaced.
+    # TLS 1.2 can still resume one by its id: Python cannot turn off that cache.
     context.num_tickets = 0
     context.options |= ssl.OP_NO_TICKET
     _show(context, certificate, key)
