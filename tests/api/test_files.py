@@ -254,6 +254,16 @@ async def test_an_upload_that_breaks_off_stores_nothing(shop: Api, wire: Wire, b
     assert FILES not in backend.written["shop"].collections or not backend.written["shop"].collections[FILES].documents
 
 
+async def test_a_put_without_a_body_does_not_empty_a_file(shop: Api, wire: Wire) -> None:
+    """`curl -X PUT URL ink.png` sends this, as it takes the file for a second URL."""
+    await shop("PUT", f"{PATH}/a", PICTURE)
+    await wire.send(f"PUT {PATH}/a HTTP/1.1\r\nHost: here\r\n\r\n".encode())
+    refused = await wire.answer("PUT")
+    assert (refused.status, (await shop("GET", f"{PATH}/a")).body) == (400, PICTURE)
+    assert "curl -T" in refused.json()["detail"]
+    assert (await shop("PUT", f"{PATH}/a", b"")).json()["bytes"] == 0
+
+
 async def test_an_answer_ends_early_rather_than_with_other_bytes(
     shop: Api, connect: Callable[..., object], backend: FakeBackend, wire: Wire
 ) -> None:
