@@ -10,9 +10,9 @@ import secrets
 from contextlib import suppress
 from typing import Any, Final
 
+from raftdoc.backup.manifest import NAME as BACKUP_NAME
 from raftdoc.backup.manifest import ArchiveFault, Damaged, encode_checked, parse_checked, shown_time
 from raftdoc.backup.target import Target
-from raftdoc.backup.writer import NAME as BACKUP_NAME
 from raftdoc.backup.writer import moment_name, time_in
 from raftdoc.document import is_same_json
 

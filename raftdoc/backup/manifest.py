@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
@@ -14,6 +15,8 @@ from raftdoc.document.json_writer import encode_to_keep, is_same_json
 
 FORMAT: Final = 1
 MANIFEST: Final = "manifest.json"
+NAME: Final = re.compile(r"\d{8}T\d{9}Z-[0-9a-f]{6}-(base|more)")
+"""Of the folder of a backup."""
 HOME: Final = "home"
 WHOLE: Final = "0"
 """The place of a database without parts."""

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
 
+from raftdoc.backup.manifest import MANIFEST, NAME
 from raftdoc.storage.folders import sync_folder
 
 PART: Final = ".part"
@@ -59,20 +60,29 @@ class Folder:
         if self._named_alike(place) is not None:
             return found
         for folder, inner, names in os.walk(self.path / place, onerror=_pass_over_missing, followlinks=True):
-            # The folder of a database may be a link to another disk. Deeper links may lead in a circle.
+            # The folder of a database or of a backup may be a link to another disk. Other links may lead in a circle.
             if Path(folder) != self.path:
-                inner[:] = [name for name in inner if not Path(folder, name).is_symlink()]
+                inner[:] = [
+                    name for name in inner if self._is_backup(path := Path(folder, name)) or not path.is_symlink()
+                ]
             for path in [Path(folder, name) for name in names]:
                 name = path.relative_to(self.path).as_posix()
                 if name.startswith(prefix):
-                    # One that is deleted meanwhile is no longer there.
-                    with suppress(FileNotFoundError):
+                    try:
                         found[name] = path.stat().st_size
+                    except FileNotFoundError:
+                        # One that is deleted meanwhile is no longer there. But a link to a disk that is not mounted
+                        # counts as a manifest that cannot be read, or a restore would take an earlier backup.
+                        if path.is_symlink() and (path.name == MANIFEST or self._is_backup(path)):
+                            found[name if path.name == MANIFEST else f"{name}/{MANIFEST}"] = 0
         if not self.path.is_dir():
             # Safety: in an empty place, a schedule begins with all documents. If the share came back meanwhile, no
             # backup would have the moments since the last one.
             raise FileNotFoundError(f"there is no folder {self.path}")
         return dict(sorted(found.items()))
+
+    def _is_backup(self, folder: Path) -> bool:
+        return NAME.fullmatch(folder.name) is not None and folder.parent.parent == self.path
 
     def read(self, name: str) -> bytes:
         path = self.path / name
@@ -141,6 +151,10 @@ class Folder:
 
     def delete(self, name: str) -> None:
         path = self.path / name
+        if self._is_backup(path.parent) and path.parent.is_symlink():
+            # Safety: the files behind the link may belong to another place.
+            path.parent.unlink(missing_ok=True)
+            return
         path.unlink(missing_ok=True)
         with suppress(OSError):
             # It is not empty, or somebody else has just deleted it.

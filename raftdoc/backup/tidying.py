@@ -13,8 +13,8 @@ from typing import Final
 from raftdoc.backup.access import prune_access
 from raftdoc.backup.archive import Archive, Listing
 from raftdoc.backup.chains import Chain, dispensable, newest
-from raftdoc.backup.manifest import MANIFEST, Cut, Manifest, have_same_forms
-from raftdoc.backup.writer import NAME, BackupWriter, moment_name
+from raftdoc.backup.manifest import MANIFEST, NAME, Cut, Manifest, have_same_forms
+from raftdoc.backup.writer import BackupWriter, moment_name
 
 MINUTE_MS: Final = 60 * 1000
 HOUR_MS: Final = 60 * MINUTE_MS

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -30,10 +29,6 @@ def time_in(name: str) -> int:
     """Return the time that a name begins with: see `moment_name`."""
     second = datetime.strptime(name[:15], "%Y%m%dT%H%M%S").replace(tzinfo=UTC)
     return int(second.timestamp()) * 1000 + int(name[15:18])
-
-
-NAME: Final = re.compile(r"\d{8}T\d{9}Z-[0-9a-f]{6}-(base|more)")
-"""Of the folder of a backup."""
 
 
 class BackupWriter:
