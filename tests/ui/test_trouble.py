@@ -19,9 +19,10 @@ from tests.cli.dev_process import leader_of, wait_until
 from tests.integration.processes import free_port
 
 from .conftest import PATIENCE_MS, Look, expect, look_at
+from .test_data import import_a_cap, result_of_import
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Page
+    from playwright.sync_api import Browser, Page, Route
 
 pytestmark = pytest.mark.processes
 
@@ -185,6 +186,29 @@ def test_a_locked_cluster_asks_for_a_login_and_loses_nothing_typed(browser: Brow
     expect(page.get_by_role("button", name="Log in")).to_be_visible()
     page.context.close()
     assert look.faults == []
+
+
+def test_an_import_that_another_user_repeats_is_not_told_as_not_written(browser: Browser, locked: LocalCluster) -> None:
+    with Client(locked.urls, user="ada", password="correct horse") as client:
+
+        def lose_answer_and_user(route: Route) -> None:
+            route.fetch()
+            client.drop_user("bob")
+            route.abort()
+
+        client.create_user("bob", password="battery staple", roles=["owner@shop"])
+        client["shop"].create_collection("caps")
+        page = look_at(browser, locked.urls[0]).at("data/shop/caps")
+        log_in(page, "battery staple", "bob")
+        page.route("**/caps/docs", lambda route: route.continue_())
+        page.route("**/caps/docs", lose_answer_and_user, times=1)
+        import_a_cap(page)
+        log_in(page, "correct horse")
+        told = result_of_import(page)
+        page.context.close()
+        count = client["shop"]["caps"].count_documents({})
+        client["shop"].drop_collection("caps")
+    assert (count, "may be there" in told, "not written" in told) == (1, True, False), told
 
 
 def test_a_reader_sees_data_and_is_told_what_is_missing(browser: Browser, locked: LocalCluster) -> None:

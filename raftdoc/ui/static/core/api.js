@@ -13,7 +13,9 @@ const RETRY_MS = 60_000;
 const PAUSE_MS = 300;
 const PAUSE_MAX_MS = 3_000;
 const REMEMBERED_STATUSES = [404, 409, 412, 422];
-const UNDECIDED_CODES = ["cancelled", "database_not_found", "upgrade_unfinished"];
+/** The page makes its own keys. So this code means that an earlier attempt has arrived, before another user logged in. */
+const KEY_REUSED = "key_reused";
+const UNDECIDED_CODES = ["cancelled", "database_not_found", "upgrade_unfinished", KEY_REUSED];
 
 /** An answer with an error, or none at all (`status` 0). */
 export class Problem extends Error {
@@ -116,7 +118,7 @@ export async function send(method, path, options = {}) {
       if (!(error instanceof Problem)) throw error;
       fillOutcome(error);
       const mayRetry = error.isRetryable || (error.outcome === "unknown" && error.code !== "cancelled");
-      wasUnknown ||= error.outcome === "unknown";
+      wasUnknown ||= error.outcome === "unknown" || error.code === KEY_REUSED;
       if (wasUnknown && error.outcome !== "applied" && !isRemembered(error)) error.outcome = "unknown";
       if (!mayRetry || error.code === "key_expired" || performance.now() > until) throw error;
       options.onWait?.(error);
