@@ -273,6 +273,7 @@ def _put_back(arguments: argparse.Namespace, archive: Archive) -> int:
     from raftdoc.backup.manifest import shown_time
     from raftdoc.cli.backup_restoring import newest_of, put_back, tell_of_doubts
     from raftdoc.client.client import AsyncClient
+    from raftdoc.client.errors import RaftdocError
 
     listing = archive.listing()
     moment = archive.moment_at(arguments.at, listing)
@@ -293,7 +294,12 @@ def _put_back(arguments: argparse.Namespace, archive: Archive) -> int:
         async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
             for name, record in found.items():
                 assert record is not None, name
-                await put_back(client, arguments.database, record)
+                try:
+                    await put_back(client, arguments.database, record)
+                except (RaftdocError, asyncio.CancelledError, KeyboardInterrupt) as error:
+                    if not isinstance(error, RaftdocError) or error.outcome != "not_applied":
+                        complain(f"{name} may have been written: its request was under way")
+                    raise
                 written.append(name)
 
     try:

@@ -27,6 +27,7 @@ from raftdoc.cli.new_database import NewDatabase
 from raftdoc.cli.progress import Progress
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import OutcomeUnknown
 from raftdoc.client.operations import ReplaceOne
 from raftdoc.limits import DOCUMENT_BYTES_MAX, NAME_LENGTH_MAX
 from raftdoc.testing.cluster import LocalCluster
@@ -256,6 +257,23 @@ def test_documents_that_came_back_before_a_refused_one_are_named(run: Run, shop:
     only = ["--only=orders/7", "--only=notes/ä/1", "--only=orders/8"]
     code, printed, faults = run("restore", shop.name, str(tmp_path), *only)
     assert (code, printed, "ä/1 of notes" in faults) == (1, f"{shop.name}: orders/7 as in the backup\n", True)
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), OutcomeUnknown("no answer")], ids=["ctrl-c", "no-answer"])
+def test_a_document_that_may_have_come_back_is_named(
+    run: Run, shop: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
+) -> None:
+    async def break_off(client: AsyncClient, database: str, record: Record) -> None:
+        await put_back(client, database, record)
+        if record.collection == "notes":
+            raise error
+
+    assert run("create", shop.name, str(tmp_path))[0] == 0
+    monkeypatch.setattr("raftdoc.cli.backup_restoring.put_back", break_off)
+    only = ["--only=orders/7", "--only=notes/ä/1", "--only=orders/8"]
+    _, printed, faults = run("restore", shop.name, str(tmp_path), *only)
+    assert printed == f"{shop.name}: orders/7 as in the backup\n"
+    assert "notes/ä/1 may have been written" in faults
 
 
 def test_a_single_document_is_named_by_the_json_of_an_id_that_is_no_text(
