@@ -326,7 +326,7 @@ class Import:
 
         lines = [self._line(record, run.id_of(number + place)) for place, record in enumerate(batch)]
         batch = [*batch]
-        key = run.key(position)
+        key, suffix = run.key(position), ""
         loop = asyncio.get_running_loop()
         deadline_s, pause_s = loop.time() + UNDECIDED_S_MAX, PAUSE_S_MIN
         while lines:
@@ -342,7 +342,9 @@ class Import:
             if answer is None or any((result.error or {}).get("code") == KEY_REUSED for result in results):
                 self._check_keeps(batch)
                 # Some of them may be new: what is there already stays as it is.
-                key = run.key(f"{position}-{_digest(lines)}")
+                key = run.key(f"{position}-{_digest(lines)}{suffix}")
+                # Another user may have sent the same lines under that key, too.
+                suffix += "-"
                 continue
             _check_may_go_on(results)
             undecided = [result for result in results if result.error is not None and result.error.get("retryable")]
@@ -410,7 +412,8 @@ class Import:
         if self._policy != Policy.KEEP:
             raise CannotGoOn(
                 f"the {len(batch)} documents from {batch[0].place} on differ from those that were created before "
-                f"the interruption: the file has changed since, or they have. {REMEDIES}"
+                f"the interruption: the file has changed since, or they have. Or they are the same, but another user "
+                f"has sent them. {REMEDIES}"
             )
 
     async def _post(self, key: str, body: bytes, batch: list[Record]) -> Answer | None:

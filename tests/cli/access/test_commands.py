@@ -86,6 +86,25 @@ def test_import_export_and_their_processes_get_in(ada: Terminal) -> None:
     assert (exported.code, exported.output[:11]) == (0, "2 documents"), exported.errors
 
 
+def test_other_users_continue_an_import_with_keep(cluster: LocalCluster, terminal: Terminal) -> None:
+    path, command = terminal.home / "shifts.ndjson", ("import", "shop", "shifts", "shifts.ndjson")
+    users = ("early", "late", "night")
+    with Client(cluster.urls, user="ada", password=PASSWORD) as client:
+        for user in users:
+            client.create_user(user, roles=["owner@shop"])
+        early, late, night = (client.create_token(user, user=user).token for user in users)
+        path.write_text("{}\n" * 1001 + "{\n")
+        assert "1000 created" in terminal.run(*command, token=early).errors
+        refused = terminal.run(*command, token=late)
+        assert "1000 were created earlier" in terminal.run(*command, "--keep", token=late).errors
+        path.write_text("{}\n" * 1002)
+        done = terminal.run(*command, "--keep", token=night)
+        for user in users:
+            client.drop_user(user)
+        assert (done.code, client["shop"]["shifts"].count_documents({})) == (0, 1002), done.errors
+    assert (refused.code, "another user" in refused.errors) == (2, True), refused.errors
+
+
 def test_an_import_drops_nothing_if_its_user_may_not_write(ada: Terminal) -> None:
     (ada.home / "kept.ndjson").write_text('{"_id": "1"}\n{"_id": "2"}\n')
     assert ada.run("import", "shop", "kept", "kept.ndjson").code == 0
