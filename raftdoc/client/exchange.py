@@ -22,8 +22,10 @@ T = TypeVar("T")
 _CODING_OF_TAG: Final = re.compile(rf'-(?:{"|".join(CODINGS)})"$')
 KEY_REUSED: Final = "key_reused"
 """The code for a key under which another request was decided."""
-_UNDECIDED_CODES: Final = ("cancelled", "database_not_found", "upgrade_unfinished")
-"""The cluster does not remember these under a key, unlike others with their statuses."""
+_UNDECIDED_CODES: Final = ("cancelled", "database_not_found", "upgrade_unfinished", KEY_REUSED)
+"""The cluster does not remember these under a key, unlike others with their statuses.
+
+A retry gets KEY_REUSED if the first user has locked the cluster since the attempt that did the write."""
 
 
 def path_segment(text: str) -> str:
@@ -64,7 +66,7 @@ def results_of(
 
 
 def is_undecided(result: OperationResult) -> bool:
-    """Return whether an operation failed before the cluster looked at what it remembers under the key."""
+    """Return whether an operation failed with an error that says nothing of earlier attempts."""
     error = result.error
     if error is None:
         return False

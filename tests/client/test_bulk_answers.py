@@ -286,7 +286,13 @@ async def test_an_unordered_bulk_sends_nothing_after_a_request_that_was_cancelle
 @pytest.mark.parametrize("was_lost", [False, True])
 @pytest.mark.parametrize(
     ("status", "code"),
-    [(409, "cancelled"), (504, "deadline_exceeded"), (404, "database_not_found"), (409, "duplicate_key")],
+    [
+        (409, "cancelled"),
+        (504, "deadline_exceeded"),
+        (404, "database_not_found"),
+        (422, "key_reused"),
+        (409, "duplicate_key"),
+    ],
 )
 async def test_lines_that_a_retry_did_not_reach_may_be_done_by_the_attempt_that_was_lost(
     was_lost: bool, status: int, code: str
