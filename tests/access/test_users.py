@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 import pytest
+from aiohttp import encode_basic_auth
 from world import World
 
 from raftdoc.access.caller import Caller
 from raftdoc.access.passwords import PasswordKeys
+from raftdoc.api.server import HttpServer
 from raftdoc.cli.stopped_node import describe_entry
 from raftdoc.database.access.gate import Credential
 from raftdoc.database.files.layout import CHUNK_BYTES
@@ -14,6 +18,7 @@ from raftdoc.errors import LoginRequired
 from raftdoc.ids import ClusterId, Index, Term
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine import commands
+from tests.api.wire import Wire
 
 from .conftest import PASSWORD, Ask
 
@@ -330,3 +335,17 @@ async def test_who_is_locked_out_gets_no_more_of_what_he_reads(locked: Ask, worl
     assert (await locked("DELETE", "/v1/users/bob", by="ada")).status == 200
     with pytest.raises(LoginRequired):
         assert [len(piece) async for piece in pieces] == [CHUNK_BYTES]
+
+
+@pytest.mark.parametrize("body", [None, b"", b"\n"])
+async def test_a_put_without_a_body_takes_no_rights_from_a_user(
+    locked: Ask, serve: Callable[[str], Awaitable[HttpServer]], body: bytes | None
+) -> None:
+    await locked("PUT", "/v1/users/bob", {"roles": ["read"]}, by="ada")
+    wire = await Wire.open((await serve("n1")).port)
+    ada = encode_basic_auth("ada", PASSWORD)
+    refused = await wire.call("PUT", "/v1/users/bob", body, Authorization=ada, Content_Type="application/json")
+    await wire.close()
+    assert (refused.status, (await locked("GET", "/v1/users/bob", by="ada")).json()["roles"]) == (400, ["read"])
+    await locked("PUT", "/v1/users/bob", {}, by="ada")
+    assert (await locked("GET", "/v1/users/bob", by="ada")).json()["roles"] == []

@@ -67,7 +67,6 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         preconditions=(b"if-none-match",),
         body=Body.OPTIONS,
         request="UserSettings",
-        is_body_required=False,
         answers=(
             Answer(201, "The user was created.", "AccessChange"),
             Answer(200, "The user existed, and was changed.", "AccessChange"),

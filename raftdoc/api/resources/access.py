@@ -100,6 +100,9 @@ class AccessResources:
 
     async def put_user(self, call: Call) -> Response:
         name, change = _user_name(call.parameters[0]), _user_change(call, "keys")
+        if not call.body.strip():
+            # Safety: a forgotten body would take all rights from a user who exists.
+            raise InvalidRequest("the body is missing: send the settings of the user, or {} for a user without rights")
         change = change._replace(roles=change.roles or (), grants=change.grants or ())
         is_new = is_create_only(call.fields)
         return _changed(await self._accounts.set_user(call.request, name, change, must_exist=False, must_be_new=is_new))
