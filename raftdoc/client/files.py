@@ -106,7 +106,7 @@ class Body:
         """Look at the content, without reading it.
 
         Raises:
-            InvalidUse: it is neither bytes nor a source of them.
+            InvalidUse: it is neither bytes nor a source of them, or it is an open file whose bytes were all read.
             OSError: there is no such file.
         """
         if isinstance(content, bytearray) or (
@@ -142,9 +142,13 @@ class Body:
                 self._lent, self._start = content, content.tell()
                 try:
                     # A compressed file is read to its end for this, so Ctrl-C or an error may come meanwhile.
-                    self.length = content.seek(0, os.SEEK_END) - self._start or None
+                    left = content.seek(0, os.SEEK_END) - self._start
                 finally:
                     content.seek(self._start)
+                if self._start and left <= 0:
+                    # Safety: a file that was just written or read would empty the stored one.
+                    raise InvalidUse('the open file is at its end: call seek(0) first, or upload b"" for an empty file')
+                self.length = left or None
         elif isinstance(content, str) or not isinstance(content, Iterable | AsyncIterable):
             raise InvalidUse(
                 f"a file is uploaded from bytes, a pathlib.Path, an open file or pieces, not {content!r:.60}"

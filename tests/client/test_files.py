@@ -586,3 +586,13 @@ async def test_an_upload_that_has_the_last_connection_can_read_a_download(is_blo
     async with running(server) as urls, AsyncClient(urls, options) as client:
         await (asyncio.to_thread(copy, urls) if is_blocking else client["d"].upload("b", client["d"].download("a")))
     assert server.received[-1].body == b"ink"
+
+
+@pytest.mark.parametrize("position", [3, 4])
+async def test_an_open_file_at_its_end_is_not_taken_for_an_empty_one(position: int) -> None:
+    file = io.BytesIO(b"ink")
+    file.seek(position)
+    with pytest.raises(errors.InvalidUse, match="at its end"):
+        Body(file)
+    assert file.tell() == position
+    assert [piece async for piece in Body(io.BytesIO())] == []
