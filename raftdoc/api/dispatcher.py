@@ -362,7 +362,7 @@ class Dispatcher:
         elif route.body not in STREAMED_BODIES:
             return self._with_body(call, route)
         elif route.body is Body.FILE and not call.message.header.has_body and b"content-length" not in call.fields:
-            # Safety: a forgotten body would empty the file. Only this node can tell: forwarding adds a length.
+            # Safety: a forgotten body would empty the file.
             raise InvalidRequest("the file is missing: send it with curl -T. An empty file needs Content-Length: 0")
         return self._handle(call, route)
 
