@@ -402,13 +402,15 @@ def _clock(settings: Settings) -> Clock:
 
 
 def _open_log(settings: Settings, data: DataDirectory) -> SharedLog:
-    return SharedLog.open(
+    opened = SharedLog.open(
         data.log_path,
         beside=[data.state_path],
         segment_bytes=settings.log_segment_bytes,
         reserve_bytes=settings.disk_reserve_bytes,
         log_bytes_max=settings.log_bytes_max,
     )
+    opened.watch_segments(data.note_segment)
+    return opened
 
 
 def _local(

@@ -41,6 +41,7 @@ import re
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from threading import Lock
 from typing import Any, Final, NamedTuple, Self
 
 from raftdoc.errors import (
@@ -94,6 +95,8 @@ class DataDirectory:
         """For how long promises of the starts before the newest one may still hold, if it is known."""
         self._locks = locks
         self._start: BootId | None = None
+        self._start_lock = Lock()
+        """For start.json, which the thread that writes the log changes too."""
 
     @classmethod
     def open(cls, path: Path, *, cluster: ClusterId, node: NodeId, now_ms: int = 0, random: bytes = b"") -> Self:
@@ -287,13 +290,20 @@ class DataDirectory:
             DiskFailed: it cannot be written.
         """
         try:
-            newest = self._newest_segment()
-            if newest:
-                record = read_record(self.path / "start.json") or {"start": self._start}
-                write_record(self.path / "start.json", {**record, "log_segment": newest})
+            with self._start_lock:
+                newest = self._newest_segment()
+                if newest:
+                    record = read_record(self.path / "start.json") or {"start": self._start}
+                    write_record(self.path / "start.json", {**record, "log_segment": newest})
         except OSError as error:
             raise DiskFailed(f"the log of the node cannot be noted in {self.path}: {error}") from error
         return newest > 0
+
+    def note_segment(self, sequence: int) -> None:
+        """Remember a new segment. A log that has lost it would look whole, and lack acknowledged writes."""
+        # The log has to go on with a full disk, and without a free descriptor. The earlier number holds.
+        with suppress(OSError, StateCorrupt):
+            self._change_start(log_segment=sequence)
 
     def retire(self, reason: str) -> None:
         """Let no node start in this directory again: it is an old copy. Durable on return.
@@ -361,9 +371,10 @@ class DataDirectory:
     def _change_start(self, **changes: Any) -> None:
         """Change the record of the newest start, if that is still the one of this process."""
         path = self.path / "start.json"
-        record = read_record(path) or {}
-        if record.get("start") == self._start:
-            write_record(path, {**record, **changes})
+        with self._start_lock:
+            record = read_record(path) or {}
+            if record.get("start") == self._start:
+                write_record(path, {**record, **changes})
 
     def _start_of_log(self) -> int:
         """Return the newest start that has marked the log, 0 if none has."""

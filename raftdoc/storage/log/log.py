@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, Self
 
@@ -140,6 +140,10 @@ class SharedLog:
             OSError: it is unknown which bytes are durable. Nothing more is written after that (P9).
         """
         self._writer.write(pending)
+
+    def watch_segments(self, on_segment: Callable[[int], None]) -> None:
+        """Let `write` report the number of each new segment, when its name is durable and it has no frame yet."""
+        self._writer.on_segment = on_segment
 
     def durable(self, pending: PendingWrite) -> None:
         """Note that a frame and all before it are durable. Call it after `write`, in the order of the appends."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from errno import EIO
 from time import perf_counter_ns
 
@@ -56,6 +56,7 @@ class SegmentWriter:
         self.has_failed = False
         self.fsync_count = 0
         self.fsync_ns_total = 0
+        self.on_segment: Callable[[int], None] = lambda sequence: None
         self._files = files
         self._space = space
         self._file: LogFile | None = None
@@ -91,6 +92,7 @@ class SegmentWriter:
         self._file = self._files.open(name, writable=True)
         self._file.write([roll.header], 0)
         self._files.rename(name, segment_name(roll.sequence))
+        self.on_segment(roll.sequence)
 
     def _write_run(self, run: list[PendingWrite]) -> None:
         """Write consecutive frames of one segment."""

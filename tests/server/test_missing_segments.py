@@ -1,0 +1,43 @@
+"""A log without its newest segments looks like one whose node crashed before it began them."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftdoc.errors import LogCorrupt
+from raftdoc.ids import ClusterId, GroupId, NodeId
+from raftdoc.server.config import load_settings
+from raftdoc.server.runtime import _open_log
+from raftdoc.storage.data_directory import DataDirectory
+from raftdoc.storage.log.log import log_record
+from tests.storage.log.model import entries
+
+
+def _fill(data: DataDirectory) -> list[Path]:
+    """Write a log of several segments, and return them."""
+    values = {"node": "n1", "cluster_id": "c", "data": str(data.path), "log_segment_bytes": "1MiB"}
+    with closing(_open_log(load_settings(values), data)) as log:
+        for entry in entries(1, 2):
+            log.write([log.append([log_record(GroupId(1), entries=(entry._replace(payload=bytes(600_000)),))])])
+    return sorted(data.log_path.glob("*.log"))
+
+
+def test_a_node_does_not_start_without_a_segment_that_it_began_since_its_last_start(tmp_path: Path) -> None:
+    with closing(DataDirectory.open(tmp_path, cluster=ClusterId("c"), node=NodeId("n1"))) as data:
+        data.begin_start(1)
+        _, newest = _fill(data)
+        moved = newest.rename(tmp_path / "moved")
+        with pytest.raises(LogCorrupt, match=f"{newest.name} .* is missing"):
+            data.begin_start(2)
+        moved.rename(newest)
+        data.begin_start(3)
+
+
+def test_the_log_goes_on_if_a_segment_cannot_be_noted(tmp_path: Path) -> None:
+    with closing(DataDirectory.open(tmp_path, cluster=ClusterId("c"), node=NodeId("n1"))) as data:
+        data.begin_start(1)
+        (tmp_path / "start.new").mkdir()
+        assert len(_fill(data)) == 2
