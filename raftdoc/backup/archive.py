@@ -163,7 +163,18 @@ class Archive:
         unusable = {name: str(found) for name, found in by_name.items() if isinstance(found, ArchiveFault)}
         broken = [name for name, found in by_name.items() if isinstance(found, Damaged)]
         backups = []
-        for backup in (found for found in read if isinstance(found, Manifest)):
+        for folder, backup in by_name.items():
+            if not isinstance(backup, Manifest):
+                continue
+            if folder != backup.name:
+                # Somebody has copied or renamed the folder. Its files are read and deleted only by their first name.
+                if backup.name not in by_name:
+                    unusable[backup.name] = (
+                        f"{self.database}/{folder} has the backup {backup.name}: give the folder that name, or move it "
+                        "out of this place"
+                    )
+                    broken.append(backup.name)
+                continue
             missing = self._missing(backup, files)
             if missing is not None:
                 # It may have been written while the place was listed.

@@ -59,7 +59,16 @@ class Folder:
         place = prefix.rpartition("/")[0]
         if self._named_alike(place) is not None:
             return found
+        for top in [self.path / place.partition("/")[0]] if place else self.path.glob("*"):
+            if top.is_symlink() and not top.exists():
+                # Safety: `verify` would pass a database over, and `prune` would delete the users of its backups.
+                raise FileNotFoundError(
+                    f"{top} is a link to {top.readlink()}, which does not exist: mount that disk, or delete the link"
+                )
         for folder, inner, names in os.walk(self.path / place, onerror=_pass_over_missing, followlinks=True):
+            if MANIFEST not in names and self._is_backup(path := Path(folder)) and path.is_symlink():
+                # No writer makes links, so it is not an unfinished backup. It may be the mount point of a disk.
+                found[f"{path.parent.name}/{path.name}/{MANIFEST}"] = 0
             # The folder of a database or of a backup may be a link to another disk. Other links may lead in a circle.
             if Path(folder) != self.path:
                 inner[:] = [
@@ -72,9 +81,9 @@ class Folder:
                         found[name] = path.stat().st_size
                     except FileNotFoundError:
                         # One that is deleted meanwhile is no longer there. But a link to a disk that is not mounted
-                        # counts as a manifest that cannot be read, or a restore would take an earlier backup.
-                        if path.is_symlink() and (path.name == MANIFEST or self._is_backup(path)):
-                            found[name if path.name == MANIFEST else f"{name}/{MANIFEST}"] = 0
+                        # counts as a file that cannot be read, or a restore would take an earlier one.
+                        if path.is_symlink():
+                            found[f"{name}/{MANIFEST}" if self._is_backup(path) else name] = 0
         if not self.path.is_dir():
             # Safety: in an empty place, a schedule begins with all documents. If the share came back meanwhile, no
             # backup would have the moments since the last one.

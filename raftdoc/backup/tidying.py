@@ -127,6 +127,8 @@ def prune(archive: Archive, listing: Listing, now_ms: int, keep_ms: int, *, spar
     if is_end_known and loose.issubset([backup.name for backup in old]):
         # Nothing is left that could be used with them, if what they lack came back.
         broken = [name for name in listing.broken if spared <= name < moment_name(since_ms)]
+        # A folder that somebody has renamed stays.
+        broken = [name for name in broken if f"{archive.database}/{name}/{MANIFEST}" in listing.files]
     _delete_folders(archive, listing, broken)
     _delete_unfinished(archive, listing, now_ms)
     prune_access(archive.target, since_ms)
