@@ -140,6 +140,7 @@ class Store:
             pair = Pair(self.ca.read_bytes(), self.key(CA).read_bytes())
             authority, own = Authority(pair), read_certificates(pair.certificate)[0]
         except FileNotFoundError as error:
+            _refuse_dead_link(Path(error.filename))
             raise Refused(f"there is no {error.filename}: `raftdoc cert init` makes a CA") from None
         except ValueError as error:
             raise Refused(f"{self.ca} cannot issue certificates: {error}") from None
@@ -149,6 +150,7 @@ class Store:
 
     def _check_free(self, name: str, remedy: str = "") -> None:
         for file in (self.certificate(name), self.key(name)):
+            _refuse_dead_link(file)
             if file.exists():
                 raise Refused(f"{file} exists, and is not overwritten{remedy}")
 
@@ -157,6 +159,12 @@ class Store:
         _replace(self.key(name), pair.key, PRIVATE)
         _replace(self.certificate(name), pair.certificate, PUBLIC)
         return read_certificates(pair.certificate)[0]
+
+
+def _refuse_dead_link(file: Path) -> None:
+    """Do not take a file for missing whose disk is not mounted. The key of a CA is often kept that way."""
+    if file.is_symlink() and not file.exists():
+        raise Refused(f"{file} is a link that leads nowhere: mount the disk of {file.readlink()}, or delete the link")
 
 
 def _replace(file: Path, text: bytes, mode: int) -> None:

@@ -198,3 +198,12 @@ def test_commands_at_the_same_time_follow_each_other(
         assert list(pool.map(arguments.run, [arguments] * 8)).count(0) == success_count
     code, _, errors = cert("show")
     assert (code, errors.count("is not overwritten")) == (0, 8 - success_count)
+
+
+def test_a_ca_on_a_disk_that_is_not_mounted_is_not_replaced(issued: Path, cert: Cert) -> None:
+    for name in ("ca.crt", "ca.key"):
+        (issued / name).unlink()
+        (issued / name).symlink_to(issued / "unmounted" / name)
+    assert cert("init")[0] == 1
+    assert (issued / "ca.key").is_symlink()
+    assert "is a link that leads nowhere" in cert("issue", "--node", "n2")[2]
