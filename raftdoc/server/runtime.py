@@ -24,7 +24,7 @@ from raftdoc.api.settings import HttpSettings
 from raftdoc.cluster.admission import Admission, Starts
 from raftdoc.cluster.factory import RaftTuning
 from raftdoc.database.assembly import Assembly, NodeSettings, Platform
-from raftdoc.errors import AddressUnusable, DiskFailed, DiskFull, InvalidSettings, NodeRemoved, WrongStore
+from raftdoc.errors import AddressUnusable, DiskFailed, DiskFull, InvalidSettings, NodeRemoved, StateCorrupt, WrongStore
 from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, NodeId
 from raftdoc.levels import LEVELS
 from raftdoc.limits import NS_PER_MS, NS_PER_S
@@ -238,7 +238,7 @@ class Runtime:
             else:
                 await self._admitted()
                 self._assembly.create_catalog(tuple(sorted(settings.peers)))
-            while not self._data.note_log():  # noqa: ASYNC110  # the writer of the log tells of records, not of files
+            while not self._data.note_log():  # noqa: ASYNC110  # the log reports segments in another thread
                 await asyncio.sleep(POLL_INTERVAL_S)
         self._assembly.reconciler.run()
         with _listening("http", settings.http):
@@ -402,6 +402,13 @@ def _clock(settings: Settings) -> Clock:
 
 
 def _open_log(settings: Settings, data: DataDirectory) -> SharedLog:
+    def note_segment(sequence: int) -> None:
+        try:
+            data.note_segment(sequence)
+        except (OSError, StateCorrupt) as error:
+            # The log has to go on with a full disk, and without a free descriptor. The earlier number holds.
+            log.warning("the next start cannot check that a segment is there segment=%d reason=%s", sequence, error)
+
     opened = SharedLog.open(
         data.log_path,
         beside=[data.state_path],
@@ -409,7 +416,7 @@ def _open_log(settings: Settings, data: DataDirectory) -> SharedLog:
         reserve_bytes=settings.disk_reserve_bytes,
         log_bytes_max=settings.log_bytes_max,
     )
-    opened.watch_segments(data.note_segment)
+    opened.watch_segments(note_segment)
     return opened
 
 

@@ -300,10 +300,13 @@ class DataDirectory:
         return newest > 0
 
     def note_segment(self, sequence: int) -> None:
-        """Remember a new segment. A log that has lost it would look whole, and lack acknowledged writes."""
-        # The log has to go on with a full disk, and without a free descriptor. The earlier number holds.
-        with suppress(OSError, StateCorrupt):
-            self._change_start(log_segment=sequence)
+        """Remember a new segment. A log that has lost it would look whole, and lack acknowledged writes.
+
+        Raises:
+            OSError: the record cannot be read or written.
+            StateCorrupt: it is damaged.
+        """
+        self._change_start(log_segment=sequence)
 
     def retire(self, reason: str) -> None:
         """Let no node start in this directory again: it is an old copy. Durable on return.
