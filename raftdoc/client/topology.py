@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from copy import copy
 
 from raftdoc.client.answers import ABOUT_THE_CALLER, problem_of
-from raftdoc.client.call import make_call
+from raftdoc.client.call import Answer, Call, make_call
 from raftdoc.client.cluster_view import ClusterView, view_of
 from raftdoc.client.connection import Head
 from raftdoc.client.credentials import warn_of_listeners
@@ -209,12 +209,33 @@ class Topology:
     async def _ask(self, node: NodeState) -> ClusterView:
         call = make_call("GET", "/v1/cluster", CallOptions(timeout_s=PROBE_TIMEOUT_S))
         answer = await probe(self.pool(node), call)
+        if self._has_got_tls(node, answer):
+            answer = await self._try_tls(node, call) or answer
         if answer.status != http.HTTPStatus.OK:
             raise problem_of(answer, node)
         view = view_of(answer.object())
         if view is None:
             raise answer.invalid("it answered GET /v1/cluster without the id of a cluster")
         return view
+
+    def _has_got_tls(self, node: NodeState, answer: Answer) -> bool:
+        """Return whether a node has begun to require HTTPS. A URL that was wrong from the start stays an error."""
+        if node.is_tls or self.cluster_id is None or answer.status != http.HTTPStatus.BAD_REQUEST:
+            return False
+        return problem_of(answer, node).code == "tls_required"
+
+    async def _try_tls(self, node: NodeState, call: Call) -> Answer | None:
+        """Ask a node by HTTPS, and keep to that if it answers. No node may be left that tells its new URL by HTTP."""
+        # A pool has no way back, and a proxy without TLS may only have passed the refusal on.
+        trial = Pool(NodeState(node.host, node.port, is_tls=True), self._options, self._loop)
+        try:
+            answer = await probe(trial, call)
+        except RaftdocError:
+            return None
+        finally:
+            trial.close()
+        self.pool(node).use_tls()
+        return answer
 
     def _hear(self, node: NodeState, view: ClusterView) -> None:
         """Take what a node says, unless nodes contradict each other about which cluster this is."""

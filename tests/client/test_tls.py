@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import shutil
+import ssl
 from pathlib import Path
 
 import pytest
@@ -150,6 +151,53 @@ async def test_a_client_goes_on_while_the_nodes_begin_to_speak_https(certificate
             while not after.received:
                 assert await get(client) == {"_id": "a"}
                 await asyncio.sleep(0.01)
+
+
+class Switched(ScriptedServer):
+    """A node that gets a certificate. It refuses one request without TLS; later connections use `next_tls`."""
+
+    next_tls: ssl.SSLContext | None = None
+    has_refused = False
+
+    async def switch(self, tls: ssl.SSLContext) -> None:
+        await self.end()
+        self.next_tls, self.refuse = tls, self._refuse_once
+
+    def _refuse_once(self, request: Received) -> bytes | None:
+        if self.has_refused:
+            return None
+        self.has_refused = True
+        return problem(400, "tls_required", fields="Connection: close\r\n")
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self.has_refused and self.next_tls is not None:
+            await writer.start_tls(self.next_tls)
+        await super().serve(reader, writer)
+
+
+@pytest.mark.parametrize("discover", [True, False])
+async def test_a_client_changes_to_https_if_no_node_is_left_to_advertise_it(
+    certificates: Certificates, discover: bool
+) -> None:
+    node = Switched(echo)
+    options = ClientOptions(tls_ca=str(certificates.ca), discover=discover)
+    async with running(node) as urls, AsyncClient(urls, options) as client:
+        assert await get(client) == {"_id": "a"}
+        await node.switch(certificates.server_tls())
+        assert await get(client) == {"_id": "a"}
+        assert node.has_refused
+
+
+async def test_a_client_keeps_http_for_a_proxy_that_only_passes_the_refusal_on(certificates: Certificates) -> None:
+    proxy = ScriptedServer(echo)
+    async with running(proxy) as urls, AsyncClient(urls, tls_ca=certificates.ca) as client:
+        assert await get(client) == {"_id": "a"}
+        await proxy.end()
+        proxy.refuse = lambda request: problem(400, "tls_required")
+        with pytest.raises(errors.Untrusted, match="tls_required"):
+            await get(client)
+        proxy.refuse = lambda request: None
+        assert await get(client) == {"_id": "a"}
 
 
 @pytest.mark.parametrize("files", [{"tls_ca": 1}, {"tls_key": "k"}, {"tls_cert": b"c"}])
