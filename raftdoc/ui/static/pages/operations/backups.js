@@ -55,7 +55,7 @@ function table(backups, look) {
 /** @param {any} backup */
 function until({ until_ms: untilMs, keep }) {
   if (!untilMs) return h("span", { class: "muted" }, "the first one is being written");
-  return h("span", { title: date(untilMs) }, `any moment up to ${ago(untilMs)}`, h("span", { class: "muted" }, `, for ${keep}`));
+  return h("span", { title: date(untilMs) }, `moments up to ${ago(untilMs)}`, h("span", { class: "muted" }, `, for ${keep}`));
 }
 
 /** A restore makes a new database, and is a command: it may run for hours. @param {any} backup */
