@@ -6,6 +6,8 @@ A stream that ends, for whatever reason, is begun again behind the last change t
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from dataclasses import dataclass
 from random import Random
@@ -22,6 +24,10 @@ from raftdoc.client.options import CallOptions
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import DocumentId, DocumentT, encode
 
+log = logging.getLogger("raftdoc.client")
+
+OUTAGE_S: Final = 30.0
+"""A watch that has failed for so long logs a warning. A failover takes far less."""
 SILENCE_S: Final = 15.0
 """A node tells every 5 s how far a feed is. After this long without a word, the client asks another node."""
 TARGET_BYTES_MAX: Final = 8000
@@ -84,6 +90,8 @@ class AsyncWatch(Generic[DocumentT]):
         self._token_before = resume_after
         """In front of the last change."""
         self._change_count = 0
+        self._warning_due_s: float | None = None
+        """None: no stream has failed since the last line."""
 
     def token_behind(self, change_count: int) -> str | None:
         """Return `token` for a reader in another thread. He has got `change_count` changes, and one more may come."""
@@ -101,6 +109,7 @@ class AsyncWatch(Generic[DocumentT]):
             try:
                 async for line in self._lines():
                     attempt, is_known = 0, True
+                    self._warning_due_s = None
                     change = self._read(line)
                     if change.operation == "token":
                         self.token = change.token
@@ -116,12 +125,21 @@ class AsyncWatch(Generic[DocumentT]):
                 may_go_on = is_known or (isinstance(error, Lost) and loop.time() < deadline_s)
                 if not may_go_on or not (isinstance(error, DeadlineExceeded) or _goes_on(error)):
                     raise
+                self._warn_of_outage(error, loop.time())
                 pause_s = max(wait_s(attempt, error, self._random), error.retry_after_s)
             else:
                 # The node stops; another one has what follows.
                 pause_s = 0.0 if attempt == 0 else 0.1
             attempt += 1
             await asyncio.sleep(pause_s)
+
+    def _warn_of_outage(self, error: RaftdocError, now_s: float) -> None:
+        """Log a long outage once. The caller cannot tell it from a time without changes."""
+        if self._warning_due_s is None:
+            self._warning_due_s = now_s + OUTAGE_S
+        if now_s >= self._warning_due_s:
+            log.warning("the watch of %s cannot go on, and keeps trying: %s", self._path, error)
+            self._warning_due_s = math.inf
 
     async def _lines(self) -> AsyncIterator[dict[str, Any]]:
         """Yield the lines of one stream, up to its end or its first fault."""

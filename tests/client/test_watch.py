@@ -77,6 +77,21 @@ async def test_a_broken_stream_goes_on_behind_the_last_whole_change() -> None:
     assert script.asked == ["", "?since=t1", "?since=t1", "?since=t2", "?since=t9"]
 
 
+@pytest.mark.parametrize(("outage_s", "count"), [(0, 2), (3600, 0)])
+async def test_each_long_outage_of_a_watch_is_logged_once(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, outage_s: int, count: int
+) -> None:
+    monkeypatch.setattr("raftdoc.client.watch.OUTAGE_S", outage_s)
+    script = Script(
+        [HEAD, chunk(insert(1)), None],
+        [HEAD, chunk('{"op":"ins'), None],
+        [HEAD, chunk(insert(2)), None],
+        [HEAD, chunk(insert(3))],
+    )
+    await read(script, 3, lambda docs: docs.watch())
+    assert caplog.text.count("cannot go on, and keeps trying") == count
+
+
 async def test_what_a_watch_is_asked_for_is_asked_again_each_time() -> None:
     script = Script([HEAD, chunk(insert(1)), END], [HEAD, chunk({"op": "ready", "token": "t2"})])
     changes = await read(script, 2, lambda docs: docs.watch({"n": {"$gt": 0}}, snapshot=True, resume_after="t0"))
