@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
+from functools import partial
 from typing import Any, Final
 
 import orjson
@@ -144,8 +145,7 @@ class ScheduledBackups:
                     "the backups are encrypted, and this node has no key: set backup_key_file. For backups without "
                     "encryption, schedule them to another place"
                 )
-            environment = environment_for_backups(settings.backup_credentials, settings.data)
-            code = await write_backups(self._task(schedule), environment, notes.take, self._news)
+            code = await self._attend(schedule, notes)
             log.warning("the process that writes backups has ended database=%s code=%s", schedule.database, code)
             if code == 0:
                 # The process has told why it gives up.
@@ -158,6 +158,26 @@ class ScheduledBackups:
             log.warning("no process can write backups database=%s reason=%s", schedule.database, error)
             fault = f"no process can write the backups: {error}"
         await notes.take(self._known(schedule)._replace(fault=f"node {settings.node}: {fault}"))
+
+    async def _attend(self, schedule: BackupSchedule, notes: _Notes) -> int:
+        """Run one process, and return its exit code. End it if it fails and there are other credentials by now."""
+        read = partial(environment_for_backups, self._settings.backup_credentials, self._settings.data)
+        environment, is_failing = read(), False
+
+        async def tell(status: Status) -> None:
+            nonlocal is_failing
+            is_failing = status.fault is not None
+            await notes.take(status)
+
+        def is_outdated() -> bool:
+            try:
+                # A process that works stays: the file may change more often than it can write all documents.
+                return is_failing and read() != environment
+            except InvalidSettings:
+                # The file may be half written, and the process may still do a part of its work.
+                return False
+
+        return await write_backups(self._task(schedule), environment, tell, partial(self._news, is_outdated))
 
     def _task(self, schedule: BackupSchedule) -> dict[str, Any]:
         settings = self._settings
@@ -174,10 +194,13 @@ class ScheduledBackups:
             "key_file": None if settings.backup_key_file is None else str(settings.backup_key_file),
         }
 
-    async def _news(self) -> AsyncIterator[bytes]:
-        """Yield users, roles, tokens and schedules as they are now, and again when they have changed."""
+    async def _news(self, is_over: Callable[[], bool] = lambda: False) -> AsyncIterator[bytes]:
+        """Yield users, roles, tokens and schedules as they are now, and again when they have changed.
+
+        The end of the news ends the process that reads them.
+        """
         known = b""
-        while True:
+        while not is_over():
             catalog = self._directory.catalog
             line = self._records.of(catalog.access, catalog.backups)
             if line != known:

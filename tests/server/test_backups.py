@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -142,6 +143,37 @@ async def test_a_process_that_crashes_is_a_fault(
 async def test_the_fault_stays_that_a_process_has_told_before_it_gave_up(monkeypatch: pytest.MonkeyPatch) -> None:
     _, noted = await _run_once(monkeypatch, b'{"fault": "there is no folder"}')
     assert not noted
+
+
+@pytest.mark.parametrize(
+    ("fault", "line", "ends"),
+    [("denied", "KEY=new", True), ("denied", "KEY", False), ("denied", "KEY=old", False), (None, "KEY=new", False)],
+)
+async def test_a_process_that_fails_ends_when_its_credentials_have_changed(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fault: str | None, line: str, ends: bool
+) -> None:
+    file = tmp_path / "credentials"
+    file.write_text("KEY=old")
+    node: Any = SimpleNamespace(catalog=SimpleNamespace(backups={}, access=AccessState()))
+
+    async def write(_task: object, _environment: object, tell: Any, news: Any) -> int:
+        lines = news()
+        await anext(lines)
+        await tell(Status(fault=fault))
+        file.write_text(line)
+        node.catalog.access = AccessState(1, {"bob": UserRecord("bob", (), (), b"[]", 0, 1)})
+        assert (await anext(lines, None) is None) == ends, "a process ends with its input"
+        return 0
+
+    monkeypatch.setattr(backups, "write_backups", write)
+    monkeypatch.setattr(backups, "LOOK_S", 0)
+    monkeypatch.setattr(ScheduledBackups, "_task", lambda *_: {})
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d", "backup_credentials": str(file)})
+    scheduled = ScheduledBackups(settings, node, node, Registry(), Chores(lambda: 0, Registry(), pytest.fail))
+    noted: asyncio.Queue[Status] = asyncio.Queue()
+    notes: Any = SimpleNamespace(take=noted.put)
+    await scheduled._run_process(BackupSchedule("shop", "s3://bucket/b", b"{}", 0), notes)
+    assert noted.get_nowait().fault == fault
 
 
 async def test_the_users_are_encoded_once_for_all_schedules() -> None:
