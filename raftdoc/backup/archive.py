@@ -31,6 +31,7 @@ from raftdoc.backup.chains import (
 from raftdoc.backup.manifest import (
     HOME,
     MANIFEST,
+    NAME,
     ArchiveFault,
     Damaged,
     Locked,
@@ -264,7 +265,11 @@ class Archive:
             return fault
         except Undecrypted as error:
             # It may have another key.
-            return Unopened(str(error))
+            if NAME.fullmatch(name.split("/")[-2]):
+                return Unopened(str(error))
+            return Unopened(
+                f"{error}. If its folder was renamed or copied, give it its first name, or move it out of this place"
+            )
         except OSError as error:
             return Unread(f"{name} cannot be read: {error.strerror or error}")
         return backup._replace(collections=shared.share(backup.collections))
@@ -290,7 +295,9 @@ class Archive:
         if not chains:
             raise ArchiveFault(f"there is no backup of {self.database} in {self.target}")
         last = newest(chains)
-        lost = listing.lost_behind(last)
+        # Safety: an encrypted backup cannot be read under another name, and that name does not tell its age.
+        renamed = (listing.unusable[name] for name in sorted(listing.unread) if not NAME.fullmatch(name))
+        lost = listing.lost_behind(last) or next(renamed, None)
         if time_ms is None:
             if lost is None:
                 return moment_in(last, None)

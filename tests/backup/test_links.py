@@ -10,6 +10,7 @@ import pytest
 from raftdoc.backup.access import access_at, store_access
 from raftdoc.backup.archive import databases_in
 from raftdoc.backup.manifest import MANIFEST, ArchiveFault
+from raftdoc.backup.sealed import KEY_BYTES, Sealed
 from raftdoc.backup.target import Folder
 from raftdoc.backup.tidying import prune
 
@@ -112,3 +113,14 @@ def test_an_earlier_backup_does_not_stand_in_for_a_renamed_one(archive: SmallArc
     (folder / last.name).rename(folder / "0")
     with pytest.raises(ArchiveFault, match=f"shop/0 has the backup {last.name}"):
         archive.moment_at(None)
+
+
+@pytest.mark.parametrize("name", ["1970-01-01-kept", "kept"])
+def test_an_earlier_backup_does_not_stand_in_for_a_renamed_one_that_is_encrypted(tmp_path: Path, name: str) -> None:
+    archive = SmallArchive(Sealed(Folder(tmp_path), bytes(KEY_BYTES)))
+    last = archive.add(10, 20, base=archive.add(0, 10))
+    folder = tmp_path / archive.database
+    (folder / last.name).rename(folder / name)
+    with pytest.raises(ArchiveFault, match=f"shop/{name}/.*renamed"):
+        archive.moment_at(None)
+    assert len(archive.restored(10)) == 10
