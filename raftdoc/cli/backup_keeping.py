@@ -64,6 +64,8 @@ class Keeping:
         self._schedule = schedule
         self._spared_ms = since_ms if schedule.spares_earlier else 0
         self._status = status._replace(fault=None)
+        self._owes_proof = (status.fault or "").startswith(f"{PROOF}: ")
+        """The last writer has found a fault. Unless this one verifies at once, nothing shows it for a whole period."""
         self._tell = tell
         self._access = access
         self._stored_access: dict[str, Any] | None = None
@@ -241,7 +243,8 @@ class Keeping:
     async def _prove_on(self) -> None:
         await self._has_begun.wait()
         while True:
-            if self._is_due(PROOF, self._status.verified_ms, self._schedule.verify_ms):
+            if self._is_due(PROOF, None if self._owes_proof else self._status.verified_ms, self._schedule.verify_ms):
+                self._owes_proof = False
                 with self._told(PROOF):
                     await self._verify()
             if self._schedule.drill_ms and self._is_due(TRIAL, self._status.drilled_ms, self._schedule.drill_ms):

@@ -423,3 +423,22 @@ async def test_a_daily_backup_that_has_failed_does_not_wait_for_the_next_day(
         patch.setattr(asyncio, "sleep", sleep)
         await asyncio.wait({asyncio.create_task(keeping.run())})
     assert (max(pauses_s) * 1000 <= RETRY_MS) == is_away
+
+
+@pytest.mark.parametrize(("fault", "count"), [(f"{PROOF}: a file is missing", 1), (f"{NEWS}: no room", 0), (None, 0)])
+async def test_a_new_writer_repeats_a_verification_that_has_found_a_fault(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str | None, count: int
+) -> None:
+    status = Status(verified_ms=DAY_MS, fault=fault)
+    keeping = Keeping(cast(AsyncClient, None), SmallArchive(Folder(tmp_path)), Schedule(), status)
+    proofs: asyncio.Queue[None] = asyncio.Queue()
+    monkeypatch.setattr(keeping, "_verify", lambda: proofs.put(None))
+    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: DAY_MS)
+    monkeypatch.setattr(backup_keeping, "LOOK_S", 0)
+    keeping._has_begun.set()
+    proving = asyncio.create_task(keeping._prove_on())
+    for _ in range(3):
+        await asyncio.sleep(0)
+    proving.cancel()
+    await asyncio.wait({proving})
+    assert proofs.qsize() == count
