@@ -124,6 +124,8 @@ class Keeping:
                 # A place that is gone, or empty, must not count as a backup, also while nothing changes.
                 self._is_in_doubt = False
                 chain, listing = await asyncio.to_thread(self._archive.to_go_on)
+                # The news of a crash may have replaced the fault that the last writer had found.
+                self._owes_proof |= bool(listing.faults) and not self._has_begun.is_set()
                 if chain is None:
                     await self._check_place(was_empty=not listing.files)
                     self._check_withheld(listing, withheld_ms)

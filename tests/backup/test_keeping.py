@@ -442,3 +442,20 @@ async def test_a_new_writer_repeats_a_verification_that_has_found_a_fault(
     proving.cancel()
     await asyncio.wait({proving})
     assert proofs.qsize() == count
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_a_crash_of_the_writer_does_not_hide_a_missing_file_for_a_day(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
+) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    old = archive.add(0, 2)
+    archive.add(0, REST)
+    if is_damaged:
+        next(tmp_path.glob(f"*/{old.name}/*.zst")).unlink()
+    monkeypatch.setattr(backup_keeping, "Taking", lambda *_: Resting(archive))
+    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: REST + 1)
+    status = Status(verified_ms=REST, fault="node n1: the process that writes the backups has ended")
+    keeping = Keeping(cast(AsyncClient, None), archive, Schedule(), status)
+    await keeping._write()
+    assert keeping._owes_proof == is_damaged
