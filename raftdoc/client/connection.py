@@ -123,6 +123,10 @@ class Connection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         here, there = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
         self.is_near = bool(here and there) and stays_here(here[0], there[0])
+        # The TLS of uvloop drops what it has not decrypted when the socket ends. So it must not read ahead of a caller
+        # that is behind.
+        if hasattr(transport, "set_read_buffer_limits"):
+            transport.set_read_buffer_limits(high=1, low=0)
 
     def data_received(self, data: bytes) -> None:
         waiter = self._waiter

@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import copy
 import shutil
+import socket
 import ssl
 from pathlib import Path
 
 import pytest
+import uvloop
 
 from raftdoc import AsyncClient, ClientOptions
 from raftdoc.client import errors
+from raftdoc.client.connection import Connection
 from tests.certificates import Certificates, crt, key
 
 from .scripted import Received, ScriptedServer, echo, problem, running
@@ -204,3 +207,33 @@ async def test_a_client_keeps_http_for_a_proxy_that_only_passes_the_refusal_on(c
 def test_files_are_paths_and_a_key_belongs_to_a_certificate(files: dict[str, object]) -> None:
     with pytest.raises(errors.InvalidUse, match="tls_"):
         AsyncClient(["https://127.0.0.1:1"], **files)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("is_uvloop", [False, True])
+def test_a_slow_reader_gets_what_came_before_the_end(certificates: Certificates, is_uvloop: bool) -> None:
+    async def turns() -> None:
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+    async def read_late() -> bytes:
+        loop, (near, far) = asyncio.get_running_loop(), socket.socketpair()
+        connection, tls = Connection(loop), certificates.client_tls()
+        (node, _), _ = await asyncio.gather(
+            loop.connect_accepted_socket(asyncio.Protocol, far, ssl=certificates.server_tls()),
+            loop.create_connection(lambda: connection, sock=near, ssl=tls, server_hostname="n1"),
+        )
+        answer = connection.send(b"GET / HTTP/1.1\r\n\r\n", has_body=True)
+        node.write(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n")
+        head = await answer
+        # A body does this when its reader is behind.
+        connection.pause_reading()
+        node.write(b"rest")
+        await turns()
+        node.abort()
+        await turns()
+        connection.resume_reading()
+        await turns()
+        return head.payload.take()
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop if is_uvloop else asyncio.new_event_loop) as runner:
+        assert runner.run(read_late()) == b"rest"
