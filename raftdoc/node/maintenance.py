@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TypeVar
 
-from raftdoc.errors import DiskFailed, DiskFull
+from raftdoc.errors import DiskFailed, DiskFull, Fatal
 from raftdoc.ids import Index, NodeId
 from raftdoc.limits import FLUSH_APPLIED_BYTES, FLUSH_DELETION_WEIGHT, FLUSH_KEYS, LOG_CACHE_BYTES, MIB
 from raftdoc.node.node import Node
@@ -138,7 +138,7 @@ class Maintenance:
         except DiskFull as error:
             # Nothing is lost: the log keeps the entries that the state could not flush.
             log.warning("the state could not be flushed detail=%s", error)
-        except DiskFailed as error:
+        except Fatal as error:
             self._on_fatal(error)
         except OSError as error:
             self._on_fatal(DiskFailed(f"the log could not be released: {error}"))

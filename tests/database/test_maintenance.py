@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from world import CACHE_BYTES_MAX, World
 
-from raftdoc.errors import DiskFull
+from raftdoc.errors import DiskFull, StateCorrupt
 from raftdoc.limits import FLUSH_DELETION_WEIGHT, KIB
 from raftdoc.node.maintenance import Maintenance
 from raftdoc.node.replica import Replica
@@ -101,6 +101,20 @@ async def test_a_node_ends_though_its_state_cannot_be_flushed() -> None:
     async with World(1) as world:
         process = world.processes[world.ids[0]]
         await Maintenance(process.node, process.log, FullEngine(), world.members[world.ids[0]].fatal.append).close()
+
+
+async def test_damage_that_a_flush_finds_stops_the_node() -> None:
+    class DamagedEngine(MemoryEngine):
+        def flush(self) -> None:
+            raise StateCorrupt("block checksum mismatch")
+
+    async with World(1) as world:
+        process = world.processes[world.ids[0]]
+        fatal: list[BaseException] = []
+        caretaker = Maintenance(process.node, process.log, DamagedEngine(), fatal.append, flush_keys=0)
+        caretaker.tick()
+        await caretaker.close(is_flushing=False)
+        assert [type(error) for error in fatal] == [StateCorrupt]
 
 
 async def test_logs_of_many_groups_share_what_a_node_may_hold_in_memory() -> None:
