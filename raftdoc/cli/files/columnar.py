@@ -207,6 +207,8 @@ def _for_python(kind: pyarrow.DataType) -> pyarrow.DataType:
 
     if types.is_timestamp(kind) or types.is_time64(kind):
         return pyarrow.int64()
+    if types.is_time32(kind):
+        return pyarrow.int32()
     if types.is_duration(kind) and kind.unit == "ns":
         return pyarrow.duration("us")
     if types.is_null(kind):
@@ -231,6 +233,8 @@ def _with_dates(value: Any, kind: pyarrow.DataType) -> Any:
         return None
     if isinstance(kind, pyarrow.TimestampType | pyarrow.Time64Type) and kind.unit in ("us", "ns"):
         return _fine_time(value, kind.unit, is_moment=isinstance(kind, pyarrow.TimestampType))
+    if isinstance(kind, pyarrow.Time32Type):
+        return _fine_time(value * (1000 if kind.unit == "ms" else 1_000_000), "us", is_moment=False)
     if isinstance(kind, pyarrow.TimestampType) and kind.unit == "ms":
         try:
             return _date(EPOCH + datetime.timedelta(milliseconds=value))

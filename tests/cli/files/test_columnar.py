@@ -285,6 +285,16 @@ def test_a_time_at_or_beyond_the_end_of_its_range_keeps_its_meaning(tmp_path: Pa
     assert read(tmp_path / "a.parquet") == [{name: wanted for name, (_, _, wanted) in columns.items()}]
 
 
+@pytest.mark.parametrize(("unit", "hour"), [("s", 3600), ("ms", 3_600_000)])
+def test_the_end_of_a_day_is_not_its_start_in_a_coarse_unit(tmp_path: Path, unit: str, hour: int) -> None:
+    import pyarrow
+    import pyarrow.parquet
+
+    times = pyarrow.array([hour, 24 * hour], pyarrow.int32()).view(pyarrow.time32(unit))
+    pyarrow.parquet.write_table(pyarrow.table({"at": times}), tmp_path / "a.parquet")
+    assert read(tmp_path / "a.parquet") == [{"at": "01:00:00"}, {"at": "1 day, 0:00:00"}]
+
+
 def with_index(path: Path, index: object) -> Path:
     """Write two rows, and describe their index as pandas does."""
     import pyarrow
