@@ -55,6 +55,8 @@ WRITE_BUFFERS_MAX: Final = 2
 OPEN_FILES_MAX: Final = 256
 DELETE_BATCH_KEYS: Final = 1000
 BLOCK_BYTES: Final = 4 * KIB
+INDEX_RESTART_KEYS: Final = 16
+"""The index of a file stores one of this many keys whole. The others leave out what they share with the key before."""
 DELETED_WINDOW: Final = 1000
 DELETED_IN_WINDOW: Final = 750
 """This many deletions among DELETED_WINDOW neighbours make a file due for compaction, however few files there are.
@@ -443,6 +445,9 @@ def _table_options(block_cache_bytes: int) -> BlockBasedOptions:
     # the cache, most lookups would read them anew.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_partition_filters(True)
+    # The top of each index stays in memory, whatever the size of the cache. Stored whole, a key of 2 KiB fills a piece
+    # of the index alone, so the top would have every key of the file.
+    table.set_index_block_restart_interval(INDEX_RESTART_KEYS)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     table.set_checksum_type(ChecksumType.xxh3())
     table.set_format_version(5)

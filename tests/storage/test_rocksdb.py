@@ -93,6 +93,19 @@ def test_a_lookup_reads_a_few_blocks_although_the_indexes_of_the_files_do_not_fi
     engine.close()
 
 
+def test_long_keys_that_begin_alike_do_not_outgrow_the_cache(tmp_path: Path) -> None:
+    """An index has such entries if many documents, or the elements of an array, share a long text."""
+    text = b"x" * 2040
+    keys = [text + b"%07d" % number for number in range(2000)]
+    engine = RocksEngine(tmp_path, block_cache_bytes=1 * MIB)
+    engine.write(dict.fromkeys(keys, text))
+    engine.flush()
+    engine._db.compact_range(None, None)
+    assert engine.statistics()["block_cache_bytes"] < 1 * MIB
+    assert {engine.get(key) for key in keys} == {text}
+    engine.close()
+
+
 def test_small_state_is_compressed_once_it_is_compacted(tmp_path: Path) -> None:
     engine = small_rocks(tmp_path)
     for part in range(5):
