@@ -329,3 +329,26 @@ def test_a_page_that_cannot_be_refreshed_says_so(look: Look) -> None:
     expect(page.get_by_text("This page shows an earlier state")).to_have_count(0)
     page.route("**/v1/**", lambda route: route.abort())
     expect(page.locator("header .health")).to_have_text("No connection")
+
+
+def test_an_earlier_state_of_the_nodes_is_not_shown_as_the_present_one(look: Look) -> None:
+    """A node of a locked cluster that has lost the majority answers every user with an error."""
+    look.page.clock.install()
+    page = look.at("cluster")
+    heading = page.get_by_role("heading", name="The state of the cluster is not known")
+    nodes = page.get_by_role("region", name="Nodes and data")
+    expect(nodes).to_be_visible()
+    problem = {"code": "deadline_exceeded", "status": 504, "detail": "no quorum"}
+    page.route("**/v1/**", lambda route: route.fulfill(status=504, json=problem))
+    page.clock.fast_forward(10_000)
+    expect(page.locator("header .health")).to_have_text("The state of the cluster is not known")
+    expect(heading).to_be_visible()
+    expect(page.locator(".state-now")).to_contain_text("no quorum")
+    expect(nodes).to_have_count(0)
+    page.unroute("**/v1/**")
+    page.clock.fast_forward(10_000)
+    expect(nodes).to_be_visible()
+    expect(heading).to_have_count(0)
+    page.route("**/v1/**", lambda route: route.abort())
+    page.clock.fast_forward(10_000)
+    expect(heading).to_be_visible()

@@ -56,9 +56,19 @@ export async function openShell(body) {
   );
   store.watch(["isConnected", "staleReason", "cluster"], null, (state) => drawBanner(/** @type {Element} */ (frame.querySelector(".banner")), state));
   const forever = new AbortController().signal;
-  api.poll(CLUSTER_MS, forever, async () => store.set({ cluster: await api.get("/v1/cluster", { silenceMs: SILENCE_MS }) }));
+  api.poll(CLUSTER_MS, forever, askForCluster);
   api.poll(HEALTH_MS, forever, askForHealth);
   followAddress(main);
+}
+
+async function askForCluster() {
+  try {
+    store.set({ cluster: await api.get("/v1/cluster", { silenceMs: SILENCE_MS }), clusterFault: null });
+  } catch (error) {
+    // The last answer stays for its names and addresses, but it no longer tells which nodes are up.
+    if (error instanceof api.Problem) store.set({ clusterFault: error.message });
+    throw error;
+  }
 }
 
 export async function askForHealth() {
@@ -147,7 +157,7 @@ function topBar() {
   const health = h("div", { class: "health" });
   const user = h("div", { class: "user" });
   store.watch(["cluster"], null, ({ cluster }) => show(name, cluster?.cluster_id ?? ""));
-  store.watch(["health", "cluster", "isConnected"], null, (state) => show(health, healthLink(state)));
+  store.watch(["health", "cluster", "clusterFault", "isConnected"], null, (state) => show(health, healthLink(state)));
   store.watch(["me"], null, ({ me }) =>
     show(
       user,
@@ -159,8 +169,9 @@ function topBar() {
 }
 
 /** @param {Readonly<store.State>} state */
-function healthLink({ health, cluster, isConnected }) {
+function healthLink({ health, cluster, clusterFault, isConnected }) {
   if (!isConnected) return stateLink("warning", "No connection");
+  if (clusterFault) return stateLink("warning", "The state of the cluster is not known");
   if (!health && !cluster) return null;
   const lost = cluster?.members.filter((/** @type {any} */ member) => !member.alive).length;
   const status = health?.status ?? (lost ? "warning" : "ok");

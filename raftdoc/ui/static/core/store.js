@@ -23,6 +23,7 @@
  * @typedef {object} State
  * @property {Me | null} me who is logged in; null: not asked yet
  * @property {any} cluster the last answer of /v1/cluster
+ * @property {string | null} clusterFault why `cluster` could not be refreshed; null: it was
  * @property {any} health the last answer of /v1/diagnostics/health; null: not asked yet, or not allowed
  * @property {boolean} isConnected whether this node answers
  * @property {string | null} staleReason why the open page could not be refreshed; null: it was
@@ -30,7 +31,7 @@
  */
 
 /** @type {State} */
-let state = { me: null, cluster: null, health: null, isConnected: true, staleReason: null, deleted: [] };
+let state = { me: null, cluster: null, clusterFault: null, health: null, isConnected: true, staleReason: null, deleted: [] };
 const changed = new EventTarget();
 
 /** @returns {Readonly<State>} */

@@ -48,7 +48,8 @@ export function open(view, signal) {
   let past = new Map();
   let areAllShown = false;
   const drawMap = () => {
-    const { cluster, health } = store.get();
+    const { cluster, health, clusterFault, isConnected } = store.get();
+    if (clusterFault || !isConnected) return void show(map);
     if (!cluster) return;
     const more = () => {
       areAllShown = true;
@@ -56,7 +57,7 @@ export function open(view, signal) {
     };
     show(map, h("h2", null, "Nodes and data"), clusterMap(cluster, health, past, areAllShown ? Infinity : ROWS_MAX, more));
   };
-  store.watch(["health", "cluster"], signal, (now) => {
+  store.watch(["health", "cluster", "clusterFault", "isConnected"], signal, (now) => {
     show(state, stateNow(now));
     drawMap();
   });
@@ -78,7 +79,11 @@ export function open(view, signal) {
 }
 
 /** What is wrong, and what helps. @param {Readonly<store.State>} state */
-function stateNow({ health, cluster }) {
+function stateNow({ health, cluster, clusterFault, isConnected }) {
+  if (clusterFault || !isConnected) {
+    const help = "Ask another node, or run raftdoc diagnostics health; if the node lets no user in, with --secret-file.";
+    return [h("h1", null, "The state of the cluster is not known"), h("p", null, clusterFault), h("p", { class: "muted" }, help)];
+  }
   if (!cluster) return h("h1", null, "Asking the cluster…");
   const lost = cluster.members.filter((/** @type {any} */ member) => !member.alive);
   const findings = health?.findings ?? lost.map((/** @type {any} */ { id }) => ({ code: "node_gone", node: id, severity: "critical", text: `${id} does not answer.` }));
