@@ -275,3 +275,18 @@ def test_a_join_is_not_said_to_go_on_while_its_node_does_not_answer() -> None:
     (found,) = findings(replace(WELL, members=(*WELL.members, Member(NodeId("n4"), "joining"))))
     assert found.text == "n4 is joining the cluster, but does not answer."
     assert found.help.endswith("raftdoc cluster remove n4")
+
+
+@pytest.mark.parametrize(("count", "survivors"), [(2, (N1,)), (3, (N1,)), (5, (N1, N2))])
+def test_after_a_recovery_the_lost_nodes_are_to_be_removed(count: int, survivors: tuple[NodeId, ...]) -> None:
+    """They must not start again, and nothing is left to recover."""
+    recovered = replace(
+        WELL,
+        members=tuple(Member(NodeId(f"n{number + 1}"), "member") for number in range(count)),
+        reports={node: WELL.reports[node] for node in survivors},
+        groups=(Group(CATALOG_GROUP, survivors), Group(SHOP, NODES, "shop")),
+    )
+    found = findings(recovered)
+    assert [each.code for each in found if each.severity != "notice"] == ["node_gone"] * (count - len(survivors))
+    assert f"do not start it: raftdoc cluster remove {found[0].node}" in found[0].help
+    assert not [each for each in findings(without(N2, N3)) if "do not start" in each.help]

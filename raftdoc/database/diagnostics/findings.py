@@ -179,10 +179,17 @@ def _replica_lags(cluster: Cluster) -> Iterator[Finding]:
 # Nodes --------------------------------------------------------------------------------------------
 
 
+def _survivors(cluster: Cluster) -> tuple[NodeId, ...]:
+    """Return the voters of the catalog, if they go on without a majority of the members, as after a recovery."""
+    voters = next((group.replicas for group in cluster.groups if group.id == CATALOG_GROUP), ())
+    is_led = any(CATALOG_GROUP in report.leads for report in cluster.reports.values())
+    return voters if is_led and 2 * max(len(voters), len(cluster.reports)) <= len(cluster.members) else ()
+
+
 def _out_of_reach(cluster: Cluster) -> list[NodeId]:
     """Return all other nodes, if only the one that is asked has answered, and they can be a majority without it."""
     others = [member.id for member in cluster.members if member.id not in cluster.reports and member.state != "joining"]
-    return others if len(cluster.reports) == 1 and len(others) > 1 else []
+    return others if len(cluster.reports) == 1 and len(others) > 1 and len(_survivors(cluster)) != 1 else []
 
 
 def _node_alone(cluster: Cluster) -> Iterator[Finding]:
@@ -201,6 +208,7 @@ def _node_alone(cluster: Cluster) -> Iterator[Finding]:
 
 def _node_gone(cluster: Cluster) -> Iterator[Finding]:
     is_majority = 2 * len(cluster.reports) > len(cluster.members)
+    survivors = _survivors(cluster)
     for member in cluster.members:
         if member.id not in cluster.reports and member.state != "joining":
             yield Finding(
@@ -208,8 +216,14 @@ def _node_gone(cluster: Cluster) -> Iterator[Finding]:
                 "node_gone",
                 f"{member.id} does not answer."
                 + (f" The last attempt to reach it: {fault}." if (fault := cluster.faults.get(member.id)) else ""),
+                (
+                    f"If a recovery has left it out, do not start it: raftdoc cluster remove {member.id}. "
+                    "Otherwise start"
+                    if survivors and member.id not in survivors
+                    else "Start"
+                )
                 # It may run, and the others cannot reach it or do not trust its certificate.
-                "Start it if it does not run. The end of its log says what is wrong, also if it runs."
+                + " it if it does not run. The end of its log says what is wrong, also if it runs."
                 + (
                     " If it is lost for good, start a new node, and let it take its place: "
                     f"raftdoc cluster replace {member.id} NEW"
