@@ -13,6 +13,9 @@ from raftdoc.limits import OPTIONS_BYTES_MAX
 DOCUMENTS = [{"_id": number, "n": number % 2} for number in range(4)]
 PLACES = [{"ns": "shop.orders"}]
 
+PERSON = {"required": ["name"], "properties": {"name": {"bsonType": "string"}, "age": {"minimum": 0}}}
+"""The names in this schema are not sorted."""
+
 
 async def refusal(database: Any, command: dict[str, Any]) -> int:
     """Return the number by which a command, or its only write, is refused."""
@@ -146,6 +149,28 @@ async def test_a_collection_that_exists_has_other_rules_or_the_same(client: Any)
         await client.shop.command(command)
     for command in ({"create": "people"}, {"create": "people", **rules, "validationAction": "warn"}):
         assert await refusal(client.shop, command) == 48
+
+
+async def test_the_order_of_keywords_makes_no_other_rules(client: Any) -> None:
+    for schema in (PERSON, PERSON, dict(reversed(PERSON.items()))):
+        await client.shop.command("create", "people", validator={"$jsonSchema": schema})
+
+
+async def test_a_transaction_that_runs_again_accepts_the_collection_that_it_has_created(client: Any) -> None:
+    shop, seen = client.shop, []
+    await shop.stock.insert_one({"_id": 1, "qty": 1})
+
+    async def migrate(session: Any) -> None:
+        seen.append((await shop.stock.find_one({"_id": 1}, session=session))["qty"])
+        await shop.create_collection("people", validator={"$jsonSchema": PERSON}, session=session)
+        await shop.people.insert_one({"name": "ada"}, session=session)
+        # This changes what the first run has read.
+        await shop.stock.update_one({"qty": 1}, {"$set": {"qty": 2}})
+
+    async with client.start_session() as session:
+        await session.with_transaction(migrate)
+    assert seen == [1, 2]
+    assert await shop.people.count_documents({}) == 1
 
 
 @pytest.mark.parametrize("option", [{"expireAfterSeconds": 9}, {"partialFilterExpression": {"a": 1}}, {"hidden": True}])

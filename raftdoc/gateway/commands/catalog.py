@@ -47,6 +47,7 @@ from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, parse_index_definition
 from raftdoc.query.rules.rules import REFUSE, WARN
+from raftdoc.statemachine.commands import encode_options
 from raftdoc.statemachine.outcome import Outcome
 
 INDEX_OPTIONS_CONFLICT: Final = 85
@@ -209,8 +210,8 @@ class Catalog:
             if await self._make(command, collection, options):
                 return {"ok": 1.0}
         wanted = _shown_options({"on_violation": REFUSE, **options})
-        # Not as Python compares them: a schema for 1 is not that for true.
-        if found is None or encode_json(_shown_options(found.options)) != encode_json(wanted):
+        # As they are stored: the order of names does not count, and a schema for 1 is not that for true.
+        if found is None or encode_options(_shown_options(found.options)) != encode_options(wanted):
             raise CommandRefused(f"Collection {command.namespace(collection)} already exists.", NAMESPACE_EXISTS)
         return {"ok": 1.0}
 
