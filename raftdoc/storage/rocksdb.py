@@ -445,9 +445,11 @@ def _table_options(block_cache_bytes: int) -> BlockBasedOptions:
     # the cache, most lookups would read them anew.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_partition_filters(True)
-    # The top of each index stays in memory, whatever the size of the cache. Stored whole, a key of 2 KiB fills a piece
-    # of the index alone, so the top would have every key of the file.
+    # Stored whole, a key of 2 KiB fills a piece of the index alone, so the top would have every key of the file.
     table.set_index_block_restart_interval(INDEX_RESTART_KEYS)
+    # If only a few long keys begin alike, the tops are still a quarter of each file. By default, RocksDB keeps them all
+    # in memory, whatever the size of the cache.
+    table.set_pin_top_level_index_and_filter(False)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     table.set_checksum_type(ChecksumType.xxh3())
     table.set_format_version(5)

@@ -12,6 +12,7 @@ from contextlib import suppress
 from errno import ENOSPC
 from itertools import islice
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -103,6 +104,19 @@ def test_long_keys_that_begin_alike_do_not_outgrow_the_cache(tmp_path: Path) -> 
     engine._db.compact_range(None, None)
     assert engine.statistics()["block_cache_bytes"] < 1 * MIB
     assert {engine.get(key) for key in keys} == {text}
+    engine.close()
+
+
+def test_long_keys_of_which_few_begin_alike_do_not_outgrow_the_cache(tmp_path: Path) -> None:
+    texts = [Random(seed).randbytes(2040) for seed in range(1000)]
+    keys = [text + b"%07d" % number for text in texts for number in range(3)]
+    engine = RocksEngine(tmp_path, block_cache_bytes=512 * KIB)
+    for half in (keys[::2], keys[1::2]):
+        engine.write(dict.fromkeys(half, b"value"))
+        engine.flush()
+    engine._db.compact_range(None, None)
+    assert {engine.get(key) for key in keys[::100]} == {b"value"}
+    assert engine._db.property_int_value("rocksdb.block-cache-pinned-usage") in range(512 * KIB)
     engine.close()
 
 
