@@ -147,6 +147,8 @@ class Runtime:
         )
         self._assembly.host_groups()
         data.mark_parts()
+        # Safety: many readers catch an error to tell it as that of one line or statement, and the node would go on.
+        self._engine.report_to(on_fatal)
 
     @classmethod
     def open(cls, settings: Settings, *, on_fatal: Callable[[BaseException], None]) -> Runtime:

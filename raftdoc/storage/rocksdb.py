@@ -20,7 +20,7 @@ What rocksdict 0.3.29 does that shapes this module (measured, CPython 3.11):
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -44,7 +44,7 @@ from rocksdict import (
     WriteOptions,
 )
 
-from raftdoc.errors import DiskFailed, DiskFull, StateCorrupt
+from raftdoc.errors import DiskFailed, DiskFull, Fatal, StateCorrupt
 from raftdoc.limits import BLOCK_CACHE_BYTES, KIB, MIB
 from raftdoc.storage.engine import Changes, EngineBusy
 from raftdoc.storage.estimate import COUNT_EXACT_MAX, PEEK_KEYS, estimated_count
@@ -92,6 +92,7 @@ class _Translated:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
+        self.on_fatal: Callable[[Fatal], None] | None = None
 
     def __enter__(self) -> None:
         return None
@@ -100,7 +101,15 @@ class _Translated:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if kind is Exception or isinstance(error, OSError):
-            raise self.translate(str(error)) from error
+            translated = self.translate(str(error))
+            self._report(translated)
+            raise translated from error
+        if error is not None:
+            self._report(error)
+
+    def _report(self, error: BaseException) -> None:
+        if isinstance(error, Fatal) and self.on_fatal is not None:
+            self.on_fatal(error)
 
     def failed_once(self) -> DiskFailed:
         """Return the error for a scan that ended early where its witness can read on: the files are not damaged."""
@@ -243,6 +252,10 @@ class RocksEngine:
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[assignment, method-assign]  # a property, whatever the stub says
         self._write_options.no_slowdown = True
+
+    def report_to(self, on_fatal: Callable[[Fatal], None]) -> None:
+        """Call `on_fatal` with each damage or failure of the disk before it is raised, in the thread that meets it."""
+        self._translated.on_fatal = on_fatal
 
     def get(self, key: bytes) -> bytes | None:
         with self._translated:
@@ -396,6 +409,7 @@ class RocksEngine:
 
     def close(self) -> None:
         """Flushes, as far as there is space; what is not flushed is in the log."""
+        self._translated.on_fatal = None
         with suppress(DiskFull), self._translated:
             self._db.close()
         if self._links is not None:

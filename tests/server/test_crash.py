@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdoc.errors import DiskFailed, DiskFull
+from raftdoc.errors import DiskFailed, DiskFull, StateCorrupt
 from raftdoc.server import server
 from raftdoc.server.config import load_settings
 from raftdoc.server.crash import EXIT_BUG, EXIT_DATA, crash, exit_code
@@ -62,6 +62,21 @@ async def test_a_node_that_finds_a_full_disk_at_its_start_says_what_helps(
     settings = load_settings({"node": "n1", "cluster_id": "c", "data": str(tmp_path / "n1")})
     with pytest.raises(DiskFailed, match=r"no space left\. Make space on this volume, then start the node again"):
         Runtime.open(settings, on_fatal=crash)
+
+
+async def test_a_damaged_file_stops_the_node_although_its_reader_catches_the_error(tmp_path: Path) -> None:
+    """A batch does that, and so does a MongoDB command with several statements."""
+    fatal: list[BaseException] = []
+    # The node is not started, so it listens nowhere.
+    node = Runtime.open(load_settings({"node": "n1", "cluster_id": "c", "data": str(tmp_path)}), on_fatal=fatal.append)
+    node._engine.write({b"key": b"whole"})
+    node._engine.flush()
+    (table,) = tmp_path.glob("state/*.sst")
+    table.write_bytes(table.read_bytes().replace(b"whole", b"wrong"))
+    with pytest.raises(StateCorrupt) as caught:
+        node._engine.get(b"key")
+    await node.close()
+    assert fatal == [caught.value]
 
 
 async def test_a_task_of_the_node_that_fails_ends_it_as_a_bug_and_nothing_is_flushed(

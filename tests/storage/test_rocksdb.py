@@ -216,8 +216,11 @@ def test_a_read_that_fails_once_in_a_scan_is_a_failure_of_the_disk(tmp_path: Pat
     # With the last item, the binding has tried the next block already.
     assert len(list(islice(scan, readable_count))) < 5000
     flip(table, table.stat().st_size // 2)
-    with pytest.raises(DiskFailed, match="succeeded when it was repeated"):
+    reported: list[BaseException] = []
+    engine.report_to(reported.append)
+    with pytest.raises(DiskFailed, match="succeeded when it was repeated") as caught:
         next(scan)
+    assert reported == [caught.value]
     assert len(list(engine.scan(*ALL, reverse=reverse))) == 5000
     engine.close()
 
