@@ -76,6 +76,8 @@ class Store:
         """
         with alone_in(self._directory):
             authority = self._authority(node, now_s, replaces=replaces)
+            if not hosts:
+                _refuse_dead_link(self.certificate(node))
             if replaces and not hosts and self.certificate(node).exists():
                 try:
                     hosts = read_certificates(self.certificate(node).read_bytes())[0].hosts
@@ -101,16 +103,18 @@ class Store:
         return [self._show(file, now_s, warn_days) for file in files]
 
     def _show(self, file: Path, now_s: float, warn_days: int) -> Shown:
-        pem = file.read_bytes()
         try:
+            pem = file.read_bytes()
             certificate = read_certificates(pem)[0]
+        except OSError as error:
+            return Shown(file, None, (f"it cannot be read: {error.strerror}",))
         except ValueError:
             return Shown(file, None, ("this is no certificate",))
         faults = [certificate.fault(now_s)]
         if not faults[0] and certificate.days_left(now_s) < warn_days:
             faults.append("it must be renewed soon")
         # A damaged CA has a fault of its own in the list.
-        with suppress(ValueError):
+        with suppress(ValueError, OSError):
             if self.ca.exists() and not is_issued_by(pem, self.ca.read_bytes()):
                 faults.append(f"it was not issued by {self.ca.name}")
         return Shown(file, certificate, tuple(fault for fault in (*faults, *self._faults_of_key(file)) if fault))

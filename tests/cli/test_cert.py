@@ -207,3 +207,22 @@ def test_a_ca_on_a_disk_that_is_not_mounted_is_not_replaced(issued: Path, cert: 
     assert cert("init")[0] == 1
     assert (issued / "ca.key").is_symlink()
     assert "is a link that leads nowhere" in cert("issue", "--node", "n2")[2]
+
+
+def test_a_certificate_on_a_disk_that_is_not_mounted_does_not_lose_its_hosts(issued: Path, cert: Cert) -> None:
+    (issued / "n2.crt").symlink_to(issued / "unmounted" / "n2.crt")
+    assert "is a link that leads nowhere" in cert("issue", "--node", "n2", "--replace")[2]
+    assert (issued / "n2.crt").is_symlink()
+    assert cert("issue", "--node", "n2", "--replace", "--host", "db2")[0] == 0
+
+
+@pytest.mark.parametrize("is_link", [True, False])
+def test_a_certificate_that_cannot_be_read_hides_no_other(issued: Path, cert: Cert, is_link: bool) -> None:
+    ca = issued / "ca.crt"
+    ca.unlink()
+    if is_link:
+        ca.symlink_to(issued / "unmounted" / "ca.crt")
+    else:
+        ca.mkdir()
+    code, output, errors = cert("show")
+    assert (code, "n1.crt" in output, "ca.crt: it cannot be read" in errors) == (1, True, True)
