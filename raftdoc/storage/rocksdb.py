@@ -55,6 +55,8 @@ WRITE_BUFFERS_MAX: Final = 2
 OPEN_FILES_MAX: Final = 256
 DELETE_BATCH_KEYS: Final = 1000
 BLOCK_BYTES: Final = 4 * KIB
+INDEX_BLOCK_BYTES: Final = 8 * KIB
+"""A piece of the index or filter of a file. It has to hold several of the longest keys, or the top lists most keys."""
 INDEX_RESTART_KEYS: Final = 16
 """The index of a file stores one of this many keys whole. The others leave out what they share with the key before."""
 DELETED_WINDOW: Final = 1000
@@ -459,10 +461,11 @@ def _table_options(block_cache_bytes: int) -> BlockBasedOptions:
     # the cache, most lookups would read them anew.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_partition_filters(True)
-    # Stored whole, a key of 2 KiB fills a piece of the index alone, so the top would have every key of the file.
+    table.set_metadata_block_size(INDEX_BLOCK_BYTES)
+    # Stored whole, a few keys of 2 KiB fill a piece of the index, so the top would have a large share of all keys.
     table.set_index_block_restart_interval(INDEX_RESTART_KEYS)
-    # If only a few long keys begin alike, the tops are still a quarter of each file. By default, RocksDB keeps them all
-    # in memory, whatever the size of the cache.
+    # If only a few long keys begin alike, the tops still have megabytes. By default, RocksDB keeps them all in memory,
+    # whatever the size of the cache.
     table.set_pin_top_level_index_and_filter(False)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     table.set_checksum_type(ChecksumType.xxh3())

@@ -372,3 +372,18 @@ def test_interleaved_scans_and_gets_of_one_snapshot_do_not_disturb_each_other(tm
     assert [pair[1] for pair in pairs] == [b"k%03d" % number for number in range(89, 9, -1)]
     assert {pair[2] for pair in pairs} == {b"50"}
     engine.close()
+
+
+@pytest.mark.skipif(not Path("/proc/thread-self/io").exists(), reason="the system does not count what a thread reads")
+def test_a_lookup_among_long_keys_does_not_read_the_top_of_the_index_anew(tmp_path: Path) -> None:
+    texts = [Random(seed).randbytes(2040) for seed in range(1000)]
+    keys = [text + b"%07d" % number for text in texts for number in range(3)]
+    engine = RocksEngine(tmp_path, block_cache_bytes=2 * MIB)
+    for half in (keys[::2], keys[1::2]):
+        engine.write({key: key for key in half})
+        engine.flush()
+    engine._db.compact_range(None, None)
+    before = bytes_read()
+    assert [engine.get(key) for key in keys[::10]] == keys[::10]
+    assert (bytes_read() - before) / len(keys[::10]) < 8 * BLOCK_BYTES
+    engine.close()
