@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
@@ -59,36 +60,46 @@ class Folder:
         place = prefix.rpartition("/")[0]
         if self._named_alike(place) is not None:
             return found
-        for top in [self.path / place.partition("/")[0]] if place else self.path.glob("*"):
-            if top.is_symlink() and not top.exists():
-                # Safety: `verify` would pass a database over, and `prune` would delete the users of its backups.
-                raise FileNotFoundError(
-                    f"{top} is a link to {top.readlink()}, which does not exist: mount that disk, or delete the link"
-                )
+        self._refuse_dead_links(place.partition("/")[0])
         for folder, inner, names in os.walk(self.path / place, onerror=_pass_over_missing, followlinks=True):
-            if MANIFEST not in names and self._is_backup(path := Path(folder)) and path.is_symlink():
-                # No writer makes links, so it is not an unfinished backup. It may be the mount point of a disk.
-                found[f"{path.parent.name}/{path.name}/{MANIFEST}"] = 0
-            # The folder of a database or of a backup may be a link to another disk. Other links may lead in a circle.
-            if Path(folder) != self.path:
-                inner[:] = [
-                    name for name in inner if self._is_backup(path := Path(folder, name)) or not path.is_symlink()
-                ]
-            for path in [Path(folder, name) for name in names]:
-                name = path.relative_to(self.path).as_posix()
-                if name.startswith(prefix):
-                    try:
-                        found[name] = path.stat().st_size
-                    except FileNotFoundError:
-                        # One that is deleted meanwhile is no longer there. But a link to a disk that is not mounted
-                        # counts as a file that cannot be read, or a restore would take an earlier one.
-                        if path.is_symlink():
-                            found[f"{name}/{MANIFEST}" if self._is_backup(path) else name] = 0
+            inner[:] = [name for name in inner if self._is_followed(Path(folder, name))]
+            found.update(self._sizes(Path(folder), names, prefix))
         if not self.path.is_dir():
             # Safety: in an empty place, a schedule begins with all documents. If the share came back meanwhile, no
             # backup would have the moments since the last one.
             raise FileNotFoundError(f"there is no folder {self.path}")
         return dict(sorted(found.items()))
+
+    def _refuse_dead_links(self, database: str) -> None:
+        """Fail if the folder of a database is a link that leads nowhere. No name: that of any database."""
+        for top in [self.path / database] if database else self.path.glob("*"):
+            if top.is_symlink() and not top.exists():
+                # Safety: `verify` would pass a database over, and `prune` would delete the users of its backups.
+                raise FileNotFoundError(
+                    f"{top} is a link to {top.readlink()}, which does not exist: mount that disk, or delete the link"
+                )
+
+    def _is_followed(self, folder: Path) -> bool:
+        """The folder of a database or of a backup may be a link to another disk. Other links may lead in a circle."""
+        return folder.parent == self.path or self._is_backup(folder) or not folder.is_symlink()
+
+    def _sizes(self, folder: Path, names: list[str], prefix: str) -> Iterator[tuple[str, int]]:
+        """Yield the names and sizes of the files in one folder.
+
+        A link to a disk that is not mounted counts as a file that cannot be read, so no earlier one stands in.
+        """
+        if MANIFEST not in names and self._is_backup(folder) and folder.is_symlink():
+            # No writer makes links, so it is not an unfinished backup. It may be the mount point of a disk.
+            yield f"{folder.parent.name}/{folder.name}/{MANIFEST}", 0
+        for path in [folder / name for name in names]:
+            name = path.relative_to(self.path).as_posix()
+            if name.startswith(prefix):
+                try:
+                    yield name, path.stat().st_size
+                except FileNotFoundError:
+                    # Unless it is a link, somebody has deleted it meanwhile.
+                    if path.is_symlink():
+                        yield (f"{name}/{MANIFEST}" if self._is_backup(path) else name), 0
 
     def _is_backup(self, folder: Path) -> bool:
         return NAME.fullmatch(folder.name) is not None and folder.parent.parent == self.path
