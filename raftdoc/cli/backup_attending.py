@@ -53,7 +53,9 @@ class News:
 
     async def read(self, reader: asyncio.StreamReader) -> None:
         async for line in reader:
-            self.state = orjson.loads(line)
+            # A node that is killed may leave half a line.
+            if line.endswith(b"\n"):
+                self.state = orjson.loads(line)
 
 
 async def until(end: Awaitable[object], work: Coroutine[Any, Any, None]) -> NoReturn:
@@ -64,6 +66,7 @@ async def until(end: Awaitable[object], work: Coroutine[Any, Any, None]) -> NoRe
         await working
     working.cancel()
     await asyncio.wait({working})
+    await ending
     sys.stdout.flush()
     os._exit(0)
 

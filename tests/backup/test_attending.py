@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -91,3 +92,16 @@ async def test_a_process_waits_for_a_folder_that_is_missing(tmp_path: Path, monk
     task |= {"urls": ["http://127.0.0.1:9"], "key_file": None, "since_ms": 0}
     await backup_attending._keep(task, backup_attending.News())
     assert events == [f"there is no folder {folder}"] * 2 + ["backups"]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("news", "is_fault"), [(b'{"users": [', False), (b'{"users": [\n', True)])
+def test_news_that_cannot_be_read_is_a_fault_unless_the_node_ended_within_it(
+    tmp_path: Path, news: bytes, is_fault: bool
+) -> None:
+    task = {"place": str(tmp_path / "unmounted"), "key_file": None, "tls_ca": None, "status": {}}
+    sent = json.dumps(task).encode() + b"\n" + news
+    ended = subprocess.run(
+        [*own_command(), "backup", "attend"], input=sent, capture_output=True, timeout=60, check=False
+    )
+    assert (ended.returncode != 0, ended.stderr != b"") == (is_fault, is_fault)
