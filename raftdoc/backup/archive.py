@@ -93,6 +93,18 @@ class Listing(NamedTuple):
         """The names of those whose manifest could not be read: they may be whole."""
         return self.unusable.keys() - {backup.name for backup in self.loose} - set(self.broken)
 
+    @property
+    def unfinished(self) -> str | None:
+        """What to say if the newest backup has no manifest. Its files do not tell whether it ever had one."""
+        folders = {name.rpartition("/")[0] for name in self.files}
+        last = max([folder for folder in folders if NAME.fullmatch(folder.partition("/")[2])], default=None)
+        if last is None or f"{last}/{MANIFEST}" in self.files:
+            return None
+        return (
+            f"the newest backup, {last}, has no {MANIFEST} and does not count. It is still being written, or was "
+            "broken off. If this place is a copy, check that the copy is complete"
+        )
+
     def ends_in(self, chain: Chain) -> list[Manifest]:
         """Return the backups of a chain and the manual ones that it passes by, in the order in which they ended."""
         base = chain.end.base_name

@@ -503,6 +503,8 @@ def _archives(arguments: argparse.Namespace) -> list[Archive]:
 def _listing_of(archive: Archive) -> Listing:
     """Return what is there. It is a fault that there is no backup at all."""
     listing = archive.listing()
+    if unfinished := listing.unfinished:
+        complain(unfinished)
     if not listing.chains and not listing.faults:
         return listing._replace(faults=[f"there is no backup of {archive.database} in {archive.target}"])
     return listing

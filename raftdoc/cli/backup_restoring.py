@@ -134,6 +134,8 @@ def tell_of_doubts(listing: Listing, moment: Moment, at_ms: int | None) -> None:
     """Say why a moment may not be the one that the user means: a backup is lost, or several clusters write there."""
     if at_ms is not None and (lost := listing.lost_near(moment, at_ms)):
         complain(f"{lost}. Other backups are used: if you meant this one, check the moment, options and indexes")
+    if at_ms is None and (unfinished := listing.unfinished):
+        complain(unfinished)
     whose = f"This is what {moment.chain.cluster} had, by the base {moment.chain.backups[0].name}"
     complain(*[f"{fault}. {whose}" for fault in rivals(listing.chains)])
 

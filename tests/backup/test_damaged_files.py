@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from raftdoc.backup.manifest import Manifest, shown_time
+from raftdoc.backup.manifest import MANIFEST, Manifest, shown_time
 from raftdoc.backup.sealed import KEY_BYTES, Sealed, make_key
 from raftdoc.backup.target import Folder
+from raftdoc.cli.backup_restoring import tell_of_doubts
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Database
 from raftdoc.testing.cluster import LocalCluster
@@ -82,3 +83,21 @@ def test_a_missing_or_wrong_key_is_told_once(
     (line,) = capsys.readouterr().err.splitlines()
     assert ("another key" if has_key else "--key-file") in line
     assert line.endswith("(3 backups are like this)")
+
+
+def test_a_backup_without_a_manifest_is_named_until_a_later_one_is_whole(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    archive = SmallArchive(Folder(tmp_path))
+    base = archive.add(0, 2)
+    last = archive.add(2, 4, base=base)
+    archive.target.delete(f"shop/{last.name}/{MANIFEST}")
+
+    def told() -> str:
+        assert [main(["backup", action, str(tmp_path)]) for action in ("list", "verify")] == [0, 0]
+        tell_of_doubts(archive.listing(), archive.moment_at(None), None)
+        return capsys.readouterr().err
+
+    assert told().count(f"shop/{last.name}, has no {MANIFEST}") == 3
+    archive.add(2, 6, base=base)
+    assert told() == ""
