@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 
 from raftdoc.cluster.directory import Directory
@@ -51,13 +52,15 @@ from raftdoc.node.log_writer import Persister
 from raftdoc.node.maintenance import Maintenance
 from raftdoc.node.metrics import NodeMetrics
 from raftdoc.node.node import Node
-from raftdoc.node.replica import Replica
+from raftdoc.node.replica import Replica, StateMachine
 from raftdoc.node.snapshot_metrics import SnapshotMetrics
 from raftdoc.node.snapshots import Snapshots
 from raftdoc.node.ticker import Ticker
 from raftdoc.raft import Configuration
 from raftdoc.statemachine.catalog_machine import NodeRecord
+from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.storage.engine import Engine
+from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.transport import Transport
@@ -171,7 +174,7 @@ class Assembly:
             clock=platform.clock,
             random=random,
             tuning=tuning,
-            make_machine=platform.make_machine,
+            make_machine=partial(_reporting_machine, platform),
         )
         self.reconciler = Reconciler(self.node, self.directory, self._factory, transport.set_peers)
         self.snapshots = Snapshots(
@@ -303,3 +306,12 @@ class Assembly:
     def _applied(self, replica: Replica) -> None:
         if replica.group == CATALOG_GROUP:
             self.reconciler.run()
+
+
+def _reporting_machine(platform: Platform, engine: Engine, keys: GroupKeys) -> StateMachine:
+    """Load a machine that stops the node when it reads a damaged document."""
+    machine = platform.make_machine(engine, keys)
+    if isinstance(machine, DatabaseMachine):
+        # Safety: many readers catch an error to tell it as that of one line or statement, and the node would go on.
+        machine.report_to(platform.on_fatal)
+    return machine

@@ -25,7 +25,7 @@ from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.document import JsonValue, check_id, id_text
 from raftdoc.document.key import decode_key
-from raftdoc.errors import DeadlineExceeded, RaftdocError
+from raftdoc.errors import DeadlineExceeded, Fatal, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
 from raftdoc.node.node import Node
@@ -58,6 +58,7 @@ class Queries:
         self._wall_ms = node.time_ms
         self._turns = asyncio.Lock()
         self._beside = node.beside
+        self._fail = node.fail
         self._slices_beside = node.metrics.query_slices
 
     async def run(
@@ -107,6 +108,10 @@ class Queries:
             if request.group is not None:
                 self.index_uses.note(request.group, documents, context.budget)
             return answer
+        except Fatal as error:
+            # Safety: the caller may tell it as the error of one statement, and the node would go on.
+            self._fail(error)
+            raise
         except RaftdocError as error:
             # The frames of the stages would keep what they hold until the answer is written.
             clear_frames(error.__traceback__)

@@ -6,14 +6,14 @@ recent enough before it reads.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
 import msgpack
 
 from raftdoc.document.json_writer import encode_json
-from raftdoc.errors import Moved, NotFound
+from raftdoc.errors import Fatal, Moved, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import APPLY_WORK_BYTES_MAX, ENTRY_BYTES_MAX, LONG_COMMAND_US
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -138,6 +138,11 @@ class DatabaseMachine:
         # A search goes over all that have ended, and a node may start with hundreds of groups.
         self._prepared: Mapping[bytes, Locked] = load_prepared(engine, keys) if self._progress.prepared_count else {}
         self._ahead: Ahead[DatabaseSlice] = Ahead()
+        self._on_fatal: Callable[[Fatal], None] | None = None
+
+    def report_to(self, on_fatal: Callable[[Fatal], None]) -> None:
+        """Call `on_fatal` before `get` or `list_documents` raise the error of a record that they cannot decode."""
+        self._on_fatal = on_fatal
 
     @property
     def applied_index(self) -> Index:
@@ -347,7 +352,7 @@ class DatabaseMachine:
         found = self._collections.get(collection)
         value = None if found is None or self._closed is not None else self._engine.get(found.prefix + id_key)
         if value is not None:
-            return stored_document(value)
+            return self._document(value)
         if self._service is not None:
             self._check_own(self._service, found, id_key)
         self._collection(collection)
@@ -371,10 +376,18 @@ class DatabaseMachine:
         for key, value in self._engine.scan(start, prefix_stop(prefix)):
             if len(documents) >= limit or byte_count >= bytes_max:
                 return documents, last[len(prefix) :]
-            documents.append(stored_document(value))
+            documents.append(self._document(value))
             byte_count += len(value)
             last = key
         return documents, None
+
+    def _document(self, value: bytes) -> StoredDocument:
+        try:
+            return stored_document(value)
+        except Fatal as error:
+            if self._on_fatal is not None:
+                self._on_fatal(error)
+            raise
 
     def last_id_key(self, collection: str) -> bytes:
         """Return the highest id key of a collection; empty: it has no documents. Raises as `list_documents` does."""

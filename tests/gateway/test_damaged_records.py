@@ -1,0 +1,38 @@
+"""A record that cannot be decoded stops the node, although a command tells the error as that of one statement."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pymongo.errors import WriteError
+from world import World
+
+from raftdoc.document import encode_key
+from raftdoc.errors import StateCorrupt
+
+
+async def check_stops(world: World, write: Any) -> None:
+    with pytest.raises(WriteError):
+        await write
+    fatal = world.members["n1"].fatal
+    assert {type(error) for error in fatal} == {StateCorrupt}
+    fatal.clear()
+
+
+@pytest.mark.parametrize("filter", [{"_id": "a"}, {"sku": "ink"}], ids=["by id", "by a scan"])
+async def test_a_damaged_document_stops_the_node(world: World, orders: Any, filter: dict[str, str]) -> None:
+    await orders.insert_one({"_id": "a", "sku": "ink"})
+    engine = world.members["n1"].engine
+    (key,) = [key for key, _ in engine.scan(b"", b"\xff") if key.endswith(encode_key("a"))]
+    engine.write({key: b"short"})
+    await check_stops(world, orders.update_many(filter, [{"$set": {"n": 1}}]))
+
+
+async def test_a_damaged_entry_of_an_index_stops_the_node(world: World, orders: Any) -> None:
+    await orders.create_index([("sku", 1), ("n", 1)])
+    await orders.insert_many([{"sku": sku} for sku in ["ink", *["pen"] * 50]])
+    engine = world.members["n1"].engine
+    ((key, value),) = [(key, value) for key, value in engine.scan(b"", b"\xff") if encode_key("ink") in key]
+    engine.write({key: None, key.replace(b"ink", b"in\xff"): value})
+    await check_stops(world, orders.update_one({}, {"$set": {"n": 1}}, sort={"sku": 1}))
