@@ -148,7 +148,9 @@ class ChangeStream:
             try:
                 return await self._database.follow(request, self._name, self._scope, self._since, wait_ms=wait_ms)
             except (Compacted, DatabaseReplaced) as error:
-                raise CommandRefused(error.detail, HISTORY_LOST) from None
+                # Drivers do not have this option of HTTP.
+                detail = error.detail.replace("with snapshot=true", "without a token, and then use find")
+                raise CommandRefused(detail, HISTORY_LOST) from None
             except ELSEWHERE:
                 # A feed over parts does not wait by itself.
                 if not is_first or self._database.now_ns() + LEADER_PAUSE_MS * NS_PER_MS >= request.deadline_ns:

@@ -50,3 +50,11 @@ async def test_null_and_false_do_not_replace_a_schema(client: Any, schema: objec
     with pytest.raises(OperationFailure, match="jsonSchema must be an object"):
         await client.shop.command("collMod", "orders", validator={"$jsonSchema": schema})
     assert (await orders.options())["validator"] == validator
+
+
+async def test_an_expiry_time_of_null_makes_no_index_that_keeps_everything(orders: Any) -> None:
+    await orders.insert_one({"_id": 1})
+    with pytest.raises(OperationFailure, match="expireAfterSeconds must be a number, not null") as refused:
+        await orders.create_index("at", expireAfterSeconds=None)
+    assert refused.value.code == 67
+    assert [*await orders.index_information()] == ["_id_"]

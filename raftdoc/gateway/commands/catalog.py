@@ -569,9 +569,20 @@ def _specification(given: Any) -> dict[str, Any] | None:
     for name in ("unique", "sparse"):
         if name in specification:
             specification[name] = flag_of(given, name)
-    if isinstance(specification.get("expire_after_s"), float):
-        specification["expire_after_s"] = int(specification["expire_after_s"])
+    if "expire_after_s" in specification:
+        specification["expire_after_s"] = _expiry(specification["expire_after_s"])
     return with_stored_name(specification)
+
+
+def _expiry(given: Any) -> Any:
+    """Return the seconds after which documents expire.
+
+    Raises:
+        CommandRefused: it is null. The caller expects documents to expire, and none would.
+    """
+    if given is None:
+        raise CommandRefused("expireAfterSeconds must be a number, not null", CANNOT_CREATE_INDEX)
+    return int(given) if isinstance(given, float) else given
 
 
 def _partial_filter(given: Any) -> Any:
