@@ -155,6 +155,9 @@ def _says_less(error: RaftdocError, before: RaftdocError, had_s: float) -> bool:
     """
     if had_s < ATTEMPT_S_MIN:
         return True
+    if isinstance(error, Unreachable) and isinstance(error.__cause__, TimedOut):
+        # Each check of a silent node gets half of the time that is left, so the last one has next to none.
+        return True
     if isinstance(error, Untrusted):
         return not isinstance(before, Unreachable)
     return type(before) is InvalidAnswer and isinstance(error, Unreachable | TimedOut)

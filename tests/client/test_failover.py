@@ -314,3 +314,12 @@ def test_no_other_node_is_asked_while_a_node_takes_the_bytes_of_a_request(health
 
     cluster.run(use, timeout_s=60)
     assert sent_count() == request_count
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_the_error_about_silent_nodes_does_not_name_the_last_rest_of_the_time(count: int) -> None:
+    cluster = Cluster(count)
+    for node in cluster.nodes:
+        node.health = "hangs"
+    with pytest.raises(errors.Unreachable, match=r"answer within [1-9]"):
+        cluster.run(warm)
