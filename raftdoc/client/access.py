@@ -24,7 +24,7 @@ class AccessChange:
     created: bool
     """Whether the name is new."""
     pending: tuple[str, ...]
-    """Nodes that could not be reached. They may let somebody in as before, for up to five minutes."""
+    """Nodes that did not confirm the change. They may let somebody in as before, for up to five minutes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class NewToken:
     expires_ms: int | None
     """Unix time; None: it never expires."""
     pending: tuple[str, ...]
-    """Nodes that could not be reached, and may not know the token yet."""
+    """Nodes that did not confirm the change, and may not know the token yet."""
 
 
 def user_settings(password: str | None, roles: Names | None, grants: Grants | None) -> dict[str, Any]:

@@ -349,3 +349,8 @@ async def test_a_put_without_a_body_takes_no_rights_from_a_user(
     assert (refused.status, (await locked("GET", "/v1/users/bob", by="ada")).json()["roles"]) == (400, ["read"])
     await locked("PUT", "/v1/users/bob", {}, by="ada")
     assert (await locked("GET", "/v1/users/bob", by="ada")).json()["roles"] == []
+
+
+async def test_the_refusal_of_a_lifetime_names_both_bounds(locked: Ask) -> None:
+    refused = await locked("PUT", "/v1/tokens/long", {"ttl_ms": 10**13}, by="ada")
+    assert "from 1000 to 3153600000000 (100 years)" in refused.json()["detail"]

@@ -585,7 +585,7 @@ def test_the_deletion_of_a_token_names_the_nodes_that_do_not_know_it(run: Any) -
     token = {"name": "web", "user": "ada", "roles": None, "expires_ms": None}
     answers = {"GET /v1/tokens": {"tokens": [token]}, "DELETE /v1/tokens/web": {"pending": ["n3"]}}
     script = 'await m.open(view, signal); press("Delete"); await agree(); return await noted();'
-    assert act(run, "pages/operations/tokens.js", script, answers).startswith("n3 cannot be reached")
+    assert act(run, "pages/operations/tokens.js", script, answers).startswith("n3 did not confirm")
 
 
 @pytest.mark.parametrize(("replaces", "last"), [(False, "{,}"), (True, "{,}"), (True, "5")])

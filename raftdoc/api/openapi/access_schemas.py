@@ -18,7 +18,7 @@ _ROLES: Final[Schema] = _NAMES | {
 }
 _VERB: Final[Schema] = {"enum": [str(verb) for verb in Verb]}
 _GRANTS: Final[Schema] = array_of(ref("Grant"))
-_PENDING: Final[Schema] = _NAMES | {"description": "Nodes that cannot be reached, and may not know this change yet."}
+_PENDING: Final[Schema] = _NAMES | {"description": "Nodes that did not confirm this change, and may not know it yet."}
 
 
 def _list(name: str, of: str) -> Schema:

@@ -247,8 +247,8 @@ def _grants(value: object) -> tuple[Grant, ...]:
 def _ttl_ms(value: object) -> int | None:
     if value is not None and (type(value) is not int or not 1000 <= value <= TOKEN_MS_MAX):
         raise InvalidRequest(
-            f"ttl_ms must be a number of milliseconds from 1000 on, or null for a token that never expires, "
-            f"not {shown(value)}",
+            f"ttl_ms must be a number of milliseconds from 1000 to {TOKEN_MS_MAX} (100 years), "
+            f"or null for a token that never expires, not {shown(value)}",
             pointer="/ttl_ms",
         )
     return value

@@ -18,8 +18,8 @@ def tell_pending(nodes: Sequence[str]) -> None:
     """Name the nodes that a change has not reached."""
     if nodes:
         complain(
-            f"{', '.join(nodes)} could not be reached: for up to five minutes they may decide as before the change, "
-            "and then they let nobody in until they reach the others again"
+            f"{', '.join(nodes)} did not confirm the change (out of reach, slow, or with a full disk): for up to five "
+            "minutes they may decide as before it, and then they let nobody in until they have caught up"
         )
 
 

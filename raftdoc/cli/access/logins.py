@@ -70,6 +70,8 @@ def replace_login(file: Path, urls: Collection[str], login: Login | None) -> Non
     Raises:
         CannotRun, OSError: the file cannot be read, or not written.
     """
+    # Safety: if only a link were replaced or deleted, the token would stay in the file behind it.
+    file = Path(os.path.realpath(file))
     make_folder(file.parent, 0o700)
     with alone_in(file.parent):
         others = [each for each in read_logins(file) if not each.reaches(urls)]

@@ -8,8 +8,9 @@ from threading import Barrier
 
 import pytest
 
+from raftdoc.cli.access.administration import tell_pending
 from raftdoc.cli.access.login import _nodes_of
-from raftdoc.cli.access.logins import Login, read_logins, write_logins
+from raftdoc.cli.access.logins import Login, read_logins, replace_login, write_logins
 from raftdoc.cli.commands import CannotRun
 from raftdoc.cli.main import build_parser
 from raftdoc.client import control
@@ -81,3 +82,19 @@ def test_logins_and_a_logout_at_the_same_time_all_count(tmp_path: Path, monkeypa
     with ThreadPoolExecutor(3) as pool:
         assert list(pool.map(lambda arguments: arguments.run(arguments), parsed)) == [0, 0, 0]
     assert {login.url for login in read_logins(file)} == {BANK.url, *urls}
+
+
+@pytest.mark.parametrize("others", [[], [BANK]])
+def test_logout_and_login_change_the_file_behind_a_link(tmp_path: Path, others: list[Login]) -> None:
+    link, target = tmp_path / "credentials", tmp_path / "private" / "logins"
+    write_logins(target, [SHOP, *others])
+    link.symlink_to("private/logins")
+    replace_login(link, [SHOP.url], None)
+    assert read_logins(target) == read_logins(link) == others
+    replace_login(link, [SHOP.url], SHOP)
+    assert read_logins(target) == read_logins(link) == [SHOP, *others]
+
+
+def test_a_node_that_has_not_confirmed_a_change_may_have_a_full_disk(capsys: pytest.CaptureFixture[str]) -> None:
+    tell_pending(["n3"])
+    assert "n3 did not confirm the change (out of reach, slow, or with a full disk)" in capsys.readouterr().err

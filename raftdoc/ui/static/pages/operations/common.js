@@ -26,7 +26,7 @@ export function missing(unreachable) {
 
 /** Say which nodes do not know a change yet. @param {{pending: string[]}} change */
 export function tellPending({ pending }) {
-  if (pending.length) note(`${pending.join(", ")} cannot be reached, and will learn of this within five minutes.`);
+  if (pending.length) note(`${pending.join(", ")} did not confirm this change, and may decide as before it for up to five minutes.`);
 }
 
 /** Read a list again after a change. If that fails, the change is done all the same. @param {() => Promise<void>} look */
