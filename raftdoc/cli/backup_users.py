@@ -10,7 +10,7 @@ from raftdoc.api.protocol.periods import period_of, shown_period
 from raftdoc.backup.access import access_at, later_schedules
 from raftdoc.backup.manifest import ArchiveFault, shown_time
 from raftdoc.backup.target import Target
-from raftdoc.cli.commands import complain
+from raftdoc.cli.commands import complain, counted
 from raftdoc.cli.connection import options_of, urls_of
 from raftdoc.client.call import path_of
 from raftdoc.client.client import AsyncClient
@@ -52,13 +52,15 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
         if without:
             # A user who was there already keeps his password.
             without -= {user["name"] for user in await client.users() if user["has_password"]}
-    counts = f"{len(roles)} roles, {len(users)} users, {len(tokens)} tokens, {len(schedules)} schedules"
+    restored = {"role": roles, "user": users, "token": tokens, "schedule": schedules}
+    counts = ", ".join(counted(len(each), what) for what, each in restored.items())
     print(f"{counts}, as they were at {moment}")
     if before and arguments.at is None:
         # A new cluster may have written its own there already.
         complain(f"this is the newest copy in {arguments.place}: {before}")
     if without:
-        complain(f"{len(without)} users have no password, because these backups are not encrypted: set new ones")
+        who = "1 user has" if len(without) == 1 else f"{len(without)} users have"
+        complain(f"{who} no password, because these backups are not encrypted: set new ones")
     if refusals:
         _tell_of_rest(moment)
         raise refusals[0]

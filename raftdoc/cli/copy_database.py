@@ -47,7 +47,8 @@ If the cluster of --to is locked, run `raftdoc login --url URL` for it first: --
 cluster that the database comes from. A login ends after twelve hours: then log in and run the command again. To follow
 for longer, use tokens: `raftdoc login --help` says where that of the other cluster goes.
 
-Exit code 0: it is copied. 1: a cluster refused, or the copy differs.
+Exit code 0: it is copied. 1: a cluster refused, or the copy differs. 2: an argument is wrong, or a cluster needs a
+login before the copy can begin.
 """
 BATCH_RECORDS: Final = 4000
 BATCH_BYTES: Final = 4 << 20

@@ -15,7 +15,7 @@ from urllib.parse import quote
 from raftdoc.cli.commands import program
 from raftdoc.limits import CERTIFICATE_WARNING_DAYS
 from raftdoc.program import own_command
-from raftdoc.storage.folders import write_private_file
+from raftdoc.storage.folders import check_links, write_private_file
 from raftdoc.tls.store import Store
 
 LOOPBACK = "127.0.0.1"
@@ -157,6 +157,7 @@ def open_place(
         CannotStart: the directory holds another kind of cluster, or cannot be used.
     """
     try:
+        check_links(data)
         data.mkdir(parents=True, exist_ok=True)
         identity = _identity(data.resolve(), node_count or NODES_OF_NEW)
     except (OSError, ValueError, KeyError, TypeError) as error:

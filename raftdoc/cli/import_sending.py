@@ -525,7 +525,10 @@ def _fault(record: Record, error: Mapping[str, Any]) -> str:
 
 
 def _reason(error: Mapping[str, Any]) -> str:
-    return str(error.get("detail") or error.get("title") or error.get("code"))
+    reason = str(error.get("detail") or error.get("title") or error.get("code"))
+    # The caller does not choose the size of a batch.
+    advice = "import the file into a new collection, and create the indexes afterwards"
+    return reason.replace("send fewer at a time", advice)
 
 
 def batches_of(records: Iterator[Record], *, is_upsert: bool) -> Iterator[list[Record]]:

@@ -116,7 +116,7 @@ def _recover(path: Path, survivors: tuple[NodeId, ...], files: list[Path], *, is
         complain(*reasons)
         return EXIT_BAD_NEWS
     lost, damaged = recovery.lost_databases(catalog, survivors), recovery.damaged_databases(catalog, survivors)
-    print(_describe(todo))
+    print(_describe(todo, catalog))
     for record in damaged:
         print(
             f"\n{record.name} loses whole parts, which begin anew, empty. Restore it from a backup under another name, "
@@ -259,11 +259,14 @@ def _answers_clients(url: str) -> bool:
     return True
 
 
-def _describe(todo: list[GroupPlan]) -> str:
+def _describe(todo: list[GroupPlan], catalog: Catalog) -> str:
     """Return what is done for each group."""
+    parts = {group: number for each in catalog.databases.values() for number, group in enumerate(each.parts, 1)}
     rows = []
     for plan in todo:
         name = plan.database or ("(catalog)" if plan.group == 0 else "-")
+        if plan.group in parts:
+            name += f", part {parts[plan.group]}"
         if plan.begins_anew:
             what = f"LOST: begins anew, empty, with {', '.join(plan.survivors)}"
         elif plan.group != CATALOG_GROUP and plan.survivors and not set(plan.survivors) & set(plan.voters):

@@ -291,6 +291,10 @@ def parse_name(text: str) -> str:
     Raises:
         InvalidName: it cannot.
     """
+    if len(text) > NAME_LENGTH_MAX:
+        raise InvalidName(
+            f"{text[:NAME_LENGTH_MAX]!r}... has {len(text)} characters, and a name can have at most {NAME_LENGTH_MAX}"
+        )
     if _NAME.fullmatch(text) is None:
-        raise InvalidName(f"{text[:NAME_LENGTH_MAX]!r} does not match {_NAME.pattern}")
+        raise InvalidName(f"{text!r} does not match {_NAME.pattern}")
     return text

@@ -55,6 +55,7 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import BootId, ClusterId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
+from raftdoc.storage.folders import check_links
 from raftdoc.storage.log.files import sync_directory
 from raftdoc.storage.log.segments import parse_segment_name, segment_name
 from raftdoc.storage.log.space import NO_SPACE
@@ -122,6 +123,7 @@ class DataDirectory:
 
     @classmethod
     def _open(cls, path: Path, cluster: ClusterId, node: NodeId, now_ms: int, random: bytes) -> Self:
+        check_links(path)
         path.mkdir(parents=True, exist_ok=True)
         with ExitStack() as locks:
             _lock(locks, path, os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), fcntl.LOCK_EX)

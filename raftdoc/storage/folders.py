@@ -24,6 +24,13 @@ def sync_folder(folder: Path) -> None:
         os.close(file)
 
 
+def check_links(folder: Path) -> None:
+    """Raise FileNotFoundError if a link on the way to a folder leads nowhere. Of that, mkdir says "File exists"."""
+    for each in (folder, *folder.parents):
+        if each.is_symlink() and not each.exists():
+            raise FileNotFoundError(f"{each} is a link to {each.readlink()}, which does not exist")
+
+
 def make_folder(folder: Path, mode: int = 0o777) -> None:
     """Create a folder and those above it, if they are missing. Their names are durable on return."""
     missing = [each for each in (folder, *folder.parents) if not each.exists()]

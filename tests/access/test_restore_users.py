@@ -52,7 +52,7 @@ async def test_a_user_who_is_refused_is_named_and_keeps_no_other_from_coming_bac
         await restore_users(arguments, target)
     assert [token["name"] for token in (await ask("GET", "/v1/tokens", by="ada")).json()["tokens"]] == ["of-bob"]
     out, err = capsys.readouterr()
-    assert out.startswith("0 roles, 1 users, 1 tokens, 0 schedules")
+    assert out.startswith("0 roles, 1 user, 1 token, 0 schedules")
     for what in ("user long", "user late", "token of-late"):
         assert f"the {what} is not restored" in err
     assert "to try again, use --at 1970-01-01T00:00:00.005Z" in err
@@ -89,7 +89,7 @@ async def test_a_schedule_that_is_not_restored_is_named_with_the_copy_that_has_i
     with pytest.raises(Refused):
         await restore_users(arguments, Folder(tmp_path))
     out, err = capsys.readouterr()
-    assert out.startswith("0 roles, 0 users, 0 tokens, 1 schedules")
+    assert out.startswith("0 roles, 0 users, 0 tokens, 1 schedule,")
     assert "the schedule of far is not restored: no\n" in err
     assert "no database missing: restore it, then run this again with --at 1970-01-01T00:00:00.005Z" in err
 
@@ -184,7 +184,7 @@ async def test_a_user_who_keeps_his_password_is_not_told_to_have_none(
     users = [{"name": "bob"}, {"name": "eve"}]
     store_access(Folder(tmp_path), {"roles": [], "users": users, "tokens": [], "schedules": []}, 5)
     await restore_users(arguments, Folder(tmp_path))
-    assert "1 users have no password" in capsys.readouterr().err
+    assert "1 user has no password" in capsys.readouterr().err
 
 
 async def test_a_token_that_may_create_no_others_still_restores_the_schedules(

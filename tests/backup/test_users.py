@@ -100,7 +100,7 @@ def test_a_locked_cluster_is_backed_up_with_its_users(
     restoring = "restore-users", place, "--at", shown_time(before["time_ms"])
     assert "locked" in run(*restoring).stderr
     restored = run(*restoring, token=token)
-    assert "1 users, 1 tokens, 1 schedules" in restored.stdout, restored.stderr
+    assert "1 user, 1 token, 1 schedule," in restored.stdout, restored.stderr
     for action in (("create", "shop", place), ("restore", "shop", place, "--as", "again")):
         done = run(*action, token=token)
         assert done.returncode == 0, done.stderr

@@ -85,3 +85,11 @@ def test_members_of_a_replica_set_name_each_other(tmp_path: Path) -> None:
     flags = dict(itertools.pairwise(command))
     assert flags["--mongo-replica-set"] == "rs0"
     assert flags["--mongo-advertise"] == "n1=127.0.0.1:27017,n2=127.0.0.1:27018"
+
+
+@pytest.mark.parametrize("name", ["link", "link/below"])
+def test_a_link_to_a_missing_directory_is_refused_as_such(tmp_path: Path, name: str) -> None:
+    (tmp_path / "link").symlink_to("volume")
+    with pytest.raises(CannotStart, match="link is a link to volume, which does not exist"):
+        place_of(tmp_path / name)
+    assert not (tmp_path / "volume").exists()

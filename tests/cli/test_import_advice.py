@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 
 from raftdoc.cli.import_runs import Run, Runs
-from raftdoc.cli.import_sending import Import
+from raftdoc.cli.import_sending import Import, _reason
 from raftdoc.cli.main import main
 from raftdoc.client.blocking import Client, Collection
 from raftdoc.client.errors import Unavailable
+from raftdoc.statemachine.document_commands import NO_ROOM
 from raftdoc.testing import LocalCluster
 
 pytestmark = pytest.mark.processes
@@ -139,3 +140,10 @@ def test_an_import_that_drops_tells_of_the_documents_of_other_writers(importer: 
 def test_an_import_names_the_index_that_cannot_take_a_document(importer: Importer) -> None:
     importer.rows.create_index(["a", "b"], name="both_lists")
     assert "both_lists" in importer.run('{"_id": 1, "a": [1, 2], "b": [3, 4]}\n{"_id": 2}\n')
+
+
+def test_too_many_index_entries_get_advice_that_an_importer_can_follow() -> None:
+    code, _, detail = NO_ROOM
+    assert _reason({"code": code, "detail": detail}).endswith(
+        "entries of indexes: import the file into a new collection, and create the indexes afterwards"
+    )

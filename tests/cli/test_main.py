@@ -191,3 +191,9 @@ def test_an_error_behind_a_change_says_that_the_change_was_made(
     monkeypatch.setattr("raftdoc.cli.main._run", too_late)
     assert main(["token", "drop", "web"]) == 1
     assert ("the cluster has made the change" in capsys.readouterr().err) == (outcome == "applied")
+
+
+def test_the_help_of_copy_names_the_exit_code_of_a_missing_login(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(["copy", "--help"])
+    assert re.search(r" 2: [^.]*login", capsys.readouterr().out)

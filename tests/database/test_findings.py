@@ -133,7 +133,7 @@ def test_a_cluster_that_is_well_has_no_findings() -> None:
             ),
             "warning",
             "backup_late",
-            "The backups of shop fail. The newest is 0 minutes old.",
+            "The backups of shop fail. The newest is less than a minute old.",
         ),
         (
             with_report(N2, version="0.1.0"),
@@ -236,7 +236,7 @@ def test_a_failed_backup_says_why() -> None:
 
 def test_who_may_not_know_a_database_is_told_that_its_backups_fail() -> None:
     (found,) = findings(replace(WELL, backups=(Backup(Group(SHOP, NODES), 9_999_000, 10_000, "no folder /shop"),)))
-    assert (found.text, found.database) == ("The backups of Group 7 fail. The newest is 0 minutes old.", None)
+    assert (found.text, found.database) == ("The backups of Group 7 fail. The newest is less than a minute old.", None)
     assert "/shop" not in found.help
 
 
@@ -290,3 +290,9 @@ def test_after_a_recovery_the_lost_nodes_are_to_be_removed(count: int, survivors
     assert [each.code for each in found if each.severity != "notice"] == ["node_gone"] * (count - len(survivors))
     assert f"do not start it: raftdoc cluster remove {found[0].node}" in found[0].help
     assert not [each for each in findings(without(N2, N3)) if "do not start" in each.help]
+
+
+@pytest.mark.parametrize(("days", "told"), [(0.2, "less than a day"), (0.9, "less than a day"), (1.2, "1 day")])
+def test_the_last_days_of_a_certificate_are_told_in_plain_words(days: float, told: str) -> None:
+    (found,) = findings(with_report(N2, certificates={"tls_cert": days}))
+    assert found.text.endswith(f"expires in {told}.")

@@ -430,3 +430,8 @@ def test_the_search_for_a_fault_may_end_within_a_number(shift: int) -> None:
     text = "[" + " " * (PLACE_SEARCH_MAX - shift) + "-" + "9" * 20 + ".5e-3, NaN]"
     with pytest.raises(MalformedJson, match="NaN is no JSON number"):
         parse_json(text.encode())
+
+
+def test_the_refusal_of_a_long_name_does_not_show_a_valid_one() -> None:
+    with pytest.raises(InvalidName, match=r"'\.\.\. has 121 characters, and a name can have at most 120"):
+        parse_name("a" * 121)

@@ -454,3 +454,11 @@ def test_a_path_that_rocksdb_would_spell_with_other_bytes_is_refused(
     assert not (tmp_path / "créée").exists()
     # A node that already has its state at the other place still starts.
     open_directory(tmp_path / "née").close()
+
+
+@pytest.mark.parametrize("name", ["link", "link/below"])
+def test_a_link_to_a_missing_directory_is_refused_as_such(tmp_path: Path, name: str) -> None:
+    (tmp_path / "link").symlink_to("volume")
+    with pytest.raises(DiskFailed, match="link is a link to volume, which does not exist"):
+        open_directory(tmp_path / name)
+    assert not (tmp_path / "volume").exists()

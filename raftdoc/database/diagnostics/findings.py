@@ -421,7 +421,7 @@ def _certificate_ends(cluster: Cluster) -> Iterator[Finding]:
         for setting, days in (report.certificates or {}).items():
             if days > CERTIFICATE_WARNING_DAYS:
                 continue
-            when = "has expired" if days <= 0 else f"expires in {days:.0f} days"
+            when = "has expired" if days <= 0 else f"expires in {_days(days)}"
             text = f"The certificate {setting} of {node} {when}."
             severity: Severity = "critical" if days <= CERTIFICATE_DAYS_MIN else "warning"
             yield Finding(severity, "certificate_ends", text, help, node)
@@ -517,8 +517,16 @@ def _names(nodes: Iterable[str]) -> str:
     return f"{', '.join(others)} and {last}" if others else last
 
 
+def _days(days: float) -> str:
+    if days < 1:
+        return "less than a day"
+    return "1 day" if round(days) == 1 else f"{days:.0f} days"
+
+
 def _age(ms: int) -> str:
     minutes = ms // 60_000
+    if minutes < 2:
+        return "1 minute" if minutes == 1 else "less than a minute"
     if minutes < 120:
         return f"{minutes} minutes"
     return f"{minutes // 60} hours" if minutes < 2880 else f"{minutes // 1440} days"
