@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Final
@@ -39,6 +40,8 @@ CELLS_KEPT: Final = 256
 DATE_EFFECT: Final = 'makes dates of them, which queries call {"$date": "YYYY-MM-DDT00:00:00Z"}'
 SHOWN_CHARACTERS: Final = 30
 COLUMNS_SHOWN: Final = 5
+_IDENTIFIER: Final = re.compile(r"[A-Z]{3}(?:-.+|[0-9]+)|.*[@_].*")
+"""INV-1001, SKU123 and 12345@qq.com have the shape of amounts, but the type `number` would make -1001 of the first."""
 
 
 def readers_of(
@@ -182,7 +185,8 @@ def _serial(column: Column) -> Place | None:
 
 
 def _amount(column: Column) -> Place | None:
-    return column.seen.get(WITH_UNIT) if column.shapes == {WITH_UNIT} and len(column.units) == 1 else None
+    place = column.seen.get(WITH_UNIT) if column.shapes == {WITH_UNIT} and len(column.units) == 1 else None
+    return place if place and not _IDENTIFIER.fullmatch(as_typed(place.text)) else None
 
 
 def _boolean(column: Column) -> Place | None:

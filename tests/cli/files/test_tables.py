@@ -223,6 +223,17 @@ def test_a_name_that_is_also_a_word_for_true_is_no_boolean(tmp_path: Path) -> No
     assert noted(written(tmp_path, "a.csv", "name,n\nVero,1\nAnna,2\n"), infer=True).hints == []
 
 
+@pytest.mark.parametrize("cell", ["INV-1001", " ORD-7 ", "SKU123", "REQ-1.2", "12345@qq.com", "17_front"])
+def test_no_hint_makes_a_number_of_an_identifier(tmp_path: Path, cell: str) -> None:
+    assert noted(written(tmp_path, "a.csv", f"key,n\n{cell},1\n"), infer=True).hints == []
+
+
+@pytest.mark.parametrize("cell", ["EUR 12", "CHF -12", "USD12.50", "$-12", "12kg"])
+def test_an_amount_is_not_taken_for_an_identifier(tmp_path: Path, cell: str) -> None:
+    (hint,) = noted(written(tmp_path, "a.csv", f"sum,n\n{cell},1\n"), infer=True).hints
+    assert "--type sum:number" in str(hint)
+
+
 def test_numbers_that_stayed_text_are_told(tmp_path: Path) -> None:
     hints = noted(written(tmp_path, "a.csv", "name,n\nink,7\n")).hints
     assert list(map(str, hints)) == ["text that may be numbers, dates, true or false, in n: --infer reads it"]
