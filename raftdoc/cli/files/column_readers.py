@@ -180,8 +180,7 @@ def _serial(column: Column) -> Place | None:
     least, most = column.range
     if not SERIAL_DAYS[0] <= least <= most <= SERIAL_DAYS[1]:
         return None
-    place = next(iter(column.seen.values()))
-    return place._replace(text=f"{least:g} ({of_serial(least)['$date'][:10]})")
+    return Place(column.line_of_least, f"{least:g} ({of_serial(least)['$date'][:10]})")
 
 
 def _amount(column: Column) -> Place | None:

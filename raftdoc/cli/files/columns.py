@@ -61,6 +61,7 @@ class Column:
         "inner",
         "is_dated",
         "is_text",
+        "line_of_least",
         "name",
         "range",
         "seen",
@@ -84,6 +85,7 @@ class Column:
         """Its name is that of dates."""
         self.range: tuple[float, float] | None = None
         """The least and the greatest number of a column that is called like dates."""
+        self.line_of_least = 0
         self.words = 0
         self.has_other_words = False
         """Than those that spreadsheets write for true and false."""
@@ -107,6 +109,8 @@ class Column:
         elif self.is_dated and (shape in {PLAIN, POINT} or type(cell) in {int, float}):
             number = float(as_typed(str(cell).strip()).translate(_WITHOUT_THOUSANDS))
             least, most = self.range or (number, number)
+            if self.range is None or number < least:
+                self.line_of_least = line
             self.range = min(least, number), max(most, number)
 
     def _may_merge(self, id: str) -> bool:

@@ -371,3 +371,8 @@ def test_numbers_of_months_may_be_names(tmp_path: Path) -> None:
 def test_a_name_of_two_words_in_a_comment_is_not_left_out_unasked(tmp_path: Path) -> None:
     with pytest.raises(Unclear, match="line 1 may be a comment"):
         read(written(tmp_path, "a.csv", "# first name,role\n# ---\n# Bonn\nAnn,web\nBob,mail\n"))
+
+
+def test_the_hint_at_days_of_a_spreadsheet_names_the_line_of_its_example(tmp_path: Path) -> None:
+    (hint,) = noted(written(tmp_path, "a.csv", "ordered_on\n45400\n45356\n45360\n"), infer=True).hints
+    assert "'45356 (2024-03-05)' in ordered_on (line 3)" in str(hint)
