@@ -66,7 +66,9 @@ async def until(end: Awaitable[object], work: Coroutine[Any, Any, None]) -> NoRe
         await working
     working.cancel()
     await asyncio.wait({working})
-    await ending
+    # Work that gives up does not wait for the end: the node starts a new process only after this one.
+    if ending.done():
+        await ending
     sys.stdout.flush()
     os._exit(0)
 

@@ -105,3 +105,13 @@ def test_news_that_cannot_be_read_is_a_fault_unless_the_node_ended_within_it(
         [*own_command(), "backup", "attend"], input=sent, capture_output=True, timeout=60, check=False
     )
     assert (ended.returncode != 0, ended.stderr != b"") == (is_fault, is_fault)
+
+
+@pytest.mark.processes
+def test_a_process_that_gives_up_ends_while_its_input_is_open(tmp_path: Path) -> None:
+    """Only then does the node start another one, which may find the key."""
+    task = {"place": str(tmp_path), "key_file": str(tmp_path / "missing"), "tls_ca": None, "status": {}}
+    with subprocess.Popen([*own_command(), "backup", "attend"], stdin=subprocess.PIPE, bufsize=0) as process:
+        assert process.stdin is not None
+        process.stdin.write(json.dumps(task).encode() + b"\n")
+        assert process.wait(timeout=60) == 0
