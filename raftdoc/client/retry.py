@@ -155,8 +155,9 @@ def _says_less(error: RaftdocError, before: RaftdocError, had_s: float) -> bool:
     """
     if had_s < ATTEMPT_S_MIN:
         return True
-    if isinstance(error, Unreachable) and isinstance(error.__cause__, TimedOut):
+    if type(before) is type(error) is Unreachable and isinstance(error.__cause__, TimedOut):
         # Each check of a silent node gets half of the time that is left, so the last one has next to none.
+        # Callers catch by class, so this rule chooses only among errors of one class.
         return True
     if isinstance(error, Untrusted):
         return not isinstance(before, Unreachable)

@@ -323,3 +323,22 @@ def test_the_error_about_silent_nodes_does_not_name_the_last_rest_of_the_time(co
         node.health = "hangs"
     with pytest.raises(errors.Unreachable, match=r"answer within [1-9]"):
         cluster.run(warm)
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("get", errors.Unreachable), ("put", errors.OutcomeUnknown)])
+def test_a_broken_connection_and_then_silence_give_the_error_of_the_first_release(
+    kind: str, expected: type[errors.RaftdocError]
+) -> None:
+    cluster = Cluster(1)
+    (node,) = cluster.nodes
+
+    async def use(client: AsyncClient) -> None:
+        await warm(client)
+        node.health = "hangs"
+        for wire in node.wires:
+            cluster.loop.call_later(0.1, wire.abort)
+        docs = client.database("d").collection("c")
+        await (docs.get("a") if kind == "get" else docs.put("a", {}))
+
+    with pytest.raises(expected):
+        cluster.run(use)
