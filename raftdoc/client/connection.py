@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, cast
 from raftdoc import errors as protocol_errors
 from raftdoc.client.errors import InvalidAnswer, Lost, RaftdocError
 from raftdoc.client.nodes import stays_here
-from raftdoc.tls.progress import progress_of
+from raftdoc.tls.progress import limit_read_ahead, progress_of
 from raftdoc.wire.http_answers import AnswerParser
 from raftdoc.wire.http_bodies import NO_BODY, Body
 from raftdoc.wire.http_fields import Fields
@@ -123,10 +123,7 @@ class Connection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         here, there = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
         self.is_near = bool(here and there) and stays_here(here[0], there[0])
-        # The TLS of uvloop drops what it has not decrypted when the socket ends. So it must not read ahead of a caller
-        # that is behind.
-        if hasattr(transport, "set_read_buffer_limits"):
-            transport.set_read_buffer_limits(high=1, low=0)
+        limit_read_ahead(transport)
 
     def data_received(self, data: bytes) -> None:
         waiter = self._waiter

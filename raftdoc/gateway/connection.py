@@ -14,6 +14,7 @@ from raftdoc.gateway.command import Session
 from raftdoc.gateway.framing import HEADER, BadFrame, parse_header
 from raftdoc.limits import KIB
 from raftdoc.tls.certificates import common_name
+from raftdoc.tls.progress import limit_read_ahead
 from raftdoc.transport.descriptors import FEW_LEFT, takes_reserved
 from raftdoc.transport.door import TLS_HANDSHAKE
 from raftdoc.transport.entrance import is_local
@@ -79,8 +80,7 @@ class Connection(asyncio.Protocol):
         self.session.is_local = is_local(transport)
         if transport.get_extra_info("ssl_object") is not None:
             self.session.certificate = common_name(transport.get_extra_info("peercert"))
-            # uvloop drops what it has not decrypted when the client closes. So it must not read ahead up to that end.
-            cast("Any", transport).set_read_buffer_limits(high=1, low=0)
+            limit_read_ahead(transport)
         if takes_reserved(transport):
             # An answer would keep the descriptor for a while.
             self.is_closing = True

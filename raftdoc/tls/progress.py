@@ -1,4 +1,4 @@
-"""Whether the other side of a connection takes bytes, with TLS or without."""
+"""How bytes move on a connection: whether the other side takes them, and how far TLS reads ahead."""
 
 from __future__ import annotations
 
@@ -10,6 +10,12 @@ from typing import Final
 
 BYTES_ACKED: Final = struct.Struct("120xQ")
 """The place of `tcpi_bytes_acked` in Linux's `struct tcp_info`."""
+
+
+def limit_read_ahead(transport: asyncio.BaseTransport) -> None:
+    """Keep TLS from reading ahead of a slow reader: uvloop drops what it has not decrypted when the socket ends."""
+    if hasattr(transport, "set_read_buffer_limits"):
+        transport.set_read_buffer_limits(high=1, low=0)
 
 
 def progress_of(transport: asyncio.Transport) -> int:
