@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from raftdoc.backup.manifest import MANIFEST, NAME
-from raftdoc.storage.folders import sync_folder
+from raftdoc.storage.folders import link_fault, sync_folder
 
 PART: Final = ".part"
 FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -73,11 +73,9 @@ class Folder:
     def _refuse_dead_links(self, database: str) -> None:
         """Fail if the folder of a database is a link that leads nowhere. No name: that of any database."""
         for top in [self.path / database] if database else self.path.glob("*"):
-            if top.is_symlink() and not top.exists():
+            if fault := link_fault(top):
                 # Safety: `verify` would pass a database over, and `prune` would delete the users of its backups.
-                raise FileNotFoundError(
-                    f"{top} is a link to {top.readlink()}, which does not exist: mount that disk, or delete the link"
-                )
+                raise FileNotFoundError(f"{fault}: mount that disk, or delete the link")
 
     def _is_followed(self, folder: Path) -> bool:
         """The folder of a database or of a backup may be a link to another disk. Other links may lead in a circle."""

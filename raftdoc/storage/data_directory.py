@@ -55,7 +55,7 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import BootId, ClusterId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
-from raftdoc.storage.folders import check_links
+from raftdoc.storage.folders import check_links, link_fault
 from raftdoc.storage.log.files import sync_directory
 from raftdoc.storage.log.segments import parse_segment_name, segment_name
 from raftdoc.storage.log.space import NO_SPACE
@@ -573,11 +573,8 @@ def _refuse_remains(path: Path) -> None:
 def _check_owners(path: Path, identity: Identity) -> None:
     """Refuse a log or a state that another directory has marked, or whose volume is not there."""
     for part in ("log", "state"):
-        if (path / part).is_symlink() and not (path / part).exists():
-            raise DiskFailed(
-                f"{path / part} is a link to {(path / part).readlink()}, which does not exist. Mount that volume, then "
-                "start the node again"
-            )
+        if fault := link_fault(path / part):
+            raise DiskFailed(f"{fault}. Mount that volume, then start the node again")
         owner = read_record(path / part / OWNER)
         if owner is not None and owner.get("store") != identity.store:
             # Safety: with similar indexes, the node would serve these documents and send them to others as a leader.

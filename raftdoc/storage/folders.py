@@ -24,11 +24,18 @@ def sync_folder(folder: Path) -> None:
         os.close(file)
 
 
+def link_fault(path: Path) -> str | None:
+    """Return what to say if a path is a link that leads nowhere, as when its disk is not mounted."""
+    if path.is_symlink() and not path.exists():
+        return f"{path} is a link to {path.readlink()}, which does not exist"
+    return None
+
+
 def check_links(folder: Path) -> None:
     """Raise FileNotFoundError if a link on the way to a folder leads nowhere. Of that, mkdir says "File exists"."""
     for each in (folder, *folder.parents):
-        if each.is_symlink() and not each.exists():
-            raise FileNotFoundError(f"{each} is a link to {each.readlink()}, which does not exist")
+        if fault := link_fault(each):
+            raise FileNotFoundError(fault)
 
 
 def make_folder(folder: Path, mode: int = 0o777) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftdoc.storage.folder_lock import alone_in
-from raftdoc.storage.folders import make_folder, sync_folder
+from raftdoc.storage.folders import link_fault, make_folder, sync_folder
 from raftdoc.tls.authority import Authority, Pair, make_authority
 from raftdoc.tls.certificates import Certificate, is_issued_by, read_certificates
 from raftdoc.tls.contexts import UnusableFile, server_context
@@ -167,8 +167,8 @@ class Store:
 
 def _refuse_dead_link(file: Path) -> None:
     """Do not take a file for missing whose disk is not mounted. The key of a CA is often kept that way."""
-    if file.is_symlink() and not file.exists():
-        raise Refused(f"{file} is a link that leads nowhere: mount the disk of {file.readlink()}, or delete the link")
+    if fault := link_fault(file):
+        raise Refused(f"{fault}: mount that disk, or delete the link")
 
 
 def _replace(file: Path, text: bytes, mode: int) -> None:

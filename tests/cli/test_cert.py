@@ -206,12 +206,12 @@ def test_a_ca_on_a_disk_that_is_not_mounted_is_not_replaced(issued: Path, cert: 
         (issued / name).symlink_to(issued / "unmounted" / name)
     assert cert("init")[0] == 1
     assert (issued / "ca.key").is_symlink()
-    assert "is a link that leads nowhere" in cert("issue", "--node", "n2")[2]
+    assert "which does not exist: mount that disk" in cert("issue", "--node", "n2")[2]
 
 
 def test_a_certificate_on_a_disk_that_is_not_mounted_does_not_lose_its_hosts(issued: Path, cert: Cert) -> None:
     (issued / "n2.crt").symlink_to(issued / "unmounted" / "n2.crt")
-    assert "is a link that leads nowhere" in cert("issue", "--node", "n2", "--replace")[2]
+    assert "which does not exist: mount that disk" in cert("issue", "--node", "n2", "--replace")[2]
     assert (issued / "n2.crt").is_symlink()
     assert cert("issue", "--node", "n2", "--replace", "--host", "db2")[0] == 0
 
