@@ -389,3 +389,26 @@ def test_within_a_snapshot_a_rename_is_told_by_what_was_sent_of_both(old: str, n
         *told,
         ("ready", "", ""),
     ]
+
+
+def large_changes_of_carts() -> ChangeLog:
+    """Return a log of 20 changes of a MiB each, and one of the orders behind them."""
+    log, half = ChangeLog(), b" " * (512 * 1024)
+    for number in range(20):
+        log.write(("carts", "a", number))
+    log.changes = [change._replace(document=half, old=half) for change in log.changes]
+    log.write(("orders", "a", 1))
+    return log
+
+
+def test_large_changes_that_a_feed_leaves_out_are_not_read_on_the_loop() -> None:
+    budget = Budget(on_loop=True)
+    assert next(read_batch(large_changes_of_carts().now(), None, ORDERS, Reached(0), budget)) is None
+    assert not budget.on_loop
+
+
+def test_a_feed_says_how_far_it_is_after_many_bytes_that_it_leaves_out() -> None:
+    moment = large_changes_of_carts().now()
+    first = read(moment, ORDERS, Reached(0))
+    assert first == Batch((), Reached(end_of(Index(16))))
+    assert told(read(moment, ORDERS, first.reached)) == [("insert", '"a"')]

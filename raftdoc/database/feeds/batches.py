@@ -29,6 +29,8 @@ POSITION_BYTES: Final = 32
 """Of each part in the token of each event."""
 LOOKED_AT_MAX: Final = 20_000
 """Changes and documents that one batch goes over, told or not: so a feed that has little to tell says how far it is."""
+LOOKED_AT_BYTES_MAX: Final = 16 * 1024 * 1024
+"""The same for their bytes. A feed that cannot read one batch before its deadline never gets further."""
 AT_ONCE_MAX: Final = 64
 """Those that are gone over on the loop; then a thread goes on."""
 PART_BYTES_MIN: Final = 16 * 1024
@@ -142,7 +144,7 @@ def read_batch(
                 yield Batch(tuple(writer.events), Reached(end_of(Index(entry)), watermark))
                 return
             entry = its_entry
-        if writer.rest(change.document):
+        if writer.rest(change.document, change.old):
             yield None
         if watermark is not None and change.new_name and scope.hears(change):
             watermark = writer.add_rename(change, watermark)
@@ -176,7 +178,16 @@ def _kept(changes: Changes, position: int) -> Iterator[Change]:
 class _Writer:
     """Makes the events of one batch."""
 
-    __slots__ = ("_budget", "_byte_count", "_bytes_max", "_event_bytes", "_looked_at", "_scope", "events")
+    __slots__ = (
+        "_budget",
+        "_byte_count",
+        "_bytes_max",
+        "_event_bytes",
+        "_looked_at",
+        "_read_bytes",
+        "_scope",
+        "events",
+    )
 
     def __init__(self, scope: Scope, budget: Budget, *, has_documents: bool) -> None:
         self._scope = scope
@@ -186,16 +197,24 @@ class _Writer:
         sharing = min(scope.subject.part_count, SNAPSHOTS_AT_ONCE) if has_documents else scope.subject.part_count
         self._bytes_max = min(BATCH_BYTES, max(PART_BYTES_MIN, BATCH_BYTES // max(sharing, 1)))
         self._looked_at = 0
+        self._read_bytes = 0
+        """Also of what the feed leaves out."""
         self.events: list[Event] = []
 
     @property
     def is_full(self) -> bool:
-        return self._byte_count >= self._bytes_max or self._looked_at >= LOOKED_AT_MAX
+        return (
+            self._byte_count >= self._bytes_max
+            or self._looked_at >= LOOKED_AT_MAX
+            or self._read_bytes >= LOOKED_AT_BYTES_MAX
+        )
 
-    def rest(self, document: bytes | None) -> bool:
+    def rest(self, document: bytes | None, old: bytes | None = None) -> bool:
         """Return whether a pause is due before the next document is looked at."""
         self._looked_at += 1
-        is_large = self._scope.filter is not None and document is not None and len(document) > LARGE_DOCUMENT_BYTES
+        size = len(document or b"") + len(old or b"")
+        self._read_bytes += size
+        is_large = size > LARGE_DOCUMENT_BYTES and (self._scope.filter is not None or self._read_bytes > BATCH_BYTES)
         if is_large or self._looked_at > AT_ONCE_MAX:
             self._budget.on_loop = False
         return is_large or self._looked_at % AT_ONCE_MAX == 0
