@@ -8,10 +8,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NamedTuple
 
+import bson
 import orjson
+from bson.errors import BSONError
+from bson.raw_bson import RawBSONDocument
 from bson.timestamp import Timestamp
 
 from raftdoc.access.grants import Verb
@@ -19,7 +25,7 @@ from raftdoc.access.rights import is_written_alike
 from raftdoc.database.access.permits import filter_of, require_whole
 from raftdoc.database.calls.route import ELSEWHERE
 from raftdoc.database.database import Database
-from raftdoc.database.feeds.batches import Event, Told
+from raftdoc.database.feeds.batches import EVENT_BYTES, Event, Told
 from raftdoc.database.feeds.feeds import Since
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import Joint, Reached, encode_token
@@ -32,10 +38,12 @@ from raftdoc.gateway.differences import difference
 from raftdoc.gateway.failures import HISTORY_LOST, INVALID_TOKEN, STREAM_FAILED, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.values import NUL, bson_of
 from raftdoc.ids import REVISION_ORDINAL_BITS
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import NS_PER_MS, PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.node.parser import Parser
 from raftdoc.query.aggregate import Pipeline, parse_pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.plans.brevity import is_brief
 
 STAGE: Final = "$changeStream"
 TOKEN_DATA: Final = "_data"
@@ -89,18 +97,23 @@ class StreamOptions:
     needs_old: frozenset[str]
     """The operations that cannot be told without that document."""
     pipeline: Pipeline
+    is_brief: bool
+    """Whether the pipeline is quick for small events."""
 
 
 class ChangeStream:
     """The batches of one stream."""
 
-    def __init__(self, database: Database, command: Command, collection: str | None, pipeline: list[Any]) -> None:
+    def __init__(
+        self, database: Database, parser: Parser, command: Command, collection: str | None, pipeline: list[Any]
+    ) -> None:
         """`collection`: None is for all of the database.
 
         Raises:
             CommandRefused: the stream cannot be so.
         """
         self._database = database
+        self._parser = parser
         self._name = command.database
         self._collection = collection
         self._sight = self._find_sight(command)
@@ -159,31 +172,64 @@ class ChangeStream:
 
     async def _follow(self, command: Command, wait_ms: int) -> None:
         told = await self._ask(command, wait_ms)
-        for event in map(_as_seen, told.batch.events):
-            if event.old is None and event.operation in self._options.needs_old:
-                # Safety: an update would be told as if it had removed no field.
-                if not self._left:
-                    detail = "the document before the next change was not kept, because `old` of the change log was off"
-                    raise CommandRefused(f"{detail}: begin again, without a token", HISTORY_LOST)
-                # The events in front of it come first.
-                self._since = self._opened(self._left[-1].token)
-                return
-            token = self._token_of(told, event.reached)
-            if event.operation in OPERATIONS:
-                byte_count = len(event.document or b"") + len(event.old or b"")
-                self._left.append(_Shown(self._shown(event, token), token, byte_count))
-            if event.operation in ENDING and self._collection is not None:
-                end = self._run_pipeline(event, _head(event, token, "invalidate"))
-                self._left.append(_Shown(end, token))
-                self._is_over = True
-                return
-        reached = told.batch.reached
+        # Safety: the stream moves only after the last wait. After an error, the driver may ask for the same batch.
+        events = self._tellable(told)
+        self._left += await self._converted(told, events)
+        if events and self._ends_with(events[-1]):
+            self._is_over = True
+            return
+        reached = told.batch.reached if len(events) == len(told.batch.events) else events[-1].reached
         self._since = encode_token(told.life, self._scope.name, reached)
         if self._left:
             # What comes behind the last event was looked at as well.
             self._left.append(_Shown(None, self._token_of(told, reached)))
         else:
             self._token = self._token_of(told, reached)
+
+    def _tellable(self, told: Told) -> list[Event]:
+        """Return the events up to the end of the stream, or before the first one that cannot be told.
+
+        Raises:
+            CommandRefused: the next one cannot be told.
+        """
+        events: list[Event] = []
+        for event in map(_as_seen, told.batch.events):
+            if event.old is None and event.operation in self._options.needs_old:
+                # Safety: an update would be told as if it had removed no field.
+                if not events:
+                    detail = "the document before the next change was not kept, because `old` of the change log was off"
+                    raise CommandRefused(f"{detail}: begin again, without a token", HISTORY_LOST)
+                # The events in front of it come first.
+                break
+            events.append(event)
+            if self._ends_with(event):
+                break
+        return events
+
+    def _ends_with(self, event: Event) -> bool:
+        return event.operation in ENDING and self._collection is not None
+
+    async def _converted(self, told: Told, events: list[Event]) -> list[_Shown]:
+        """Return events as the client gets them.
+
+        One transaction can bring thousands, and to all streams at the same moment. So the loop converts only a few.
+        """
+        is_quick = self._options.is_brief and sum(map(_cost_of, events)) <= PARSED_AT_ONCE_BYTES_MAX
+        shown: list[_Shown] = []
+        for piece in _pieces(events):
+            work = partial(self._convert, piece, [self._token_of(told, event.reached) for event in piece])
+            shown += work() if is_quick else await self._parser.run_in_turn(work)
+        return shown
+
+    def _convert(self, events: list[Event], tokens: list[dict[str, str]]) -> list[_Shown]:
+        """This may run in a thread."""
+        shown = []
+        for event, token in zip(events, tokens, strict=True):
+            if event.operation in OPERATIONS:
+                shown.append(_Shown(_encoded(self._shown(event, token)), token, _bytes_of(event)))
+            if self._ends_with(event):
+                shown.append(_Shown(self._run_pipeline(event, _head(event, token, "invalidate")), token))
+        return shown
 
     def _shown(self, event: Event, token: dict[str, str]) -> Any:
         """Return an event as the pipeline leaves it; None: it leaves it out."""
@@ -262,6 +308,7 @@ class ChangeStream:
             with_early=asked.get("fullDocumentBeforeChange") in EARLY_IMAGES,
             needs_old=WITH_OLD if asked.get("fullDocumentBeforeChange") == "required" else frozenset({"update"}),
             pipeline=parse_pipeline(stages, "/pipeline"),
+            is_brief=is_brief(stages),
         )
 
     def _opened(self, token: object) -> bytes:
@@ -293,6 +340,33 @@ def refuse_start_time(pipeline: object) -> None:
         case [{"$changeStream": {"startAtOperationTime": _}}, *_]:
             detail = "a change stream cannot begin at a time: give a token as resumeAfter, not startAtOperationTime"
             raise CommandRefused(detail, BAD_VALUE)
+
+
+def _bytes_of(event: Event) -> int:
+    return len(event.document or b"") + len(event.old or b"")
+
+
+def _cost_of(event: Event) -> int:
+    return EVENT_BYTES + _bytes_of(event)
+
+
+def _pieces(events: list[Event]) -> Iterator[list[Event]]:
+    """Yield events in short runs, between which other clients have the thread."""
+    start = cost = 0
+    for stop, event in enumerate(events, 1):
+        cost += _cost_of(event)
+        if cost > PARSED_AT_ONCE_BYTES_MAX or stop == len(events):
+            yield events[start:stop]
+            start, cost = stop, 0
+
+
+def _encoded(shown: Any) -> Any:
+    """Return an event so that the loop only has to copy its bytes."""
+    if shown is not None:
+        # If a pipeline makes what BSON cannot have, the server refuses the answer that has it.
+        with suppress(BSONError, OverflowError):
+            return RawBSONDocument(bson.encode(shown))
+    return shown
 
 
 def _head(event: Event, token: dict[str, str], operation: str) -> dict[str, Any]:

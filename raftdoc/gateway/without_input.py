@@ -15,6 +15,7 @@ from raftdoc.gateway.command import Command
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.plans.brevity import is_brief
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
 
@@ -29,7 +30,11 @@ async def run_without_input(database: Database, command: Command, pipeline: list
         context = Context(now=tagged_date(database.wall_ms(), ""), seed=database.now_ns(), reader=_NoCollections())
         made = parse_pipeline(pipeline, "/pipeline").run(iter(()), context)
         steps = answers.whole_answer(made, lambda: answers.Stats(0, 0, None))
-        return next(step for step in steps if step is not None).documents
+        # A few documents can become millions, by `$range` and `$unwind`.
+        context.budget.on_loop = is_brief(pipeline)
+        step = command.step()
+        whole = await database.finish_steps(steps, context.budget, step.deadline_ns, cancellation=step.cancellation)
+        return whole.documents
     request = requests.parse_aggregate({"pipeline": taking_nothing(pipeline)})
     work = Asked.of(request, answers.aggregate_work)
     answer = await database.run_query(command.step(), command.database, collection, work, max_time_ms=None)

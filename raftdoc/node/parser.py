@@ -32,6 +32,7 @@ class Parser:
         self._now_ns = now_ns
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="parser")
         self._waiting_bytes = 0
+        self._turn = asyncio.Lock()
 
     async def parse(
         self,
@@ -72,6 +73,14 @@ class Parser:
             raise DeadlineExceeded("the body was not parsed before the deadline") from None
         finally:
             self._waiting_bytes -= byte_count
+
+    async def run_in_turn(self, work: Callable[[], T]) -> T:
+        """Return the result of work that must not be refused, such as the answer to a write that is done.
+
+        The thread has one such work at a time, so a body waits behind one at most.
+        """
+        async with self._turn:
+            return await asyncio.get_running_loop().run_in_executor(self._executor, work)
 
     def close(self) -> None:
         """Start nothing more. The result of running work is not needed any more, but the process waits for its end."""

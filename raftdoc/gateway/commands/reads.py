@@ -127,16 +127,19 @@ class Reads:
         try:
             found = self._database.get_document(command.request, command.database, collection, id)
         except NotFound:
-            return _one_document(namespace, None)
-        if found is None or isinstance(found, tuple):
-            return _one_document(namespace, found)
-        return self._find_by_id_later(namespace, found)
+            return _one_batch(namespace, [])
+        if found is None or (isinstance(found, tuple) and len(found.body) <= CONVERTED_AT_ONCE_BYTES_MAX):
+            return _one_batch(namespace, [] if found is None else [bson_document(found.body)])
+        return self._find_by_id_later(command, namespace, found)
 
-    async def _find_by_id_later(self, namespace: str, found: Awaitable[StoredDocument | None]) -> Body:
+    async def _find_by_id_later(
+        self, command: Command, namespace: str, found: StoredDocument | Awaitable[StoredDocument | None]
+    ) -> Body:
         try:
-            return _one_document(namespace, await found)
+            document = found if isinstance(found, tuple) else await found
         except NotFound:
-            return _one_document(namespace, None)
+            document = None
+        return _one_batch(namespace, [] if document is None else await self.converted(command, [document.body]))
 
     async def run(
         self, command: Command, database: str, collection: str, request: ReadRequest[Q], work: Callable[[Q], Work[T]]
@@ -268,7 +271,7 @@ class Reads:
     async def _watch(self, command: Command, collection: str | None, pipeline: list[Any]) -> Body:
         """Open a change stream. A new one creates its database; one that is resumed has lost it."""
         checked_namespace(command.database)
-        stream = ChangeStream(self._database, command, collection, pipeline)
+        stream = ChangeStream(self._database, self._parser, command, collection, pipeline)
         namespace = command.namespace(collection or "$cmd.aggregate")
         size = _size(command.cursor_options()) or None
         open_stream = partial(self._cursors.open, command, namespace, stream.fetch, size)
@@ -376,8 +379,7 @@ class _Held:
         return Batch(batch, stop == len(self._documents), held)
 
 
-def _one_document(namespace: str, found: StoredDocument | None) -> Body:
-    documents = [] if found is None else [bson_document(found.body)]
+def _one_batch(namespace: str, documents: list[Any]) -> Body:
     return {"cursor": {"firstBatch": documents, "id": NO_CURSOR, "ns": namespace}, "ok": 1.0}
 
 

@@ -14,7 +14,7 @@ from raftdoc.database.updates.task import Changed
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.gateway.collations import Collation
 from raftdoc.gateway.command import Command, Row, flag_of, integer_of
-from raftdoc.gateway.documents import changed_document
+from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX, changed_document
 from raftdoc.gateway.failures import MISSING_FIELD, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.hints import in_order
@@ -42,6 +42,7 @@ class Writes:
     def __init__(
         self, database: Database, settings: GatewaySettings, parser: Parser, transactions: Transactions
     ) -> None:
+        self._parser = parser
         self._inserts = Inserts(database, settings, parser, transactions)
         self._statements = Statements(database, settings, parser, transactions)
         self._database = database
@@ -125,7 +126,9 @@ class Writes:
             state["updatedExisting"] = bool(changed.matched)
         if changed.upserted_id is not None:
             state["upserted"] = bson_of(changed.upserted_id)
-        value = changed_document(changed.document or b"null", is_held=command.is_in_transaction)
+        text = changed.document or b"null"
+        convert = partial(changed_document, text, is_held=command.is_in_transaction)
+        value = convert() if len(text) <= CONVERTED_AT_ONCE_BYTES_MAX else await self._parser.run_in_turn(convert)
         return {"lastErrorObject": state, "value": value, "ok": 1.0}
 
 

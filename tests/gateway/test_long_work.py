@@ -1,0 +1,83 @@
+"""Long work is not done on the loop: meanwhile a leader would send no heartbeats."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import pytest
+from pymongo.errors import OperationFailure
+
+from raftdoc.gateway import change_streams, documents
+from raftdoc.gateway.commands import reads
+from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
+from raftdoc.query.context import Context
+
+from .test_change_streams import take
+
+LARGE = {"_id": 1, "text": "x" * CONVERTED_AT_ONCE_BYTES_MAX}
+
+
+def places_of(monkeypatch: pytest.MonkeyPatch, name: str, *owners: object) -> set[str]:
+    """Return a set that tells from now on where a function has run."""
+    places: set[str] = set()
+    loop_thread, function = threading.get_ident(), getattr(owners[0], name)
+
+    def noting(*arguments: Any) -> Any:
+        places.add("loop" if threading.get_ident() == loop_thread else "thread")
+        return function(*arguments)
+
+    for owner in owners:
+        monkeypatch.setattr(owner, name, noting)
+    return places
+
+
+@pytest.mark.parametrize(
+    ("written", "pipeline", "place"),
+    [
+        ([{"_id": 1}], [{"$match": {"operationType": "insert"}}], "loop"),
+        ([{"_id": 1}], [{"$set": {"n": {"$range": [0, 9]}}}], "thread"),
+        ([LARGE], [], "thread"),
+        ([{"_id": number} for number in range(300)], [], "thread"),
+    ],
+    ids=["small", "long-pipeline", "large", "many"],
+)
+async def test_the_loop_converts_only_a_few_small_events(
+    client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, written: list[Any], pipeline: list[Any], place: str
+) -> None:
+    places = places_of(monkeypatch, "bson_of", change_streams)
+    async with await orders.watch(pipeline) as stream, client.start_session() as session:
+        async with await session.start_transaction():
+            await orders.insert_many(written, session=session)
+        assert [event["fullDocument"] for event in await take(stream, len(written))] == written
+    assert places == {place}
+
+
+async def test_an_event_that_bson_cannot_have_is_refused(orders: Any) -> None:
+    made = {"$arrayToObject": [[{"k": "$fullDocument.name", "v": 1}]]}
+    async with await orders.watch([{"$set": {"made": made}}]) as stream:
+        await orders.insert_one({"name": "a\0"})
+        with pytest.raises(OperationFailure):
+            await take(stream, 1)
+
+
+@pytest.mark.parametrize("method", ["find_one", "find_one_and_delete"])
+@pytest.mark.parametrize(("document", "place"), [({"_id": 1}, "loop"), (LARGE, "thread")], ids=["small", "large"])
+async def test_the_loop_converts_only_a_small_document(
+    orders: Any, monkeypatch: pytest.MonkeyPatch, method: str, document: Any, place: str
+) -> None:
+    await orders.insert_one(document)
+    places = places_of(monkeypatch, "bson_document", documents, reads)
+    assert await getattr(orders, method)({"_id": 1}) == document
+    assert places == {place}
+
+
+async def test_a_long_pipeline_without_collections_runs_in_a_thread(
+    client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    places = places_of(monkeypatch, "draw", Context)
+    cursor = await client.empty.aggregate(
+        [{"$documents": [{"n": 2}]}, {"$match": {"$expr": {"$lt": [{"$rand": {}}, "$n"]}}}]
+    )
+    assert await cursor.to_list() == [{"n": 2}]
+    assert places == {"thread"}
