@@ -84,7 +84,8 @@ def _read_shown(certificate: Mapping[str, Any]) -> Certificate:
 def common_name(certificate: Mapping[str, Any] | None) -> str:
     """Return the common name in a certificate that is given in the form of `ssl.SSLSocket.getpeercert`, or nothing."""
     parts = [part for parts in (certificate or {}).get("subject", ()) for part in parts]
-    return next((str(value) for name, value in parts if name == "commonName"), "")
+    # The last is the most specific. Active Directory puts the folder before it: DC=example, CN=Users, CN=ada.
+    return next((str(value) for name, value in reversed(parts) if name == "commonName"), "")
 
 
 def _read(certificate: x509.Certificate) -> Certificate:
@@ -100,7 +101,7 @@ def _read(certificate: x509.Certificate) -> Certificate:
         elif isinstance(value, x509.BasicConstraints):
             is_authority = value.ca
     return Certificate(
-        str(common_names[0].value) if common_names else "",
+        str(common_names[-1].value) if common_names else "",
         tuple(hosts),
         certificate.not_valid_before_utc.timestamp(),
         certificate.not_valid_after_utc.timestamp(),

@@ -19,7 +19,6 @@ PLAIN: Final = frozenset({"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "RECORD_LAYER_
 OTHER_VERSION: Final = frozenset(
     {
         "NO_PROTOCOLS_AVAILABLE",
-        "NO_SHARED_CIPHER",
         "TLSV1_ALERT_PROTOCOL_VERSION",
         "UNSUPPORTED_PROTOCOL",
         "VERSION_TOO_LOW",
@@ -51,6 +50,8 @@ def explain(error: BaseException, *, trust: str) -> str:
         return f"the other end does not accept the certificate of this one ({_words(reason)})"
     if reason in OTHER_VERSION:
         return f"the two ends have no version of TLS in common; 1.2 and 1.3 are spoken here ({_words(reason)})"
+    if reason == "NO_SHARED_CIPHER":
+        return "the other end offers no cipher that is allowed here and fits the key of this end's certificate"
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
         return "the other end shows no certificate"
     if isinstance(error, ConnectionError) and not str(error):
@@ -71,7 +72,7 @@ def _explain_certificate(error: ssl.SSLCertVerificationError, trust: str) -> str
         host = error.verify_message.partition("not valid for ")[2].rstrip(".")
         return f"the certificate is not for {host}: use a name that it has, or have one issued for this name"
     if code == WRONG_PURPOSE:
-        return "the certificate is not for this purpose: that of a user cannot be that of a node"
+        return "the certificate is not for this purpose: a node needs serverAuth and clientAuth, a user only clientAuth"
     return f"the certificate is not valid: {error.verify_message}"
 
 

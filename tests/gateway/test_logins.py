@@ -524,9 +524,9 @@ async def test_a_certificate_is_no_login_for_another_user(
             await client.shop.orders.find_one({})
 
     try:
-        for user in ("ada", "CN=ada", "O=Shop, cn=ada,C=UK"):
+        for user in ("ada", "CN=ada", "O=Shop, cn=ada,C=UK", "CN=ada+UID=7"):
             await read_as(user)
-        for user in ("bob", "CN=bob,O=ada", "CN=adam"):
+        for user in ("bob", "CN=bob,O=ada", "CN=adam", r"CN=ada\+x"):
             with pytest.raises(OperationFailure, match="the certificate names 'ada'") as refused:
                 await read_as(user)
             assert refused.value.code == 18

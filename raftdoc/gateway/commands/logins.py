@@ -6,6 +6,7 @@ The users, their rights and the slowing of failed attempts are those of HTTP.
 
 from __future__ import annotations
 
+import re
 import secrets
 from collections.abc import Mapping
 from typing import Final
@@ -161,8 +162,10 @@ class Logins:
 
 def _is_name_of(given: str, user: str) -> bool:
     """Return whether a text is the name of a user, or a subject with that common name, as some drivers send it."""
-    # A subject has a backslash before a plus. No other character of a user's name needs one.
-    members = [member.strip() for member in given.replace("\\+", "+").split(",")]
+    # A plus joins two members, unless it has a backslash. No other character of a user's name needs one.
+    members = [member.strip().replace("\\+", "+") for member in re.split(r",|(?<!\\)\+", given)]
+    # A subject that was typed by hand may lack that backslash.
+    members += [member.strip() for member in given.split(",")]
     return given == user or f"CN={user}" in members or f"cn={user}" in members
 
 
