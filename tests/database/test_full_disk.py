@@ -7,7 +7,9 @@ import asyncio
 import pytest
 from world import World
 
+from raftdoc.access.caller import Identity
 from raftdoc.database.access.accounts import UserChange
+from raftdoc.database.callers import Callers
 from raftdoc.database.outcomes import applied
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.errors import DiskFull, QuorumAtRisk, Unavailable
@@ -62,6 +64,27 @@ async def test_a_full_node_that_lacks_a_change_of_access_refuses_writes_before_t
         with pytest.raises(Unavailable, match="the disk of this node is full") as caught:
             await world.database(full).delete_document(world.request(), "shop", "orders", "a", if_match=None)
         assert caught.value.outcome == "not_applied"
+
+
+async def test_a_full_node_that_lacks_a_change_of_access_is_not_taken_for_gone() -> None:
+    async with World() as world:
+        leader = world.node("n1").replicas[CATALOG_GROUP].core.leader
+        full = next(id for id in world.ids if id != leader)
+        await world.database(full).databases(world.request())
+        await fill(world, full)
+        ada = UserChange(password="correct horse", roles=("root",))
+        await world.database(leader).accounts.set_user(world.request(), "ada", ada, must_exist=False)
+        request, diagnostics = world.request(), world.database(leader).diagnostics
+        callers = Callers(world.processes[leader].directory, world.node(leader).clock.wall_ms)
+        request.caller = callers.of(Identity("ada", "certificate"))
+
+        health = await diagnostics.health.look(request)
+        codes = {finding.code for finding in health.findings if finding.node == full}
+        assert codes & {"disk_full", "node_gone"} == {"disk_full"}
+        assert (await diagnostics.past(request, 0, only=None)).unreachable == ()
+        # It cannot tell which requests ada may see.
+        assert (await diagnostics.slow.requests(request, only=None)).unreachable == (full,)
+        assert (await diagnostics.activity.requests(request, only=None)).unreachable == (full,)
 
 
 async def test_what_one_request_has_done_does_not_change_the_error_of_another() -> None:

@@ -38,7 +38,7 @@ class Diagnostics:
         self.slow = SlowLog(node.node, node.clock, self.nodes)
         self.history = History()
         """Of this node. The server adds to it, and takes its steps."""
-        self.nodes.open(HISTORY, self._tell_history)
+        self.nodes.open(HISTORY, self._tell_history, is_same_for_all=True)
 
     async def past(self, request: Request, since_ms: int, *, only: str | None) -> Told:
         """Return the history of the nodes after a time."""

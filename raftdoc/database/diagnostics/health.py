@@ -43,7 +43,9 @@ class ClusterHealth:
         self.fault: Callable[[NodeId], str | None] = lambda _node: None
         """Why this node has no link to another; the server sets it too."""
         nodes.open(
-            REPORT, lambda _request: report(node, directory.nodes(), self.vitals(), chores.failing(), LAG_ENTRIES_MIN)
+            REPORT,
+            lambda _request: report(node, directory.nodes(), self.vitals(), chores.failing(), LAG_ENTRIES_MIN),
+            is_same_for_all=True,
         )
 
     async def look(self, request: Request) -> HealthInfo:

@@ -7,11 +7,13 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftdoc.access.caller import Identity
 from raftdoc.cluster.directory import Directory
+from raftdoc.database.callers import CLUSTER_USER
 from raftdoc.database.calls.values import DIAGNOSE
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
-from raftdoc.errors import NOT_NOW, NotFound, Unavailable
+from raftdoc.errors import NOT_NOW, NoLeader, NotFound, Unavailable
 from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.clock import Clock
@@ -36,12 +38,18 @@ class Nodes:
         self._directory = directory
         self._road = road
         self._topics: dict[str, Tell] = {}
+        self._same_for_all: set[str] = set()
         road.open(DIAGNOSE, self._tell)
 
-    def open(self, topic: str, tell: Tell) -> None:
-        """Register what this node tells about a topic, to all nodes."""
+    def open(self, topic: str, tell: Tell, *, is_same_for_all: bool = False) -> None:
+        """Register what this node tells about a topic, to all nodes.
+
+        `is_same_for_all`: it changes nothing, and the answer does not depend on the rights of the caller.
+        """
         assert topic not in self._topics, topic
         self._topics[topic] = tell
+        if is_same_for_all:
+            self._same_for_all.add(topic)
 
     async def ask(self, request: Request, topic: str, *arguments: Any, only: str | None = None) -> Told:
         """Return what the nodes tell about a topic; `only` one of them, where that is given.
@@ -58,7 +66,7 @@ class Nodes:
         """Do the same for these nodes."""
         deadline_ns = min(request.deadline_ns, self._clock.now_ns() + WAIT_MS * NS_PER_MS)
         asked = replace(request, deadline_ns=deadline_ns)
-        calls = [self._road.do_on(node, DIAGNOSE, replace(asked), topic, arguments) for node in nodes]
+        calls = [self._ask_one(node, asked, topic, arguments) for node in nodes]
         answers, unreachable = {}, []
         for node, answer in zip(nodes, await asyncio.gather(*calls, return_exceptions=True), strict=True):
             if isinstance(answer, NOT_NOW):
@@ -68,6 +76,17 @@ class Nodes:
             else:
                 answers[node] = answer
         return Told(answers, tuple(unreachable))
+
+    async def _ask_one(self, node: NodeId, request: Request, topic: str, arguments: tuple[Any, ...]) -> Any:
+        try:
+            return await self._road.do_on(node, DIAGNOSE, replace(request), topic, arguments)
+        except NoLeader:
+            if request.caller is None or topic not in self._same_for_all:
+                raise
+        # A node whose disk is full or hangs can lack the newest change of access, and then refuses the caller. It must
+        # still tell of its disk. This node has checked the caller, so it asks again in its own name.
+        own = replace(request.caller, identity=Identity(CLUSTER_USER, "secret"), number=0)
+        return await self._road.do_on(node, DIAGNOSE, replace(request, caller=own), topic, arguments)
 
     async def _tell(self, request: Request, topic: str, arguments: list[Any]) -> Any:
         """Return what this node knows.
