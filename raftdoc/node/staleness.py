@@ -123,6 +123,11 @@ class Staleness:
         fresh_ns = self._fresh_ns.get(replica.group)
         return None if fresh_ns is None else max(0, now_ns - fresh_ns) // NS_PER_MS + 1
 
+    def stays_behind(self, replica: Replica) -> bool:
+        """Return whether the replica has reached none of the commits of the last `PENDING_MAX` answers."""
+        self._settle(replica)
+        return len(self._pending.get(replica.group, ())) == PENDING_MAX
+
     def wall_skew_ms(self, now_ns: int, wall_ms: int, peer: NodeId | None = None) -> int:
         """Return how far the wall clock of this node, or of a peer, is ahead of the median of all that are known.
 

@@ -10,9 +10,11 @@ from world import World
 from raftdoc.access.caller import Identity
 from raftdoc.database.access.accounts import UserChange
 from raftdoc.database.callers import Callers
+from raftdoc.database.feeds.scope import Scope, Subject
+from raftdoc.database.feeds.token import encode_token
 from raftdoc.database.outcomes import applied
 from raftdoc.database.updates.plan import Wanted
-from raftdoc.errors import DiskFull, QuorumAtRisk, Unavailable
+from raftdoc.errors import DeadlineExceeded, DiskFull, QuorumAtRisk, Unavailable
 from raftdoc.ids import CATALOG_GROUP, NodeId
 
 
@@ -200,4 +202,50 @@ async def test_no_node_leaves_if_the_majority_would_then_need_a_disk_that_hangs(
         await world.until("the leader knows it", lambda: not world.node(leader).can_lead(hung))
         with pytest.raises(QuorumAtRisk, match=f"do not count: {hung}"):
             await world.database(leader).remove_member(world.request(), other)
+        world.processes[hung].persister.flow()
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])
+async def test_a_full_node_that_lacks_changes_sends_their_readers_away(options: dict[str, object]) -> None:
+    async with World() as world:
+        healthy, full, scope = world.database("n1"), world.database("n3"), Scope(Subject("orders"))
+        await healthy.create_database(world.request(), "shop", options)
+        await healthy.put_document(world.request(), "shop", "orders", "a", b"{}", if_match=None, if_none_match=False)
+        told = await full.follow(world.request(), "shop", scope, "now", wait_ms=0)
+        token = encode_token(told.life, scope.name, told.batch.reached)
+        await fill(world, NodeId("n3"))
+        replicas = [replica for id in world.ids for replica in world.node(id).replicas.values()]
+        await world.until("the others lead", lambda: all(each.core.leader in ("n1", "n2") for each in replicas))
+        write = world.request()
+        await healthy.delete_document(write, "shop", "orders", "a", if_match=None)
+        applied_index = world.node("n3").staleness.applied_index
+        await world.until(
+            "it hears of the write",
+            lambda: all((applied_index(id, group) or 0) >= at for id in world.ids[:2] for group, at in write.indexes),
+        )
+        with pytest.raises(Unavailable, match="the disk of this node is full"):
+            await full.follow(world.request(), "shop", scope, token, wait_ms=0)
+
+
+async def test_a_node_that_stays_behind_and_does_not_know_its_age_does_not_say_that_nothing_changes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("raftdoc.node.staleness.PENDING_MAX", 2)
+    async with World() as world:
+        await world.create()
+        leader, scope = await world.leader(), Scope(Subject("orders"))
+        hung = next(id for id in world.ids if id != leader)
+        told = await world.database(hung).follow(world.request(), "shop", scope, "now", wait_ms=0)
+        token = encode_token(told.life, scope.name, told.batch.reached)
+        world.processes[hung].persister.is_stuck = True
+        write, staleness = world.request(), world.node(hung).staleness
+        await world.database(leader).put_document(
+            write, "shop", "orders", "a", b"{}", if_match=None, if_none_match=False
+        )
+        replica = world.node(hung).replicas[write.indexes[0][0]]
+        await world.until("it stays behind", lambda: staleness.stays_behind(replica))
+        staleness.forget_group(replica.group)
+        await world.until("it hears that again", lambda: staleness.stays_behind(replica))
+        with pytest.raises(DeadlineExceeded):
+            await world.database(hung).follow(world.request(timeout_ms=200), "shop", scope, token, wait_ms=0)
         world.processes[hung].persister.flow()

@@ -96,6 +96,7 @@ class Feeds:
             InvalidCursor: it is of another feed.
             InvalidRequest: it is to end with a state of another database, or with one before that of its documents.
             NoLeader: nothing comes, and this node has lost the leader: another one may have what follows.
+            Unavailable: nothing comes, because the disk of this node is full.
         """
         until_ns = min(self._now_ns() + wait_ms * NS_PER_MS, request.deadline_ns)
         if isinstance(since, bytes):
@@ -139,6 +140,7 @@ class Feeds:
             last = _ended(scope, batch.reached)
             return Told(life, Batch(batch.events + last.events, last.reached), EVERYTHING)
         if not batch.events and not self._is_ending:
+            self._check_room(request, replica)
             self._check_contact(replica)
         machine = database_machine(replica)
         is_all = batch.reached.position >= end_of(machine.applied_index)
@@ -199,8 +201,18 @@ class Feeds:
             assert isinstance(batch.reached, Reached)
             reached = batch.reached
 
+    def _check_room(self, request: Request, replica: Replica) -> None:
+        """Send the reader away if a full disk keeps changes from this replica. It still hears the leader."""
+        leader = replica.core.leader
+        told = None if leader is None else self._node.staleness.applied_index(leader, replica.group)
+        if told is not None and (error := replica.refusal_to_wait(told)):
+            # After NoLeader, a peer asks another replica. This node would only ask its own again.
+            raise NoLeader(error.detail) if request.is_sent_on else error
+
     def _check_contact(self, replica: Replica) -> None:
         age_ms = self._node.staleness.staleness_ms(replica, self._now_ns())
+        if age_ms is None and self._node.staleness.stays_behind(replica):
+            raise NoLeader(f"this node stays behind in group {replica.group}, so it lacks changes: ask another")
         if (replica.core.leader is None) if age_ms is None else age_ms > SILENT_MS_MAX:
             raise NoLeader(
                 f"this node has lost the leader of group {replica.group}, so it hears of no changes: ask another"
