@@ -249,3 +249,17 @@ async def test_a_node_that_stays_behind_and_does_not_know_its_age_does_not_say_t
         with pytest.raises(DeadlineExceeded):
             await world.database(hung).follow(world.request(timeout_ms=200), "shop", scope, token, wait_ms=0)
         world.processes[hung].persister.flow()
+
+
+async def test_a_full_node_hands_out_the_token_that_the_others_have_stored() -> None:
+    async with World() as world:
+        leader = world.node("n1").replicas[CATALOG_GROUP].core.leader
+        full = next(id for id in world.ids if id != leader)
+        accounts, ada = world.database(full).accounts, UserChange(password="correct horse", roles=("root",))
+        await accounts.set_user(world.request(), "ada", ada, must_exist=False)
+        await fill(world, full)
+        request = world.request()
+        request.caller = Callers(world.processes[full].directory, world.node(full).clock.wall_ms).own()
+        token, change = await accounts.add_token(request, "web", "ada", roles=None, expires_ms=None)
+        assert token is not None
+        assert full in change.pending

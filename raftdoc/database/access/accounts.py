@@ -14,7 +14,7 @@ from raftdoc.database.outcomes import applied, result_of
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.document import encode_json
-from raftdoc.errors import Conflict, InvalidQuery, NotFound, PreconditionFailed, UpgradeUnfinished
+from raftdoc.errors import Conflict, InvalidQuery, NotFound, PreconditionFailed, Unavailable, UpgradeUnfinished
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import CATALOG_GROUP, Index, NodeId
 from raftdoc.node.node import Node
@@ -211,8 +211,16 @@ class Accounts:
             outcome = outcome._replace(data=None)
         outcome = result_of(outcome, names)
         with applied():
-            await self._barrier(request)
-            return AccessChange(outcome.created, await self._spread(outcome.entry_index, request.deadline_ns))
+            here: tuple[NodeId, ...] = ()
+            try:
+                await self._barrier(request)
+            except Unavailable:
+                if not self._node.health.is_disk_full:
+                    raise
+                # An error would lose a new token or a generated password: nobody can ask for them again.
+                here = (self._node.node,)
+            others = await self._spread(outcome.entry_index, request.deadline_ns)
+            return AccessChange(outcome.created, tuple(sorted(here + others)))
 
     @staticmethod
     def _found(record: Record | None, what: Literal["user", "role"], name: str) -> Record:
