@@ -174,7 +174,7 @@ class Database:
         road.open(calls.INDEXES, self._indexes.list)
         road.open(calls.CREATE_INDEX, self._indexes.create)
         road.open(calls.REQUEST, self._fates.get)
-        road.open(calls.FOLLOW, self._feeds.follow)
+        road.open(calls.FOLLOW, self._feeds.follow, lack_of=self._feeds.lack_of)
 
     @property
     def node(self) -> NodeId:

@@ -63,13 +63,18 @@ class Road:
         self._beside = node.beside
         self._acts: dict[str, Act] = {}
         self._answers: dict[str, Act] = {}
+        self._lacks: dict[str, Callable[[Replica], str]] = {}
         self._over_parts: dict[str, Act] = {}
         self._caller = Caller(node, random.getrandbits(62))
         self._answerer = Answerer(node, self._perform)
 
-    def open(self, kind: Kind[Any], act: Act, *, answer: Act | None = None) -> None:
+    def open(
+        self, kind: Kind[Any], act: Act, *, answer: Act | None = None, lack_of: Callable[[Replica], str] | None = None
+    ) -> None:
         """Register the code that does an operation here. For other nodes, `answer` does it, if there is a faster
-        way."""
+        way. If `lack_of` finds fault with the replica here, the other replicas are asked first."""
+        if lack_of is not None:
+            self._lacks[kind.name] = lack_of
         self._acts[kind.name] = act
         self._answers[kind.name] = answer or act
 
@@ -189,7 +194,10 @@ class Road:
         while True:
             peer: NodeId | None = None
             try:
-                if request.is_sent_on or self._replica(request, database) is not None:
+                replica = None if request.is_sent_on else self._replica(request, database)
+                if replica is not None and (peer := self._stand_in(kind, replica, attempts)) is not None:
+                    return await self._ask(request, kind, database, arguments, peer, replica.group)
+                if request.is_sent_on or replica is not None:
                     result: Result = await self._acts[kind.name](request, database, *arguments)
                     return result
                 place = await self._place(request, database, is_doubted=last is not None)
@@ -211,6 +219,14 @@ class Road:
                 await self._router.back_off(pause_count, request.deadline_ns, last)
                 attempts.begin_again()
                 pause_count += 1
+
+    def _stand_in(self, kind: Kind[Any], replica: Replica, attempts: Attempts) -> NodeId | None:
+        """Return the peer to ask in place of the replica here; None if that is fit, or if no peer is left."""
+        lack_of = self._lacks.get(kind.name)
+        if lack_of is None or not lack_of(replica):
+            return None
+        others = [host for host in self._places.of(replica.group).hosts if host != self._me]
+        return attempts.choose(others, self._leaders.of(replica.group), self._is_up)
 
     def _replica(self, request: Request, database: str) -> Replica | None:
         """Return the replica on this node that serves a request."""

@@ -34,6 +34,8 @@ class Staleness:
         self._lost_ahead_ms: dict[NodeId, int] = {}
         """The same of the peers whose link broke, in the order in which that happened."""
         self._applied: dict[NodeId, dict[GroupId, Index]] = {}
+        self._lacked: dict[GroupId, tuple[Index, int]] = {}
+        """An index that a voter had applied before this node, and when it said so."""
         self._leads: dict[NodeId, frozenset[GroupId]] = {}
         self._answered_ns: dict[NodeId, int] = {}
         """When each peer last answered or was first expected to, moved on by the pauses of this node since."""
@@ -53,9 +55,12 @@ class Staleness:
 
     def pong(self, peer: NodeId, ping: Ping, replicas: Iterable[Replica], now_ns: int, wall_ms: int) -> Pong:
         """Note a peer's Ping and answer it with the commits of the groups that this node leads by a valid lease."""
-        self._applied[peer] = dict(ping.applied)
+        applied = self._applied[peer] = dict(ping.applied)
         commits = []
         for replica in replicas:
+            is_ahead = applied.get(replica.group, 0) > replica.machine.applied_index
+            if is_ahead and replica.core.configuration.is_voter(peer) and self.behind_ms(replica, now_ns) is None:
+                self._lacked[replica.group] = applied[replica.group], now_ns
             if replica.core.lease_valid(now_ns):
                 commits.append((replica.group, replica.core.commit_index))
                 if replica.machine.applied_index >= replica.core.commit_index:
@@ -89,11 +94,13 @@ class Staleness:
         """Forget the age of a group's replica here: it leaves, and a later replica does not have its state."""
         self._fresh_ns.pop(group, None)
         self._pending.pop(group, None)
+        self._lacked.pop(group, None)
 
     def on_clock_suspect(self) -> None:
         """Forget the age of every state: after a clock was set back, a state could look newer than it is."""
         self._fresh_ns.clear()
         self._pending.clear()
+        self._lacked.clear()
 
     def silent(self) -> set[NodeId]:
         """Return the peers that answer no more, although their links may be up: a process that hangs keeps them.
@@ -123,10 +130,13 @@ class Staleness:
         fresh_ns = self._fresh_ns.get(replica.group)
         return None if fresh_ns is None else max(0, now_ns - fresh_ns) // NS_PER_MS + 1
 
-    def stays_behind(self, replica: Replica) -> bool:
-        """Return whether the replica has reached none of the commits of the last `PENDING_MAX` answers."""
-        self._settle(replica)
-        return len(self._pending.get(replica.group, ())) == PENDING_MAX
+    def behind_ms(self, replica: Replica, now_ns: int) -> int | None:
+        """Return for how long at least the replica has lacked an entry that a voter has applied, or None.
+
+        Unlike the age, this needs neither a lease nor an answer.
+        """
+        index, since_ns = self._lacked.get(replica.group, (0, 0))
+        return (now_ns - since_ns) // NS_PER_MS if index > replica.machine.applied_index else None
 
     def wall_skew_ms(self, now_ns: int, wall_ms: int, peer: NodeId | None = None) -> int:
         """Return how far the wall clock of this node, or of a peer, is ahead of the median of all that are known.

@@ -14,7 +14,7 @@ from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import encode_token
 from raftdoc.database.outcomes import applied
 from raftdoc.database.updates.plan import Wanted
-from raftdoc.errors import DeadlineExceeded, DiskFull, QuorumAtRisk, Unavailable
+from raftdoc.errors import DiskFull, QuorumAtRisk, Unavailable
 from raftdoc.ids import CATALOG_GROUP, NodeId
 
 
@@ -230,7 +230,7 @@ async def test_a_full_node_that_lacks_changes_sends_their_readers_away(options: 
 async def test_a_node_that_stays_behind_and_does_not_know_its_age_does_not_say_that_nothing_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftdoc.node.staleness.PENDING_MAX", 2)
+    monkeypatch.setattr("raftdoc.database.feeds.feeds.SILENT_MS_MAX", 0)
     async with World() as world:
         await world.create()
         leader, scope = await world.leader(), Scope(Subject("orders"))
@@ -243,11 +243,11 @@ async def test_a_node_that_stays_behind_and_does_not_know_its_age_does_not_say_t
             write, "shop", "orders", "a", b"{}", if_match=None, if_none_match=False
         )
         replica = world.node(hung).replicas[write.indexes[0][0]]
-        await world.until("it stays behind", lambda: staleness.stays_behind(replica))
+        await world.until("it stays behind", lambda: staleness.behind_ms(replica, world.node(hung).clock.now_ns()))
         staleness.forget_group(replica.group)
-        await world.until("it hears that again", lambda: staleness.stays_behind(replica))
-        with pytest.raises(DeadlineExceeded):
-            await world.database(hung).follow(world.request(timeout_ms=200), "shop", scope, token, wait_ms=0)
+        await world.until("it hears that again", lambda: staleness.behind_ms(replica, world.node(hung).clock.now_ns()))
+        told = await world.database(hung).follow(world.request(), "shop", scope, token, wait_ms=3000)
+        assert [event.operation for event in told.batch.events] == ["insert"]
         world.processes[hung].persister.flow()
 
 

@@ -20,7 +20,15 @@ from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
-from raftdoc.errors import Compacted, DatabaseReplaced, DeadlineExceeded, InvalidRequest, NoLeader, NotHosted
+from raftdoc.errors import (
+    Compacted,
+    DatabaseReplaced,
+    DeadlineExceeded,
+    InvalidRequest,
+    NoLeader,
+    NotHosted,
+    Unavailable,
+)
 from raftdoc.ids import CATALOG_GROUP, REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
@@ -39,7 +47,7 @@ MARK_PAUSE_NS: Final = 3600 * NS_PER_S
 MARK_WAIT_S: Final = 10
 
 SILENT_MS_MAX: Final = 10_000
-"""How long a node may have heard nothing from the leader and still say that nothing has changed."""
+"""How long a node may have heard nothing from the leader, or lack an entry, and still say that nothing has changed."""
 
 Since: TypeAlias = "Literal['now', 'start', 'documents'] | bytes | Reached"
 """Where a feed begins: with what changes from now on, with the oldest change that is kept, or with the documents as
@@ -95,8 +103,8 @@ class Feeds:
             DatabaseReplaced: the token is of another life of the database.
             InvalidCursor: it is of another feed.
             InvalidRequest: it is to end with a state of another database, or with one before that of its documents.
-            NoLeader: nothing comes, and this node has lost the leader: another one may have what follows.
-            Unavailable: nothing comes, because the disk of this node is full.
+            NoLeader: nothing comes, and this node has lost the leader or stays behind: another may have what follows.
+            Unavailable: nothing comes, because the disk of this node is full, or the leader of a part does not hear it.
         """
         until_ns = min(self._now_ns() + wait_ms * NS_PER_MS, request.deadline_ns)
         if isinstance(since, bytes):
@@ -119,6 +127,8 @@ class Feeds:
                 # The reader will need the log when something has changed.
                 self._mark(replica, log)
             return Told(life, _ended(scope, reached), EVERYTHING)
+        # A peer needs the time for another replica.
+        until_ns = self._now_ns() if request.is_sent_on and self.lack_of(replica) else until_ns
         batch = await self._next(replica, scope, reached, until_ns, request.deadline_ns)
         if life != (life := self._life(replica)) and isinstance(since, bytes):
             # The replica was behind: it has learnt in between that the end of the log was lost.
@@ -141,10 +151,22 @@ class Feeds:
             return Told(life, Batch(batch.events + last.events, last.reached), EVERYTHING)
         if not batch.events and not self._is_ending:
             self._check_room(request, replica)
-            self._check_contact(replica)
+            self._check_contact(request, replica)
         machine = database_machine(replica)
         is_all = batch.reached.position >= end_of(machine.applied_index)
         return Told(life, batch, machine.service.aligned if machine.service is not None and is_all else NOTHING)
+
+    def lack_of(self, replica: Replica) -> str:
+        """Return why a replica must not say that nothing has changed; empty if it may."""
+        node, leader, now_ns = self._node, replica.core.leader, self._now_ns()
+        # The age alone says nothing: it grows for ever under a leader without leases.
+        if leader is None or (leader != node.node and node.has_lost(leader)):
+            age_ms = node.staleness.staleness_ms(replica, now_ns)
+            if (leader is None) if age_ms is None else age_ms > SILENT_MS_MAX:
+                return f"this node has lost the leader of group {replica.group}, so it hears of no changes"
+        if self._stays_behind(replica):
+            return f"this node stays behind in group {replica.group}, so it lacks changes"
+        return ""
 
     def end(self) -> None:
         """Have all who wait go on with nothing, now and from now on: this node stops."""
@@ -209,14 +231,16 @@ class Feeds:
             # After NoLeader, a peer asks another replica. This node would only ask its own again.
             raise NoLeader(error.detail) if request.is_sent_on else error
 
-    def _check_contact(self, replica: Replica) -> None:
-        age_ms = self._node.staleness.staleness_ms(replica, self._now_ns())
-        if age_ms is None and self._node.staleness.stays_behind(replica):
-            raise NoLeader(f"this node stays behind in group {replica.group}, so it lacks changes: ask another")
-        if (replica.core.leader is None) if age_ms is None else age_ms > SILENT_MS_MAX:
-            raise NoLeader(
-                f"this node has lost the leader of group {replica.group}, so it hears of no changes: ask another"
-            )
+    def _check_contact(self, request: Request, replica: Replica) -> None:
+        if lack := self.lack_of(replica):
+            is_led = replica.core.leader is not None and self._stays_behind(replica)
+            is_alone = not any(map(self._node.answers, replica.core.configuration.voters))
+            # After NoLeader, a feed over parts would stay here, and wait for a part that goes on without this node.
+            must_leave = is_led and is_alone and request.part is not None and not request.is_sent_on
+            raise (Unavailable if must_leave else NoLeader)(f"{lack}: ask another")
+
+    def _stays_behind(self, replica: Replica) -> bool:
+        return (self._node.staleness.behind_ms(replica, self._now_ns()) or 0) > SILENT_MS_MAX
 
     async def _has_come_to(self, replica: Replica, reached: Reached, until_ns: int) -> bool:
         """Wait until the replica is as far as a feed was elsewhere; return False if it is not in time."""
