@@ -50,8 +50,8 @@ class Admission:
             return None
         return (
             f"node {node} is known with another data directory (store {known}, this one is {store_id}). A node that "
-            "has lost its data must not vote again under its old id: start it under a new id with --join, then run "
-            f"`raftdoc cluster replace {node} NEW`"
+            "has lost its data must not vote again under its old id: start it under a new id with --join and an empty "
+            f"data directory, then run `raftdoc cluster replace {node} NEW`"
         )
 
 

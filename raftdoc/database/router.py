@@ -272,6 +272,7 @@ class Router:
             try:
                 await self._node.read_barrier(replica, deadline_ns)
             except RETRIED as error:
+                self._check_room_for_catalog()
                 await self.back_off(attempt, deadline_ns, error, is_unknown=False)
                 attempt += 1
             else:
@@ -337,7 +338,7 @@ class Router:
     def _check_room_for_catalog(self) -> None:
         """Raise Unavailable if a full disk keeps this node's catalog behind.
 
-        This node may lack a rename or a change of access. Leaders then refuse its writes until its disk has room.
+        This node may lack a drop, a rename or a change of access. Then no leader serves it until its disk has room.
         """
         catalog = self._node.replicas[CATALOG_GROUP]
         leader = catalog.core.leader

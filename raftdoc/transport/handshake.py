@@ -219,7 +219,7 @@ def digest_of(founders: Collection[NodeId]) -> bytes:
 
 def removal_of(node: NodeId) -> str:
     """Return the detail of the refusal for a node that was removed from its cluster."""
-    return f"node {node} was removed from this cluster; start a new node under another id"
+    return f"node {node} was removed from this cluster; start a new node under another id, with an empty data directory"
 
 
 def lone_founding_of(node: NodeId, stranger: NodeId) -> str:
@@ -252,8 +252,8 @@ def old_copy_of(node: NodeId) -> str:
     """Return the detail of the refusal for a node whose directory was put back, or copied."""
     return (
         f"node {node} has started since with a newer copy of this data directory. An old copy has forgotten votes and "
-        "acknowledged writes, so it must not take part again: start a new node under another id with --join, then run "
-        f"`raftdoc cluster replace {node} NEW`"
+        "acknowledged writes, so it must not take part again: start a new node under another id with --join and an "
+        f"empty data directory, then run `raftdoc cluster replace {node} NEW`"
     )
 
 

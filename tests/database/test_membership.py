@@ -435,3 +435,19 @@ async def test_a_drain_that_never_began_is_not_said_to_run() -> None:
         await world.database("n1").create_database(world.request(), "shop", {})
         with pytest.raises(NotFound, match="drain-n1"):
             await world.database("n1").operation(world.request(), "drain-n1")
+
+
+async def test_a_removal_waits_for_the_election_of_a_group_whose_majority_lives(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with World() as world:
+        await world.create()
+        look, refusals = group_calls.GroupCalls.look, [NoLeader("it elects"), NoLeader("it still elects")]
+
+        async def look_in_election(calls: group_calls.GroupCalls, group: Any, hosts: Any) -> Any:
+            if group != CATALOG_GROUP and refusals:
+                raise refusals.pop()
+            return await look(calls, group, hosts)
+
+        monkeypatch.setattr(group_calls.GroupCalls, "look", look_in_election)
+        assert (await world.database("n1").remove_member(world.request(), NodeId("n3"))).state != "member"

@@ -14,9 +14,18 @@ from raftdoc.database.outcomes import applied, result_of
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.document import encode_json
-from raftdoc.errors import Conflict, InvalidQuery, NotFound, PreconditionFailed, Unavailable, UpgradeUnfinished
+from raftdoc.errors import (
+    Conflict,
+    DeadlineExceeded,
+    InvalidQuery,
+    NotFound,
+    PreconditionFailed,
+    Unavailable,
+    UpgradeUnfinished,
+)
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import CATALOG_GROUP, Index, NodeId
+from raftdoc.limits import NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import is_portable
@@ -27,6 +36,8 @@ from raftdoc.threads import finished
 
 ACCESS_SINCE: Final = 2
 """The level of the cluster from which on there are users."""
+DISK_LOOK_MS: Final = 2_000
+"""A node that has waited this long for its own copy of a change checks whether its disk hangs."""
 
 Record = TypeVar("Record")
 
@@ -211,16 +222,25 @@ class Accounts:
             outcome = outcome._replace(data=None)
         outcome = result_of(outcome, names)
         with applied():
-            here: tuple[NodeId, ...] = ()
-            try:
-                await self._barrier(request)
-            except Unavailable:
-                if not self._node.health.is_disk_full:
-                    raise
-                # An error would lose a new token or a generated password: nobody can ask for them again.
-                here = (self._node.node,)
+            # An error would lose a new token or a generated password: nobody can ask for them again.
+            here = () if await self._catches_up(request.deadline_ns) else (self._node.node,)
             others = await self._spread(outcome.entry_index, request.deadline_ns)
             return AccessChange(outcome.created, tuple(sorted(here + others)))
+
+    async def _catches_up(self, deadline_ns: int) -> bool:
+        """Wait until this node has the newest catalog. Return False if its disk is full or hangs."""
+        health = self._node.health
+        while True:
+            until_ns = min(deadline_ns, self._node.clock.now_ns() + DISK_LOOK_MS * NS_PER_MS)
+            try:
+                await self._router.read_barrier(CATALOG_GROUP, until_ns)
+            except (Unavailable, DeadlineExceeded) as error:
+                if health.is_disk_full or health.is_disk_stalled:
+                    return False
+                if isinstance(error, Unavailable) or until_ns == deadline_ns:
+                    raise
+            else:
+                return True
 
     @staticmethod
     def _found(record: Record | None, what: Literal["user", "role"], name: str) -> Record:

@@ -41,7 +41,10 @@ class IndexOverview:
         told = await self._nodes.ask(request, INDEXES, database)
         # While a group has no leader, or two nodes take themselves for it, several tell of it.
         states = sorted((state for answer in told.answers.values() for state in answer["groups"]), key=itemgetter(1))
-        newest = {group: rows for group, _, rows in states}
+        # A node that lacks a drop, as with a full disk, still tells of that database. The newest catalog decides.
+        catalogs = (answer["catalog"] for answer in told.answers.values())
+        existing = set(max(catalogs, key=itemgetter(0), default=(0, ()))[1])
+        newest = {group: rows for group, _, rows in states if group in existing}
         found: dict[tuple[str, str, str], Row] = {}
         for row in (row for rows in newest.values() for row in rows):
             known = found.setdefault((row["database"], row["collection"], row["name"]), row)
@@ -70,6 +73,7 @@ class IndexOverview:
         uses that it has counted."""
         told: list[tuple[GroupId, Index, list[Row]]] = []
         groups: set[GroupId] = set()
+        catalog_index = self._directory.catalog.applied_index
         for record in self._directory.catalog.databases.values():
             if record.state != "open" or database not in (None, record.name):
                 continue
@@ -87,7 +91,12 @@ class IndexOverview:
                     weighing = self._node.beside.query(_weighed, reader, record.name, group, request.caller)
                     told.append((group, applied_index, await finished(weighing)))
         uses = [(*name, *use) for name, use in self.uses.known.items() if name[0] in groups]
-        return {"groups": told, "uses": uses, "since_ms": self.uses.since_ms}
+        return {
+            "groups": told,
+            "uses": uses,
+            "since_ms": self.uses.since_ms,
+            "catalog": (catalog_index, sorted(groups)),
+        }
 
 
 def _weighed(reader: DatabaseReader, database: str, group: GroupId, caller: Caller | None) -> list[Row]:

@@ -15,9 +15,10 @@ from raftdoc.cluster.directory import Directory
 from raftdoc.cluster.group_calls import NOT_LEADER, OK, GroupCalls
 from raftdoc.cluster.view import ClusterView
 from raftdoc.database.members.status import Status
-from raftdoc.database.outcomes import result_of
+from raftdoc.database.outcomes import applied, result_of
 from raftdoc.database.requests import JoiningNode, MembershipInfo, OperationInfo, Request
 from raftdoc.database.router import Router
+from raftdoc.database.together import together
 from raftdoc.errors import (
     NOT_NOW,
     InvalidRequest,
@@ -48,6 +49,7 @@ KINDS: Final = ("join", "drain", "remove")
 KEPT_SINCE: Final = 2
 """The level from which on the catalog knows which leaders were chosen."""
 KEEP_TIMEOUT_MS: Final = 2000
+ELECTION_LOOK_S: Final = 0.1
 
 
 class Membership:
@@ -109,7 +111,8 @@ class Membership:
             host=joining.host,
         )
         outcome = await self._write(request, command, joining.id)
-        return outcome, await self.member(request, joining.id)
+        with applied():
+            return outcome, await self.member(request, joining.id)
 
     async def remove(self, request: Request, node: NodeId) -> MembershipInfo:
         """Begin to remove a node: its replicas move to other nodes first.
@@ -122,7 +125,7 @@ class Membership:
         """
         await self._router.catalog_barrier(request)
         if self._record(node).state != "removed":
-            await self._check_quorums(node)
+            await self._check_quorums(node, request.deadline_ns)
         return await self._set_state(request, node, "leaving")
 
     async def drain(self, request: Request, node: NodeId, *, undo: bool) -> MembershipInfo:
@@ -132,7 +135,7 @@ class Membership:
         if record.state not in ("member", "draining"):
             raise InvalidRequest(f"node {node} is {record.state}: only a member can be drained")
         if not undo:
-            await self._check_quorums(node)
+            await self._check_quorums(node, request.deadline_ns)
         return await self._set_state(request, node, "member" if undo else "draining")
 
     async def operation(self, request: Request, id: str) -> OperationInfo:
@@ -187,11 +190,13 @@ class Membership:
             # Leaderships are handed over also when the catalog has no leader. Then nobody balances them either.
             log.warning("the leader of a group may be changed again by balancing group=%d reason=%s", group, error)
 
-    async def _check_quorums(self, node: NodeId) -> None:
+    async def _check_quorums(self, node: NodeId, deadline_ns: int) -> None:
         """Raise QuorumAtRisk if a group cannot do without the node, given its voters and the nodes that are alive."""
         records = [record for record in self._directory.catalog.groups.values() if node in record.replicas]
         groups = [(CATALOG_GROUP, tuple(self._directory.nodes())), *((r.group, r.replicas) for r in records)]
-        voters = dict(await asyncio.gather(*(self._voters(group, hosts) for group, hosts in groups)))
+        # The other half of the time is for the change, or for an error that says what helps.
+        until_ns = (self._now_ns() + deadline_ns) // 2
+        voters = dict(await together(self._voters(group, hosts, until_ns) for group, hosts in groups))
         view = self._views.view()
         endangered = at_risk(view, voters, node)
         if endangered:
@@ -203,9 +208,11 @@ class Membership:
                 detail += f". Nodes with a hung or full disk do not count: {', '.join(full)}"
             raise QuorumAtRisk(detail)
 
-    async def _voters(self, group: GroupId, hosts: Sequence[NodeId]) -> tuple[GroupId, tuple[NodeId, ...]]:
+    async def _voters(
+        self, group: GroupId, hosts: Sequence[NodeId], until_ns: int
+    ) -> tuple[GroupId, tuple[NodeId, ...]]:
         try:
-            return group, (await self._calls.look(group, hosts)).voters
+            return group, await self._voters_after_election(group, hosts, until_ns)
         except NoLeader as error:
             raise NoLeader(
                 f"group {group} ({self._directory.database_of(group) or 'the catalog'}) has no leader that answers, so "
@@ -214,9 +221,22 @@ class Membership:
                 retry_after_ms=error.retry_after_ms,
             ) from error
 
+    async def _voters_after_election(
+        self, group: GroupId, hosts: Sequence[NodeId], until_ns: int
+    ) -> tuple[NodeId, ...]:
+        """Ask again while the group can elect a leader: the node that is to leave may have led it, and just died."""
+        while True:
+            try:
+                return (await self._calls.look(group, hosts)).voters
+            except NoLeader:
+                if self._now_ns() >= until_ns or 2 * sum(map(self._status.answers, hosts)) <= len(hosts):
+                    raise
+            await asyncio.sleep(ELECTION_LOOK_S)
+
     async def _set_state(self, request: Request, node: NodeId, state: NodeState) -> MembershipInfo:
         await self._write(request, commands.set_node_state(node, state), node)
-        return await self.member(request, node)
+        with applied():
+            return await self.member(request, node)
 
     async def _write(self, request: Request, command: bytes, node: NodeId) -> Outcome:
         # Every command here is idempotent, so it can be repeated if its outcome is unknown.

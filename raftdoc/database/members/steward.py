@@ -238,8 +238,8 @@ class Steward:
     def _check_registered(self, code: str) -> None:
         if code == WrongStore.code:
             raise WrongStore(
-                f"another data directory is registered as node {self._me.id}; start this one under a new id, or "
-                "restore the old data"
+                f"another data directory is registered as node {self._me.id}; start this one under a new id with "
+                "--join and an empty data directory, or restore the old data"
             )
         if code == NodeIdUsed.code:
             raise NodeRemoved(f"the catalog says that node {self._me.id} was removed")
