@@ -233,7 +233,7 @@ class Router:
                 attempt += 1
             try:
                 if request is not None and isinstance(last, NoLeader):
-                    self._check_room_for_catalog()
+                    self.check_room_for_catalog()
                 waiter: asyncio.Future[Outcome] = self._loop.create_future()
                 self._attempt(group, command, deadline_ns, waiter, request)
                 outcome = await waiter
@@ -272,7 +272,7 @@ class Router:
             try:
                 await self._node.read_barrier(replica, deadline_ns)
             except RETRIED as error:
-                self._check_room_for_catalog()
+                self.check_room_for_catalog()
                 await self.back_off(attempt, deadline_ns, error, is_unknown=False)
                 attempt += 1
             else:
@@ -335,7 +335,7 @@ class Router:
         hosts = self._hosts(group)
         return NotHosted(group, hosts) if hosts else self._directory.missing(group)
 
-    def _check_room_for_catalog(self) -> None:
+    def check_room_for_catalog(self) -> None:
         """Raise Unavailable if a full disk keeps this node's catalog behind.
 
         This node may lack a drop, a rename or a change of access. Then no leader serves it until its disk has room.

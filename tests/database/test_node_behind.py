@@ -6,6 +6,7 @@ import pytest
 from world import World
 
 from raftdoc.database.access.accounts import UserChange
+from raftdoc.database.access.gate import Credential
 from raftdoc.database.callers import Callers
 from raftdoc.errors import Unavailable
 from raftdoc.ids import CATALOG_GROUP, NodeId
@@ -85,3 +86,18 @@ async def test_no_node_lists_the_indexes_that_a_full_one_has_of_a_dropped_databa
         await make_shop_anew_without_n3(world)
         for id in world.ids:
             assert await world.database(id).diagnostics.indexes.list(world.request(), None) == ([], ())
+
+
+async def test_a_full_node_does_not_call_a_token_invalid_that_it_may_have_missed() -> None:
+    async with World() as world:
+        accounts, gate = world.database("n1").accounts, world.database("n3").access
+        ada = UserChange(password="correct horse", roles=("root",))
+        await accounts.set_user(world.request(), "ada", ada, must_exist=False)
+        await fill_n3(world)
+        request = world.request()
+        await gate.inform(request.deadline_ns)
+        request.caller = Callers(world.processes[NodeId("n3")].directory, world.node("n3").clock.wall_ms).own()
+        token, _ = await world.database("n3").accounts.add_token(request, "web", "ada", roles=None, expires_ms=None)
+        assert token is not None
+        with pytest.raises(Unavailable, match="the disk of this node is full"):
+            gate.admit(Credential(secret=token), "127.0.0.1", request.deadline_ns)

@@ -262,6 +262,7 @@ class Gate:
             # The token may be new. After a refusal, its client would not ask a node that knows it.
             raise NoLeader("this node does not know the token, but has lost the others: ask another one")
         if name is None:
+            self._router.check_room_for_catalog()
             return None
         token = access.tokens[name]
         return Identity(token.user, "token", token.hash, name, token.expires_ms)
