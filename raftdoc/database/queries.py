@@ -30,7 +30,7 @@ from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
 from raftdoc.node.node import Node
 from raftdoc.query.context import Budget, Context
-from raftdoc.query.plans.brevity import is_brief
+from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES, is_brief
 from raftdoc.query.reads.answers import Work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -164,6 +164,10 @@ class Queries:
         """Return the result of work that runs in a thread; no other code may use its objects until then."""
         self._slices_beside.value += 1
         return finished(self._beside.query(work, *args))
+
+    async def aside_if_large(self, byte_count: int, work: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Return the result of work on a document of so many bytes. If it is large, the work runs `aside`."""
+        return await self.aside(work, *args) if byte_count > LARGE_DOCUMENT_BYTES else work(*args)
 
     async def finish(
         self,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Protocol, TypeAlias, TypeVar
 
@@ -18,6 +19,8 @@ from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import LIST_BYTES_MAX, NS_PER_US
 from raftdoc.node.node import Node
 from raftdoc.node.replica import READ_US, Replica
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.open_transactions import OpenTransactions
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
@@ -44,6 +47,7 @@ class Reads:
         self._directory = directory
         self._router = router
         self._places = places
+        self._turn = asyncio.Lock()
         self._see_committed = see_committed
         self._now_ns = self.now_ns = node.clock.now_ns
         self.wall_ms = node.time_ms
@@ -105,9 +109,21 @@ class Reads:
         replica = await self.barrier(request, database, lambda left: left.changing(collection, key))
         document = database_machine(replica).get(collection, key)
         sight = None if request.caller is None else sight_of(request, database, collection)
-        if document is None or sight is None or sight.matches(orjson.loads(document.body)):
+        if document is None or sight is None or await self.matches(sight, document):
             return document
         return None
+
+    async def matches(self, sight: Filter, document: StoredDocument) -> bool:
+        """Return whether the filter of a grant shows a document. A thread judges a large one."""
+
+        def judge() -> bool:
+            return sight.matches(orjson.loads(document.body))
+
+        if len(document.body) <= LARGE_DOCUMENT_BYTES:
+            return judge()
+        # One batch can bring hundreds. A query waits behind one of them at most.
+        async with self._turn:
+            return await self._node.beside.query(judge)
 
     def near(self, request: Request, database: str, collection: str, id: DocumentId) -> Request:
         """Return a request as it is put to the part that has a document, if this node has a replica of that part."""

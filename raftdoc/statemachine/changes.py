@@ -28,6 +28,7 @@ import orjson
 from raftdoc.document.document import stored_id
 from raftdoc.errors import Compacted, StateCorrupt
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
+from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.statemachine.change_log import ChangeLog
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.effort import CHANGE
@@ -62,6 +63,8 @@ OPERATIONS: Final = (
     "rename_collection",
 )
 """The operations by their number in a record. The meaning of a number never changes."""
+PAUSE_RECORDS: Final = 128
+"""How many records are read at most between two steps."""
 
 
 class Change(NamedTuple):
@@ -203,6 +206,10 @@ class ChangeView:
             Compacted: some of the changes are gone. Raised at the first step, before anything is yielded.
             StateCorrupt: a record cannot be read.
         """
+        return (change for change in self.read_in_steps(after, bytes_max) if change is not None)
+
+    def read_in_steps(self, after: int, bytes_max: int) -> Iterator[Change | None]:
+        """Yield the same as `read`, and None as pauses: a long command is read to its end before its first change."""
         if after < self.first:
             raise Compacted(Index(after), Index(self.first))
         # In the middle of an entry its first changes are read as well: those of a command are counted together.
@@ -211,16 +218,23 @@ class ChangeView:
         _, stop = self._keys.kind_range(KeyKind.CHANGE)
         byte_count, index, command = 0, 0, 0
         together: list[Change] = []
+        step_count = step_bytes = 0
         for key, value in self._snapshot.scan(start, stop):
             position = change_position(key)
             change, its_command = decode_change(position, value)
             its_index = position >> REVISION_ORDINAL_BITS
             if (its_index, its_command) != (index, command):
                 yield from _counted(together, after)
+                if together and together[-1].position > after:
+                    step_count = step_bytes = 0
                 together = []
                 if its_index != index and byte_count >= bytes_max:
                     return
                 index, command = its_index, its_command
+            if step_count >= PAUSE_RECORDS or step_bytes >= SCAN_SLICE_BYTES:
+                step_count = step_bytes = 0
+                yield None
+            step_count, step_bytes = step_count + 1, step_bytes + len(value)
             together.append(change)
             if position > after:
                 byte_count += len(value)

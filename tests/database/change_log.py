@@ -96,7 +96,7 @@ class Moment:
         self._documents = documents
         self.applied_index = Index(index)
 
-    def read(self, after: int, bytes_max: int) -> Iterator[Change]:
+    def read_in_steps(self, after: int, bytes_max: int) -> Iterator[Change]:
         if after < self._log.first:
             raise Compacted(after, self._log.first)
         for change in self._log.changes:

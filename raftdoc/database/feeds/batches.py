@@ -101,8 +101,8 @@ class Changes(Protocol):
     @property
     def applied_index(self) -> Index: ...
 
-    def read(self, after: int, bytes_max: int) -> Iterator[Change]:
-        """Yield the changes above a position.
+    def read_in_steps(self, after: int, bytes_max: int) -> Iterator[Change | None]:
+        """Yield the changes above a position, and None as pauses within a long command.
 
         Raises:
             Compacted: some of them are gone.
@@ -138,6 +138,10 @@ def read_batch(
     writer = _Writer(scope, budget, has_documents=watermark is not None)
     entry = position >> REVISION_ORDINAL_BITS
     for change in _kept(changes, position):
+        if change is None:
+            budget.on_loop = False
+            yield None
+            continue
         its_entry = change.position >> REVISION_ORDINAL_BITS
         if its_entry != entry:
             if writer.is_full:
@@ -152,22 +156,28 @@ def read_batch(
             writer.add_change(change, watermark)
     if watermark is not None and not scope.subject.is_put_off:
         assert documents is not None
-        for collection, id_key, document in documents.after(watermark, scope.collection):
-            if writer.is_full:
-                break
-            if writer.rest(document.body):
-                yield None
-            watermark = collection, id_key
-            writer.add_document(document, Reached(end, watermark))
-        else:
-            watermark = None
-            writer.events.append(Event("ready", Reached(end)))
+        watermark = yield from _add_documents(writer, documents.after(watermark, scope.collection), end, watermark)
     yield Batch(tuple(writer.events), Reached(end, watermark))
 
 
-def _kept(changes: Changes, position: int) -> Iterator[Change]:
+def _add_documents(
+    writer: _Writer, documents: Iterator[tuple[str, bytes, StoredDocument]], end: int, watermark: tuple[str, bytes]
+) -> Generator[None, None, tuple[str, bytes] | None]:
+    """Fill a batch with the next documents of a snapshot. Return its new watermark; None: the snapshot is over."""
+    for collection, id_key, document in documents:
+        if writer.is_full:
+            return watermark
+        if writer.rest(document.body):
+            yield None
+        watermark = collection, id_key
+        writer.add_document(document, Reached(end, watermark))
+    writer.events.append(Event("ready", Reached(end)))
+    return None
+
+
+def _kept(changes: Changes, position: int) -> Iterator[Change | None]:
     try:
-        yield from changes.read(position, UNBOUNDED)
+        yield from changes.read_in_steps(position, UNBOUNDED)
     except Compacted as error:
         detail = (
             "the changes that follow are no longer kept: begin again, with snapshot=true where documents are needed"

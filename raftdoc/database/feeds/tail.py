@@ -283,11 +283,13 @@ def _hear(
 ) -> Iterator[list[Interest[Waiter]] | None]:
     """Yield None at pauses, then the interests that the changes after a position concern."""
     found: dict[bytes, Interest[Waiter]] = {}
-    for count, change in enumerate(changes.read(after, UNBOUNDED)):
-        if len(change.document or b"") > LARGE_DOCUMENT_BYTES or count > AT_ONCE_MAX:
+    for count, change in enumerate(changes.read_in_steps(after, UNBOUNDED)):
+        if change is None or _size(change) > LARGE_DOCUMENT_BYTES or count > AT_ONCE_MAX:
             budget.on_loop = False
         if not budget.on_loop or count % 8 == 7:
             yield None
+        if change is None:
+            continue
         parsed = Parsed()
         for interest in audience.hear(change, parsed):
             found[interest.scope.name] = interest

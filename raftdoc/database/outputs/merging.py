@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -10,6 +11,7 @@ import orjson
 from raftdoc.access.grants import Verb
 from raftdoc.database.access.permits import filter_of
 from raftdoc.database.outputs.asked import Change, Output
+from raftdoc.database.outputs.pacing import aside_if_large
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, find, get
 from raftdoc.database.together import together
@@ -140,7 +142,9 @@ class Merging:
             present = await self._present(some)
             largest = max([len(stored.body) for stored in present if stored is not None], default=1)
             self._read_count = max(1, min(2 * self._read_count, READ_AT_ONCE, READ_BYTES_AT_ONCE // largest))
-            for item in map(self._item, some, present):
+            for each, stored in zip(some, present, strict=True):
+                size = 0 if stored is None else len(each.text) + len(stored.body)
+                item = await aside_if_large(self._store, size, partial(self._item, each, stored))
                 if item is not None:
                     byte_count += item.byte_count
                     if writes and byte_count > ATOMIC_BATCH_BYTES_MAX:
@@ -187,7 +191,9 @@ class Merging:
             wanted.append(self._filter(made))
         if stored is None or not wanted:
             return stored
-        return stored if parse_filter({"$and": wanted}).matches(orjson.loads(stored.body)) else None
+        filter_, body = parse_filter({"$and": wanted}), stored.body
+        is_met = await aside_if_large(self._store, len(body), lambda: filter_.matches(orjson.loads(body)))
+        return stored if is_met else None
 
     def _step(self) -> Request:
         return Request(self._request.deadline_ns, caller=self._request.caller)

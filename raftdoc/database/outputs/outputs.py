@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -17,7 +18,7 @@ from raftdoc.access.staging import parse_staged
 from raftdoc.database.access.permits import filter_of
 from raftdoc.database.outputs.asked import Output
 from raftdoc.database.outputs.merging import Made, Merging, key_of, verbs_of
-from raftdoc.database.outputs.pacing import SLICE_BYTES, paced
+from raftdoc.database.outputs.pacing import SLICE_BYTES, aside_if_large, paced
 from raftdoc.database.outputs.progress import ALL, Progress, Written
 from raftdoc.database.outputs.replacing import Replacing
 from raftdoc.database.outputs.staging import Staging
@@ -95,7 +96,7 @@ class Outputs:
             is_reading = True
             documents = await pipeline()
             is_reading = False
-            return await _made(output, documents, new_id, bytes_max)
+            return await _made(self._store, output, documents, new_id, bytes_max)
 
         try:
             if output.name == "$merge":
@@ -215,7 +216,7 @@ def _way_to_finish(progress: Progress, output: Output) -> str:
 
 
 async def _made(
-    output: Output, documents: Sequence[bytes], new_id: Callable[[int], DocumentId], bytes_max: int
+    store: Store, output: Output, documents: Sequence[bytes], new_id: Callable[[int], DocumentId], bytes_max: int
 ) -> list[Made]:
     """Return the documents as they are stored, in the order in which all attempts write them.
 
@@ -228,8 +229,8 @@ async def _made(
     seen: dict[bytes, int] = {}
     byte_count = 0
     for position, text in enumerate(documents):
-        value = orjson.loads(text)
-        parsed = document_of(value, bytes_max=bytes_max)
+        value = await aside_if_large(store, len(text), partial(orjson.loads, text))
+        parsed = await aside_if_large(store, len(text), partial(document_of, value, bytes_max=bytes_max))
         id = new_id(position) if parsed.id is None else parsed.id
         if not output.is_by_id:
             # Not as JSON: 1 and 1.0 find the same document, so they have to keep their order.

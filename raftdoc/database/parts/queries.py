@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from traceback import clear_frames
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from raftdoc.cluster.directory import Directory, database_machine
 from raftdoc.database.access.permits import permitted, sight_of
@@ -31,7 +31,7 @@ from raftdoc.database.together import together
 from raftdoc.document.place import part_of, place_of
 from raftdoc.errors import InvalidRequest, Moved, NotFound, OnePartOnly, QueryOverBudget, RaftdocError
 from raftdoc.ids import GroupId, Index, NodeId
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import KIB, NS_PER_MS
 from raftdoc.query.context import Budget, Context, Gathered
 from raftdoc.query.plans.brevity import is_brief
 from raftdoc.query.reads.asked import Asked
@@ -43,6 +43,9 @@ from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.service import Spread
 
 T = TypeVar("T")
+
+CHUNK_ON_LOOP_BYTES_MAX: Final = 128 * KIB
+"""A longer chunk of a part has a large row, so a thread merges the answers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +164,10 @@ class PartQueries:
         try:
             while True:
                 answers |= await self._ask(request, reading, terms)
-                budget = _budget(reading.shared, is_on_loop=is_brief(reading.shared.value.body))
+                is_small = all(
+                    len(chunk) <= CHUNK_ON_LOOP_BYTES_MAX for each in answers.values() for chunk in each.chunks
+                )
+                budget = _budget(reading.shared, is_on_loop=is_small and is_brief(reading.shared.value.body))
                 context = Context(now=moment.now, seed=moment.seed, budget=budget)
                 with closing(plan.merge(answers, context)) as steps:
                     merged = await self._queries.finish(steps, context.budget, request.deadline_ns)

@@ -44,13 +44,13 @@ from raftdoc.errors import (
     PreconditionFailed,
     Unavailable,
 )
-from raftdoc.limits import KIB, TRANSACTION_ANSWER_BYTES_MAX
+from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.filters.named import named_id
 from raftdoc.query.reads.answers import find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.statemachine.guards import filter_of_grants
-from raftdoc.statemachine.outcome import OK, Outcome
+from raftdoc.statemachine.outcome import OK, Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import MISSED, Answer
 
 Change: TypeAlias = Callable[[Request, str, str, Wanted], Awaitable[Changed]]
@@ -58,8 +58,6 @@ Change: TypeAlias = Callable[[Request, str, str, Wanted], Awaitable[Changed]]
 NOTHING: Final = b"null"
 REFUSALS: Final = (InvalidRequest, DuplicateKey, NotFound)
 """What a document that was found, or the one of an upsert, does not allow; or there is no such collection."""
-LONG_BYTES: Final = 16 * KIB
-"""The size of a document whose change would take too long on the loop."""
 
 
 class FoundChanges:
@@ -115,7 +113,8 @@ class FoundChanges:
                         # An earlier attempt may have found another document, or the collection was dropped since then.
                         outcome = await self._transactions.refuse(request, database, error)
                     if outcome.code not in MISSED:
-                        return _changed(as_told(request, database, collection, outcome), collection, plan)
+                        told = as_told(request, database, collection, outcome)
+                        return await _changed(self._queries, told, collection, plan)
                     await self._rest(request, attempt)
                 attempt += 1
 
@@ -155,23 +154,15 @@ class FoundChanges:
             if request.idempotency is None:
                 return Outcome(OK, data={"results": ()})
             return await commit([], bytes_max=wanted.bytes_max, answer=None)
-        is_long = found is not None and found.size > LONG_BYTES
-        step, id, after = await self._queries.aside(plan.replacement, found) if is_long else plan.replacement(found)
-        kept: dict[str, JsonValue] = {}
+        size = plan.change_size + (0 if found is None else found.size)
+        step, id, after = await self._queries.aside_if_large(size, plan.replacement, found)
         if found is None:
             await self._check_free(request, database, collection, plan, id)
             if len(self._places.all(database, collection)) < 2:
                 # This node has just learned that the collection is whole, so it may have a unique index. A transaction
                 # would take it for a refusal if another upsert has been quicker to create the document.
                 return Outcome(PreconditionFailed.code)
-            kept["id"] = id
-        if wanted.answer is not Answer.NONE:
-            before = NOTHING if found is None else encode_json(found.document)
-            kept["document"] = orjson.loads(plan.shown(before if wanted.answer is Answer.BEFORE else after))
-        answer = remembered = OWN_ANSWER + encode_json(kept)
-        if len(answer) > TRANSACTION_ANSWER_BYTES_MAX:
-            del kept["document"]
-            remembered = OWN_ANSWER + encode_json({**kept, FORGOTTEN: True})
+        answer, remembered = await self._queries.aside_if_large(max(size, len(after)), _answers, plan, found, id, after)
         write = TransactionWrite(collection, BulkItem(id, step, None, len(after)))
         outcome = await commit([write], bytes_max=wanted.bytes_max, answer=remembered, undecided=MISSED)
         if not outcome.is_ok or outcome.replayed:
@@ -191,14 +182,15 @@ class FoundChanges:
                 request.take_in(reading)
                 if not answer.documents:
                     return None
-                id = check_id(orjson.loads(answer.documents[0])["_id"])
+                queried = answer.documents[0]
+                id = await self._queries.aside_if_large(len(queried), _id_of, queried)
                 stored = await self._road.do(calls.GET, reading, database, collection, id)
                 # The query may have found what is due only since the plan was made.
                 plan.renew(self._reads.wall_ms())
                 if stored is not None:
-                    document = orjson.loads(stored.body)
-                    if plan.matches(document, was_found=stored.body == answer.documents[0]):
-                        return Found(id_key(id), stored.revision, document, len(stored.body))
+                    found = await self._queries.aside_if_large(len(stored.body), _judged, plan, id, stored, queried)
+                    if found is not None:
+                        return found
                 await self._rest(request, attempt)
                 attempt += 1
         except NotFound:
@@ -220,14 +212,45 @@ class FoundChanges:
             return
         if stored is None:
             return
-        document, writable = orjson.loads(stored.body), filter_of(request, Verb.WRITE, database, collection)
-        # If he may not write that document, apply refuses the upsert, as it does without parts.
-        may_write = writable is None or filter_of_grants(encode_json(writable)).matches(document)
-        if may_write and not plan.matches(document):
+        writable = filter_of(request, Verb.WRITE, database, collection)
+        if await self._queries.aside_if_large(len(stored.body), _is_in_the_way, plan, stored, writable):
             raise error_of(DuplicateKey.code, {"collection": collection, "document": id_text(id)})
 
 
-def _changed(outcome: Outcome, collection: str, plan: Plan) -> Changed:
+def _id_of(document: bytes) -> DocumentId:
+    return check_id(orjson.loads(document)["_id"])
+
+
+def _judged(plan: Plan, id: DocumentId, stored: StoredDocument, queried: bytes) -> Found | None:
+    """Return a document if it still matches. `queried` is the version that the query has returned."""
+    document = orjson.loads(stored.body)
+    if not plan.matches(document, was_found=stored.body == queried):
+        return None
+    return Found(id_key(id), stored.revision, document, len(stored.body))
+
+
+def _is_in_the_way(plan: Plan, stored: StoredDocument, writable: JsonValue) -> bool:
+    """Return whether the document that has the id of an upsert makes it a duplicate."""
+    document = orjson.loads(stored.body)
+    # If the caller may not write that document, apply refuses the upsert, as it does without parts.
+    may_write = writable is None or filter_of_grants(encode_json(writable)).matches(document)
+    return may_write and not plan.matches(document)
+
+
+def _answers(plan: Plan, found: Found | None, id: DocumentId, after: bytes) -> tuple[bytes, bytes]:
+    """Return the answer to a change, and what its idempotency key remembers of that."""
+    kept: dict[str, JsonValue] = {"id": id} if found is None else {}
+    if plan.wanted.answer is not Answer.NONE:
+        before = NOTHING if found is None else encode_json(found.document)
+        kept["document"] = orjson.loads(plan.shown(before if plan.wanted.answer is Answer.BEFORE else after))
+    answer = OWN_ANSWER + encode_json(kept)
+    if len(answer) <= TRANSACTION_ANSWER_BYTES_MAX:
+        return answer, answer
+    del kept["document"]
+    return answer, OWN_ANSWER + encode_json({**kept, FORGOTTEN: True})
+
+
+async def _changed(queries: Queries, outcome: Outcome, collection: str, plan: Plan) -> Changed:
     """Return what the outcome says, which may be that of an earlier attempt.
 
     Raises:
@@ -237,4 +260,4 @@ def _changed(outcome: Outcome, collection: str, plan: Plan) -> Changed:
         error = error_of(outcome.code, {"collection": collection}, outcome.data)
         error.replayed = outcome.replayed
         raise error
-    return change_of_one(outcome, plan)
+    return await change_of_one(queries, outcome, plan)

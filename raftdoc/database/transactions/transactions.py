@@ -115,7 +115,7 @@ class Transactions:
             found = await self._reads.get_later(own, database, check.collection, check.id)
         except NotFound:
             return check
-        if found is None or sight.matches(orjson.loads(found.body)):
+        if found is None or await self._reads.matches(sight, found):
             return check
         return check._replace(check=(kind, key, found.revision))
 

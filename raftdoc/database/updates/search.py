@@ -107,8 +107,9 @@ class Search:
                 if self.placed_by is not None:
                     await self._barrier()
                 return None
-            key = id_key(orjson.loads(page.documents[0])["_id"])
-            for found in await self._judge_all(self._stored(await self._barrier(), [key]), page.documents[0]):
+            queried = page.documents[0]
+            key = id_key((await self._queries.aside_if_large(len(queried), orjson.loads, queried))["_id"])
+            for found in await self._judge_all(self._stored(await self._barrier(), [key]), queried):
                 return self._checked(found)
             await self.turn()
 

@@ -14,6 +14,7 @@ import orjson
 
 from raftdoc.database.access.permits import reason_told
 from raftdoc.database.outcomes import applied, earlier_ms, error_of
+from raftdoc.database.queries import Queries
 from raftdoc.database.requests import Request
 from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Found, Plan
@@ -108,6 +109,7 @@ class UpdateTask:
         self,
         writes: Writes,
         long_changes: LongChanges,
+        queries: Queries,
         rivals: Rivals,
         search: Search,
         request: Request,
@@ -117,6 +119,7 @@ class UpdateTask:
     ) -> None:
         self._writes = writes
         self._long_changes = long_changes
+        self._queries = queries
         self._rivals = rivals
         self._request = request
         self._database = database
@@ -200,7 +203,8 @@ class UpdateTask:
         modification = Modification(
             self._collection, document, step, self._plan.changes(), wanted.answer, wanted.bytes_max, aim
         )
-        return change_of_one(await self._long_changes.modify(self._request, self._database, modification), self._plan)
+        outcome = await self._long_changes.modify(self._request, self._database, modification)
+        return await change_of_one(self._queries, outcome, self._plan)
 
     async def _refuse_absent(self, named: DocumentId) -> Changed:
         """Say, inside the log, that the document which the caller named is not there.
@@ -234,7 +238,7 @@ class UpdateTask:
             return self._changed
         command = commands.write_many(self._collection, [], mode=Mode.UNORDERED, idempotency=key)
         # A first attempt may have found one.
-        return change_of_one(await self._write(command), self._plan)
+        return await change_of_one(self._queries, await self._write(command), self._plan)
 
     # Many documents -------------------------------------------------------------------------------
 
@@ -556,7 +560,7 @@ class UpdateTask:
         )
 
 
-def change_of_one(outcome: Outcome, plan: Plan) -> Changed:
+async def change_of_one(queries: Queries, outcome: Outcome, plan: Plan) -> Changed:
     """Return what became of the one document that was meant, by an outcome that may be that of an earlier attempt.
 
     In a database with parts, a node that does not know yet that a collection is whole has its document changed by a
@@ -566,6 +570,12 @@ def change_of_one(outcome: Outcome, plan: Plan) -> Changed:
         AnswerForgotten: the document in the answer is no longer kept.
         InvalidQuery: the change was done, but the projection cannot show the document.
     """
+    projected = None if plan.wanted.projection is None else outcome.data.get("document")
+    byte_count = len(outcome.data.get("answer") or projected or b"")
+    return await queries.aside_if_large(byte_count, _change_of_one, outcome, plan)
+
+
+def _change_of_one(outcome: Outcome, plan: Plan) -> Changed:
     changed, data = Changed(), outcome.data
     changed.note(outcome)
     if "results" in data:

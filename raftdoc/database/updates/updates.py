@@ -80,7 +80,9 @@ class Updates:
         id = None if request.part is None else named_id(wanted.filter)
         placed_by = None if id is None else id_key(id)
         search = Search(self._queries, self._reads, request, database, collection, plan, placed_by)
-        task = UpdateTask(self._writes, self._long_changes, self._rivals, search, request, database, collection, plan)
+        task = UpdateTask(
+            self._writes, self._long_changes, self._queries, self._rivals, search, request, database, collection, plan
+        )
         if not wanted.multi:
             return await task.change_one(partial(self._change_at_leader, request, database, collection, wanted))
         return await (task.change_atomically() if wanted.atomic else task.change_chunks())

@@ -16,6 +16,7 @@ from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import DOCUMENT_ROOM_BYTES, LIST_BYTES_MAX, SCAN_SLICE_BYTES, VIOLATIONS_EXAMINED_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.execute import Counters, Document, Rows
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import Position
@@ -168,15 +169,21 @@ def collect_found(rows: Iterable[Sequence[Any] | None]) -> Generator[None, None,
 def get_each(query: GetManyQuery, reader: DocumentReader, context: Context) -> Iterator[tuple[int, bytes] | None]:
     """Yield the documents that there are, each with its place in the list of ids, and None as pauses."""
     everything, sight = parse_filter({}), reader.sight
+    is_parsed = sight is not None or query.projection is not None
     slice_bytes = 0
     for place, key in enumerate(query.keys):
         if place % 16 == 15 or slice_bytes >= SCAN_SLICE_BYTES:
             slice_bytes = 0
             yield None
         body = reader.get(key)
-        if body is None or (sight is not None and not sight.matches(orjson.loads(body))):
+        if body is None:
             continue
+        if len(body) > LARGE_DOCUMENT_BYTES and is_parsed and context.budget.on_loop:
+            context.budget.on_loop = False
+            yield None
         slice_bytes += len(body)
+        if sight is not None and not sight.matches(orjson.loads(body)):
+            continue
         if query.projection is not None:
             body = encode_result(query.projection.apply(orjson.loads(body), everything, context))
             if context.budget.rest():

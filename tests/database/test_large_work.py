@@ -1,0 +1,140 @@
+"""The loop parses no large document, and reads no long command: many clients at once would stop the heartbeats."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+from world import World
+from writing_outputs import write
+
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
+from raftdoc.database.feeds.batches import Told
+from raftdoc.database.feeds.scope import Scope, Subject
+from raftdoc.database.feeds.token import encode_token
+from raftdoc.database.parts.queries import CHUNK_ON_LOOP_BYTES_MAX
+from raftdoc.database.requests import Request
+from raftdoc.database.transactions.asked import TransactionCheck
+from raftdoc.database.updates.plan import Wanted
+from raftdoc.document import id_key
+from raftdoc.errors import TransactionConflict
+from raftdoc.limits import MIB
+from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
+from raftdoc.query.reads.answers import aggregate_work, get_many_work
+from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.requests import parse_aggregate, parse_get_many
+from raftdoc.statemachine import changes
+from raftdoc.statemachine.transaction_commands import CheckKind
+from raftdoc.statemachine.update_steps import Answer
+
+LARGE = {"_id": "a", "of": "bob", "text": "x" * LARGE_DOCUMENT_BYTES}
+TEXT = orjson.dumps(LARGE)
+OF_BOB = Scope(Subject("c", {"of": "bob"}))
+
+
+@pytest_asyncio.fixture
+async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
+    async with World(1) as world:
+        await world.database("n1").create_database(world.request(), "shop", getattr(request, "param", {}))
+        await world.database("n1").create_documents(world.request(), "shop", "c", [("a", TEXT)], atomic=False)
+        yield world
+
+
+@pytest.fixture
+def places(world: World, monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """Where large documents were parsed."""
+    places: set[str] = set()
+    loop_thread, loads = threading.get_ident(), orjson.loads
+
+    def noting(text: bytes) -> Any:
+        if len(text) > LARGE_DOCUMENT_BYTES:
+            places.add("loop" if threading.get_ident() == loop_thread else "thread")
+        return loads(text)
+
+    monkeypatch.setattr(orjson, "loads", noting)
+    return places
+
+
+def request_of(world: World, name: str) -> Request:
+    rights = Rights(name, [Grant("shop", "c", {Verb.READ: {"of": name}, Verb.WRITE: {"of": name}})])
+    return replace(world.request(), caller=Caller(Identity(name, "password"), rights, 0))
+
+
+async def waiting_feed(world: World) -> asyncio.Future[Told]:
+    database = world.database("n1")
+    told = await database.follow(world.request(), "shop", OF_BOB, "now", wait_ms=0)
+    token = encode_token(told.life, OF_BOB.name, told.batch.reached)
+    feed = asyncio.ensure_future(database.follow(world.request(), "shop", OF_BOB, token, wait_ms=5000))
+    await world.until("the feed waits", lambda: any(tail._audience for tail in database._feeds._tails.values()))
+    return feed
+
+
+async def test_a_thread_judges_whether_a_grant_shows_a_large_document(world: World, places: set[str]) -> None:
+    database: Any = world.database("n1")
+    asked = Asked.of(parse_get_many({"ids": ["a"]}), get_many_work)
+    for name, seen in (("bob", [TEXT]), ("ada", [])):
+        found = await database.get_document(request_of(world, name), "shop", "c", "a")
+        many = await database.run_query(request_of(world, name), "shop", "c", asked, max_time_ms=None)
+        assert ([] if found is None else [found.body]) == many.documents == seen
+    absent = TransactionCheck("c", "a", (CheckKind.REVISION, id_key("a"), 0))
+    with pytest.raises(TransactionConflict):
+        await database.commit_transaction(request_of(world, "bob"), "shop", [absent], [], bytes_max=MIB)
+    assert places == {"thread"}
+
+
+async def test_a_thread_projects_a_large_document_of_get_many(world: World, places: set[str]) -> None:
+    asked = Asked.of(parse_get_many({"ids": ["a"], "projection": {"_id": 1}}), get_many_work)
+    many = await world.database("n1").run_query(world.request(), "shop", "c", asked, max_time_ms=None)
+    assert (many.documents, places) == ([b'{"_id":"a"}'], {"thread"})
+
+
+@pytest.mark.parametrize("world", [{}, {"parts": 2}], indirect=True, ids=["whole", "parts"])
+async def test_a_thread_makes_the_large_answer_of_a_find_and_modify(world: World, places: set[str]) -> None:
+    wanted = Wanted(filter={"of": "bob"}, is_delete=True, projection={"other": 0}, answer=Answer.BEFORE)
+    changed = await world.database("n1").change_documents(world.request(), "shop", "c", wanted)
+    assert (changed.document, places) == (TEXT, {"thread"})
+
+
+@pytest.mark.parametrize("world", [{"parts": 2}], indirect=True)
+async def test_a_thread_goes_on_with_a_large_row_of_a_part(world: World, places: set[str]) -> None:
+    database, text = world.database("n1"), orjson.dumps({"_id": "b", "text": "x" * CHUNK_ON_LOOP_BYTES_MAX})
+    await database.create_documents(world.request(), "shop", "c", [("b", text)], atomic=False)
+    asked = Asked.of(parse_aggregate({"pipeline": [{"$skip": 1}, {"$match": {"of": None}}]}), aggregate_work)
+    answer = await database.run_query(world.request(), "shop", "c", asked, max_time_ms=None)
+    assert (answer.documents, places) == ([text], {"thread"})
+
+
+async def test_a_thread_merges_a_large_document(world: World, places: set[str]) -> None:
+    await write(world, {"$merge": "c"}, [{**LARGE, "n": 1}])
+    assert places == {"thread"}
+
+
+async def test_a_thread_judges_a_large_deleted_document_for_the_feeds_that_wait(world: World, places: set[str]) -> None:
+    feed = await waiting_feed(world)
+    await world.database("n1").delete_document(world.request(), "shop", "c", "a", if_match=None)
+    assert [event.operation for event in (await feed).batch.events] == ["delete"]
+    assert places == {"thread"}
+
+
+async def test_the_loop_reads_only_the_start_of_a_long_command(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    feed, count, decode = await waiting_feed(world), 1000, changes.decode_change
+    threads: list[int] = []
+
+    def noting(position: int, value: bytes) -> Any:
+        threads.append(threading.get_ident())
+        return decode(position, value)
+
+    monkeypatch.setattr(changes, "decode_change", noting)
+    items = [(number, orjson.dumps({"_id": number, "of": "bob"})) for number in range(count)]
+    await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=True)
+    told = [(int(event.id), event.transaction) for event in (await feed).batch.events]
+    assert told == [(number, count) for number in range(count)]
+    assert threads.count(threading.get_ident()) < count // 2
