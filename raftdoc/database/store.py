@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
@@ -23,7 +23,6 @@ from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId
 from raftdoc.errors import Conflict, NotFound, RaftdocError
 from raftdoc.ids import GroupId
-from raftdoc.query.context import Budget
 from raftdoc.query.reads.answers import Work, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_find
@@ -192,8 +191,8 @@ class Store(DocumentStore, QueryStore, CatalogStore, IndexStore, Protocol):
     def output_lease(self, request: Request, database: str, collection: str, /) -> OutputLease:
         """Return the lease of one attempt at `$out`, which is not taken yet."""
 
-    def finish_steps(self, steps: Iterator[Found | None], budget: Budget, deadline_ns: int, /) -> Awaitable[Found]:
-        """Return the first step that is not None. The steps run in a thread, unless the budget allows the loop."""
+    def aside_if_large(self, byte_count: int, work: Callable[[], Found], /) -> Awaitable[Found]:
+        """Return the result of work on a document of so many bytes. If it is large, a thread does the work."""
 
     def wall_ms(self) -> int:
         """Return the time of day."""

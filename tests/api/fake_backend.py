@@ -454,6 +454,9 @@ class FakeBackend:
     ) -> None:
         self.unfinished[database] = note, above
 
+    async def aside_if_large(self, _byte_count: int, work: Callable[[], Any]) -> Any:
+        return work()
+
     def output_lease(self, request: Request, database: str, collection: str) -> Any:
         return FreeLease()
 

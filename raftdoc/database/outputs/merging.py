@@ -11,7 +11,6 @@ import orjson
 from raftdoc.access.grants import Verb
 from raftdoc.database.access.permits import filter_of
 from raftdoc.database.outputs.asked import Change, Output
-from raftdoc.database.outputs.pacing import aside_if_large
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, find, get
 from raftdoc.database.together import together
@@ -144,7 +143,7 @@ class Merging:
             self._read_count = max(1, min(2 * self._read_count, READ_AT_ONCE, READ_BYTES_AT_ONCE // largest))
             for each, stored in zip(some, present, strict=True):
                 size = 0 if stored is None else len(each.text) + len(stored.body)
-                item = await aside_if_large(self._store, size, partial(self._item, each, stored))
+                item = await self._store.aside_if_large(size, partial(self._item, each, stored))
                 if item is not None:
                     byte_count += item.byte_count
                     if writes and byte_count > ATOMIC_BATCH_BYTES_MAX:
@@ -192,7 +191,7 @@ class Merging:
         if stored is None or not wanted:
             return stored
         filter_, body = parse_filter({"$and": wanted}), stored.body
-        is_met = await aside_if_large(self._store, len(body), lambda: filter_.matches(orjson.loads(body)))
+        is_met = await self._store.aside_if_large(len(body), lambda: filter_.matches(orjson.loads(body)))
         return stored if is_met else None
 
     def _step(self) -> Request:

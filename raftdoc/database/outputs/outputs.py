@@ -18,7 +18,7 @@ from raftdoc.access.staging import parse_staged
 from raftdoc.database.access.permits import filter_of
 from raftdoc.database.outputs.asked import Output
 from raftdoc.database.outputs.merging import Made, Merging, key_of, verbs_of
-from raftdoc.database.outputs.pacing import SLICE_BYTES, aside_if_large, paced
+from raftdoc.database.outputs.pacing import SLICE_BYTES, paced
 from raftdoc.database.outputs.progress import ALL, Progress, Written
 from raftdoc.database.outputs.replacing import Replacing
 from raftdoc.database.outputs.staging import Staging
@@ -229,8 +229,8 @@ async def _made(
     seen: dict[bytes, int] = {}
     byte_count = 0
     for position, text in enumerate(documents):
-        value = await aside_if_large(store, len(text), partial(orjson.loads, text))
-        parsed = await aside_if_large(store, len(text), partial(document_of, value, bytes_max=bytes_max))
+        value = await store.aside_if_large(len(text), partial(orjson.loads, text))
+        parsed = await store.aside_if_large(len(text), partial(document_of, value, bytes_max=bytes_max))
         id = new_id(position) if parsed.id is None else parsed.id
         if not output.is_by_id:
             # Not as JSON: 1 and 1.0 find the same document, so they have to keep their order.
