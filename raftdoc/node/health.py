@@ -16,6 +16,8 @@ from raftdoc.storage.log.log import SharedLog
 
 DISK_CHECK_INTERVAL_NS = 250 * NS_PER_MS
 DISK_HUNG_NS = PEER_SILENCE_MS_MAX * NS_PER_MS
+STATE_HUNG_NS = 10_000 * NS_PER_MS
+"""Longer than for the log: a sound engine also refuses writes while a flush or a compaction is behind."""
 
 log = logging.getLogger("raftdoc.node")
 
@@ -31,6 +33,8 @@ class Verdict(NamedTuple):
     """The node drains: a group that it led would have to change its leader again."""
     unfit: frozenset[NodeId] = frozenset()
     """If the node stops or its wall clock is skewed: the peers that would refuse a group, or hand it back."""
+    is_state_hung: bool = False
+    """The engine has refused every write for long: a leader here acknowledges none."""
 
     @property
     def concerns_all(self) -> bool:
@@ -52,6 +56,9 @@ class Health:
         self.is_state_full: Callable[[], bool] = lambda: False
         """Whether the state takes no writes for want of space, however much the disk seems to have. A leader would take
         writes and never apply them."""
+        self.state_refuses_since_ns: int | None = None
+        """Since when the engine refuses entries, and has taken none of any group."""
+        self._is_state_hung = False
         self._next_disk_check_ns = 0
         # Safety: a node that comes back gets all that it has missed before its first tick. That would use up the spare.
         self._note_full()
@@ -65,8 +72,19 @@ class Health:
         is_stalled = oldest_write_ns is not None and now_ns - oldest_write_ns > self._stall_after_ns
         stall_changed = is_stalled if is_stalled != self.is_disk_stalled else None
         self.is_disk_stalled = is_stalled
-        self.is_disk_hung = oldest_write_ns is not None and now_ns - oldest_write_ns > DISK_HUNG_NS
-        return Verdict(self._watchdog.disagrees(), is_skewed, stall_changed, self._check_full(now_ns))
+        full_changed = self._check_full(now_ns)
+        is_state_hung = self._check_state(now_ns)
+        self.is_disk_hung = is_state_hung or (oldest_write_ns is not None and now_ns - oldest_write_ns > DISK_HUNG_NS)
+        return Verdict(self._watchdog.disagrees(), is_skewed, stall_changed, full_changed, is_state_hung=is_state_hung)
+
+    def _check_state(self, now_ns: int) -> bool:
+        """Return whether the state hangs. A full disk has rules of its own."""
+        since_ns = self.state_refuses_since_ns
+        is_hung = since_ns is not None and now_ns - since_ns > STATE_HUNG_NS and not self.is_disk_full
+        if is_hung and not self._is_state_hung:
+            log.warning("the state has taken no write for seconds: this node avoids leading")
+        self._is_state_hung = is_hung
+        return is_hung
 
     def _check_full(self, now_ns: int) -> bool | None:
         if now_ns < self._next_disk_check_ns:

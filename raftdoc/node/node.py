@@ -662,9 +662,12 @@ class Node:
     def _take_tick(self, now_ns: int) -> None:
         self._is_tick_due = False
         assert self._persister is not None
+        if self.health.state_refuses_since_ns is not None and not any(each.is_busy for each in self.replicas.values()):
+            # The replica that was refused has left, or gets a snapshot.
+            self.health.state_refuses_since_ns = None
         verdict = self.health.check(now_ns, self._persister.oldest_submitted_ns(), self.wall_skew_ms())
         verdict = verdict._replace(is_stopping=self.is_draining)
-        if verdict.is_stopping or verdict.is_wall_clock_skewed:
+        if verdict.is_stopping or verdict.is_wall_clock_skewed or verdict.is_state_hung:
             voters = {node for replica in self.replicas.values() for node in replica.core.configuration.voters}
             verdict = verdict._replace(unfit=frozenset(node for node in voters if not self.can_lead(node)))
         self._forwarding.sweep(now_ns)
@@ -675,11 +678,22 @@ class Node:
         later = put_off(due, now_ns)
         for replica in due:
             if replica.group not in later or replica.due_ns == 0 or concerns_all:
-                replica.tick(verdict, now_ns, may_campaign=replica.group not in later)
+                own = (
+                    verdict._replace(unfit=verdict.unfit | self._not_ahead(replica))
+                    if verdict.is_state_hung
+                    else verdict
+                )
+                replica.tick(own, now_ns, may_campaign=replica.group not in later)
                 # The core's remaining work is collected, and its next due time set, at the end of this turn.
                 self._touched[replica.group] = replica
         if self.snapshots is not None:
             self.snapshots.tick(now_ns)
+
+    def _not_ahead(self, replica: Replica) -> set[NodeId]:
+        """Return the voters that have applied no more than this node. Their states may hang too, as under a load that
+        is too much for all, and the group would go round among them."""
+        told, own = self.staleness.applied_index, replica.machine.applied_index
+        return {node for node in replica.core.configuration.voters if (told(node, replica.group) or 0) <= own}
 
     def _hand_out(self, touched: Iterable[Replica], now_ns: int) -> None:
         """Send what may leave and give the log its frame; where the disk is quick, what waited for that as well."""
@@ -766,6 +780,9 @@ class Node:
                     self.metrics.applied_bytes.value += replica.applied_bytes - before_bytes
                     self._digests.tell(replica, self._outbox.put)
                     self._on_applied(replica)
+                    self.health.state_refuses_since_ns = None
+                elif replica.is_busy and self.health.state_refuses_since_ns is None:
+                    self.health.state_refuses_since_ns = now_ns
                 if replica.is_working_out:
                     self._work_out(replica)
             if has_more or replica.core.has_ready() or replica.proposals.is_due or replica.reads.asking:

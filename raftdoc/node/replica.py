@@ -33,6 +33,8 @@ command do."""
 PREPARE_BYTES_MAX = 16 * 1024
 """Of an entry that is worked out ahead: a larger one is not waited for by a lone write."""
 
+FULL_AND_BEHIND = "the disk of this node is full, so it lacks the newest writes: ask another node"
+
 
 class StateMachine(Protocol):
     """The interface of a state machine: the same entries give the same bytes."""
@@ -200,8 +202,7 @@ class Replica:
         """Return why a read would wait for index until its deadline, and leave its client no time for another node."""
         if not self.core.has_no_room_for(index):
             return None
-        detail = "the disk of this node is full, so it lacks the newest writes: ask another node"
-        return Unavailable(detail, retry_after_ms=100)
+        return Unavailable(FULL_AND_BEHIND, retry_after_ms=100)
 
     def tick(self, verdict: Verdict, now_ns: int, *, may_campaign: bool = True) -> None:
         """Let time pass for the core; answer whose deadline has passed."""
@@ -216,7 +217,7 @@ class Replica:
         if verdict.is_stopping:
             core.transfer(None, now_ns, verdict.unfit)
             may_campaign = False
-        elif verdict.is_wall_clock_skewed:
+        elif verdict.is_wall_clock_skewed or verdict.is_state_hung:
             core.offer_leadership(verdict.unfit, now_ns)
             # It stands in the end: it may be the only living node that has the newest entry.
             may_campaign = may_campaign and core.is_campaign_overdue(now_ns)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
+
 import pytest
 from leader_world import DB, HOUR_MS, create, set_wrong
 from world import World
@@ -57,3 +60,33 @@ async def test_a_transfer_to_a_full_node_is_refused_until_it_has_room() -> None:
         await world.until("it has room", lambda: world.node(leader).can_lead(full))
         await world.database(leader).transfer_leader(group, full)
         await world.until("it leads", lambda: cores[leader].leader == full)
+
+
+@pytest.mark.parametrize("old", [(), ("n1", "n2", "n3")], ids=["level 2", "level 1"])
+async def test_a_leader_whose_state_hangs_hands_over_only_to_a_node_that_has_applied_more(
+    old: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.node.health.STATE_HUNG_NS", 0)
+    async with World(3, old=old) as world:
+        await world.create()
+        leader = await world.leader()
+        fit = next(id for id in world.ids if id != leader)
+        for id in world.ids:
+            await world.database(id).collections(world.request(), "shop")
+        core = world.node(leader).replicas[world.database(leader).home_of("shop")].core
+        term = core.term
+        for member in world.members.values():
+            member.engine.busy_writes = sys.maxsize
+        request = world.request(timeout_ms=60_000, key="k")
+        write = asyncio.ensure_future(world.database(leader).create_document(request, "shop", "c", "a", b'{"_id":"a"}'))
+        try:
+            await world.until("all notice", lambda: all(world.node(id).health.is_disk_hung for id in world.ids))
+            world.members[fit].engine.busy_writes = 0
+            await world.until("it has handed over", lambda: core.leader == fit)
+            await world.database(fit).create_document(world.request(), "shop", "c", "b", b'{"_id":"b"}')
+            assert core.term == term + 1
+        finally:
+            for member in world.members.values():
+                member.engine.busy_writes = 0
+            await write
+        await world.until("it is well again", lambda: not world.node(leader).health.is_disk_hung)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 from world import World
 
@@ -51,8 +53,9 @@ async def test_a_full_node_does_not_deny_a_removal_that_it_has_begun() -> None:
         assert caught.value.outcome == "applied"
 
 
+@pytest.mark.parametrize("volume", ["log", "state"])
 async def test_a_node_whose_disk_hangs_hands_out_the_token_that_the_others_have_stored(
-    monkeypatch: pytest.MonkeyPatch,
+    volume: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftdoc.database.access.accounts.DISK_LOOK_MS", 50)
     async with World() as world:
@@ -60,13 +63,15 @@ async def test_a_node_whose_disk_hangs_hands_out_the_token_that_the_others_have_
         hung = next(id for id in world.ids if id != leader)
         accounts, ada = world.database(hung).accounts, UserChange(password="correct horse", roles=("root",))
         await accounts.set_user(world.request(), "ada", ada, must_exist=False)
-        world.processes[hung].persister.is_stuck = True
+        world.processes[hung].persister.is_stuck = volume == "log"
+        world.members[hung].engine.busy_writes = sys.maxsize if volume == "state" else 0
         request = world.request()
         request.caller = Callers(world.processes[hung].directory, world.node(hung).clock.wall_ms).own()
         try:
             token, change = await accounts.add_token(request, "web", "ada", roles=None, expires_ms=None)
         finally:
             world.processes[hung].persister.flow()
+            world.members[hung].engine.busy_writes = 0
         assert token is not None
         assert hung in change.pending
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftdoc.node.clock import SystemClock
-from raftdoc.node.health import DISK_CHECK_INTERVAL_NS, Health
+from raftdoc.node.health import DISK_CHECK_INTERVAL_NS, STATE_HUNG_NS, Health
 from raftdoc.storage.log.memory_files import MemoryFiles
 from tests.storage.log.model import open_log
 
@@ -23,3 +23,12 @@ def test_a_node_that_starts_with_a_full_disk_knows_it_before_its_first_tick() ->
     log = open_log(files, reserve_bytes=1)
     files.capacity_bytes = 0
     assert Health(SystemClock(), log, 1000).is_disk_full
+
+
+def test_a_state_hangs_only_after_a_long_refusal_and_not_on_a_full_disk() -> None:
+    health = Health(SystemClock(), open_log(MemoryFiles()), 1000)
+    health.state_refuses_since_ns = 0
+    assert not health.check(STATE_HUNG_NS, None, 0).is_state_hung
+    assert health.check(STATE_HUNG_NS + 1, None, 0).is_state_hung
+    health.is_state_full = lambda: True
+    assert not health.check(2 * STATE_HUNG_NS, None, 0).is_state_hung

@@ -235,7 +235,7 @@ class Accounts:
             try:
                 await self._router.read_barrier(CATALOG_GROUP, until_ns)
             except (Unavailable, DeadlineExceeded) as error:
-                if health.is_disk_full or health.is_disk_stalled:
+                if health.is_disk_full or health.is_disk_stalled or health.state_refuses_since_ns is not None:
                     return False
                 if isinstance(error, Unavailable) or until_ns == deadline_ns:
                     raise
