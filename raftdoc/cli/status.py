@@ -60,8 +60,19 @@ def describe(cluster: dict[str, Any]) -> str:
             "",
             table(("GROUP", "DATABASE", "BYTES", "LOAD", "LEADER", "TERM", "COMMITTED", "APPLIED"), groups),
             *_busy(cluster["groups"]),
+            *_old(cluster["groups"]),
         ]
     )
+
+
+def _old(groups: list[dict[str, Any]]) -> list[str]:
+    """Return a line if another node has applied more of the catalog than the one that answers has committed."""
+    return [
+        "\nthis view is old: the node lacks changes of the catalog, so it may show dropped databases and miss new "
+        "ones. Ask another node; if this lasts, run raftdoc diagnostics health"
+        for group in groups
+        if not group["id"] and any((each["applied_index"] or 0) > group["commit_index"] for each in group["replicas"])
+    ]
 
 
 def _busy(groups: list[dict[str, Any]]) -> list[str]:

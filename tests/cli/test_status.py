@@ -96,3 +96,8 @@ def test_term_and_commit_of_a_group_on_other_nodes_are_not_shown_as_zero() -> No
     home, part = CLUSTER["groups"]
     cluster = CLUSTER | {"groups": [home, part | {"leader": "n2", "term": 0, "commit_index": 0}]}
     assert describe(cluster).splitlines()[-1].split()[-5:] == ["n2", "?", "?", "n2", "7"]
+
+
+def test_the_view_of_a_node_that_lacks_changes_of_the_catalog_is_called_old() -> None:
+    catalog, part = CLUSTER["groups"]
+    assert "this view is old" in describe(CLUSTER | {"groups": [catalog | {"commit_index": 41}, part]})

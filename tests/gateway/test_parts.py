@@ -103,6 +103,23 @@ async def test_databases_are_listed_though_one_has_a_part_without_a_leader() -> 
     assert listed["databases"] == [{"name": "spread", "sizeOnDisk": 0, "empty": False}]
 
 
+async def test_a_full_node_lists_no_old_sizes() -> None:
+    async with World() as world:
+        await world.create()
+        await world.database("n3").databases(world.request())
+        full, member = world.node("n3"), world.members["n3"]
+        member.files.capacity_bytes = 0
+        await world.until("it is full", lambda: full.health.is_disk_full)
+        await world.until("another leads", lambda: world.leader_of("shop") in ("n1", "n2"))
+        await world.database("n1").create_document(world.request(), "shop", "orders", "a", b'{"_id":"a"}')
+        server = GatewayServer(world.database("n3"), GatewaySettings(), Registry(), Random(1), member.fatal.append)
+        await server.start("127.0.0.1", 0)
+        async with AsyncMongoClient[Any]("127.0.0.1", server.port) as client:
+            with pytest.raises(OperationFailure, match="the disk of this node is full"):
+                await client.admin.command("listDatabases")
+        await server.close(drain_s=5)
+
+
 async def test_a_change_stream_tells_every_change_and_goes_on_behind_any(spread: Any) -> None:
     async with await spread.watch() as stream:
         await spread.insert_many([{"_id": number} for number in range(COUNT)])

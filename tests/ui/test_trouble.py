@@ -319,6 +319,14 @@ def test_a_rebalance_says_that_it_adds_or_deletes_a_copy(look: Look) -> None:
     expect(page.get_by_role("dialog").get_by_role("listitem")).to_contain_text(told)
 
 
+def test_the_view_of_a_node_that_lacks_changes_of_the_catalog_is_called_old(look: Look) -> None:
+    cluster = look.page.request.get(f"{look.url}/v1/cluster").json()
+    cluster["groups"][0]["commit_index"] = 0
+    look.page.route("**/v1/cluster", lambda route: route.fulfill(json=cluster))
+    expect(look.at("cluster").get_by_text("This view is old")).to_be_visible()
+    look.page.unroute("**/v1/cluster")
+
+
 def test_a_page_that_cannot_be_refreshed_says_so(look: Look) -> None:
     page = look.at("members")
     expect(page.get_by_role("region", name="Nodes")).to_be_visible()

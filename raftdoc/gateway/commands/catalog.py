@@ -44,6 +44,7 @@ from raftdoc.gateway.sizes import collection_stats, listed
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of, json_of
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
+from raftdoc.node.replica import FULL_AND_BEHIND
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, parse_index_definition
 from raftdoc.query.rules.rules import REFUSE, WARN
@@ -144,8 +145,9 @@ class Catalog:
                 size = sum(info.document_bytes for info in await self._database.collections(request, name))
             except NotFound:
                 return None
-            except NOT_NOW:
-                if request.deadline_ns == command.request.deadline_ns:
+            except NOT_NOW as error:
+                # The size at a full node stays old, and another node knows the true one.
+                if request.deadline_ns == command.request.deadline_ns or error.detail == FULL_AND_BEHIND:
                     raise
                 continue
             return {"name": name, "sizeOnDisk": Int64(size), "empty": not size and consistency != "stale"}

@@ -90,9 +90,12 @@ function stateNow({ health, cluster, clusterFault, isConnected }) {
   const serious = findings.filter((/** @type {any} */ finding) => finding.severity !== "notice").length;
   const databases = new Set(cluster.groups.map((/** @type {any} */ group) => group.database).filter(Boolean)).size;
   const areAll = !store.hidesDatabases();
+  const catalog = cluster.groups.find((/** @type {any} */ group) => group.id === 0);
+  const isOld = catalog?.replicas.some((/** @type {any} */ replica) => replica.applied_index > catalog.commit_index);
   return [
     h("h1", null, serious ? `${things(serious, "thing needs", "things need")} attention` : health ? "All is well" : "All nodes answer"),
     h("p", { class: "muted" }, `${things(cluster.members.length, "node")}, ${things(databases, "database")}${areAll ? "" : " that you may see"}. `, databases === 0 && areAll && h("a", { href: link("data") }, "Create the first database")),
+    isOld && h("p", null, "This view is old: the node may show dropped databases and miss new ones. Ask another node."),
     findings.length > 0 && h("ul", { class: "findings" }, findings.map(findingRow)),
   ];
 }
