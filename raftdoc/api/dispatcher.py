@@ -469,7 +469,7 @@ class Dispatcher:
         Only a Fatal stops the node. A bug in what is done for one request must not: its client sends it to the next
         node, and so to all.
         """
-        outcome: OutcomeKind = "unknown" if call.route.is_write else "not_applied"
+        outcome: OutcomeKind = "unknown" if call.route.is_change else "not_applied"
         detail = "an internal error; the log of this node has more under this request id"
         response = self._problem(call, RaftdocError(detail, outcome=outcome))
         log.error("request failed request_id=%s operation=%s", call.request_id, call.route.id, exc_info=error)

@@ -12,10 +12,11 @@ from raftdoc.database.queries import Queries
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.writes.writes import Writes
+from raftdoc.errors import Conflict, RaftdocError
 from raftdoc.ids import Index, revision
 from raftdoc.query.context import Budget
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_records import NO_ATTEMPT, attempt_of
+from raftdoc.statemachine.catalog_records import NO_ATTEMPT, RESTORING, attempt_of
 from raftdoc.statemachine.checksum import added
 
 
@@ -25,6 +26,7 @@ class Restores:
     ) -> None:
         self._catalog = catalog
         self._places = places
+        self._road = road
         self._cuts = cuts
         self._writes = writes
         self._queries = queries
@@ -40,16 +42,36 @@ class Restores:
         Raises:
             Conflict: it is not empty.
         """
-        noted = await self._catalog.note_restore(request, database, note)
         attempt = attempt_of(note)
-        if attempt not in (NO_ATTEMPT, request.attempt):
-            # One entry can hold the notes of two attempts.
-            position = revision(Index(noted.entry_index), noted.data)
-            request.attempt = None
-            await self._tell_groups(request, database, commands.set_fence(attempt, noted.time_ms, position))
-            request.attempt = attempt
+        takes_over = attempt not in (NO_ATTEMPT, request.attempt)
         if above is not None:
-            await self._tell_groups(request, database, commands.begin_restore(above))
+            await self._require_empty(request, database, attempt)
+        noted = None
+        try:
+            noted = await self._catalog.note_restore(request, database, note)
+            if takes_over:
+                # One entry can hold the notes of two attempts.
+                position = revision(Index(noted.entry_index), noted.data)
+                request.attempt = None
+                await self._tell_groups(request, database, commands.set_fence(attempt, noted.time_ms, position))
+                request.attempt = attempt
+            if above is not None:
+                await self._tell_groups(request, database, commands.begin_restore(above))
+        except RaftdocError as error:
+            is_noted = noted is not None or error.outcome == "applied"
+            if is_noted and (takes_over or above is not None):
+                error.outcome = "unknown"
+                error.detail += "; the note is stored, but the database may not be prepared for the restore"
+            raise
+
+    async def _require_empty(self, request: Request, database: str, attempt: str) -> None:
+        """Refuse a database with collections before the note shuts its users out."""
+        if not await self._road.do(calls.COLLECTIONS, self._road.own_request(request.deadline_ns), database):
+            return
+        record = await self._places.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
+        # If another attempt has the database, the catalog refuses the note, and the sender learns that.
+        if request.attempt is None or attempt_of(record.options.get(RESTORING)) in (request.attempt, attempt):
+            raise Conflict(f"{database} has collections: a restore can only begin in an empty database")
 
     async def _tell_groups(self, request: Request, database: str, command: bytes) -> None:
         record = await self._places.record(database, deadline_ns=request.deadline_ns)

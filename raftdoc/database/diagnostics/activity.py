@@ -114,7 +114,10 @@ class Activity:
         except (ValueError, NotFound):
             raise NotFound("request", id) from None
         if told.unreachable:
-            raise NoLeader(f"node {node} does not answer")
+            error = NoLeader(f"node {node} does not answer")
+            # Perhaps only its answer is lost.
+            error.outcome = "unknown"
+            raise error
         if not told.answers[NodeId(node)]:
             raise NotFound("request", id)
 

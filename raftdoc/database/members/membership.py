@@ -171,7 +171,12 @@ class Membership:
             if any(node.id == target and node.is_full for node in self._views.view().nodes.values()):
                 detail = f"node {target} cannot lead while its disk is full or hung: choose another node"
                 raise InvalidRequest(detail, pointer="/to")
-            answer = await self._calls.transfer(group, hosts, target)
+            try:
+                answer = await self._calls.transfer(group, hosts, target)
+            except NoLeader as error:
+                # The leader may have got the call, and only its answer is lost.
+                error.outcome = "unknown"
+                raise
             if answer.code == NOT_LEADER:
                 raise NotLeader(group, answer.leader)
             if answer.code != OK:

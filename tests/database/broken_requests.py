@@ -1,0 +1,259 @@
+"""Breaks an HTTP request at each of its steps, and compares its answer with what clients see afterwards.
+
+A step is a write, a read barrier or a call to a peer. Each trial has new nodes on virtual time, so it repeats the steps
+of the trial before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import product
+from pathlib import Path
+from random import Random
+from typing import Any, Literal, NamedTuple
+
+import orjson
+import pytest
+from aiohttp import encode_basic_auth
+from loop_clock import LoopClock, VirtualWorld
+
+from raftdoc.api.connection import Connection
+from raftdoc.api.server import HttpServer, HttpSettings
+from raftdoc.cluster.group_calls import GroupCalls
+from raftdoc.database.calls.caller import Caller
+from raftdoc.database.router import Router
+from raftdoc.errors import DeadlineExceeded, RaftdocError, Unavailable
+from raftdoc.node.node import Node
+from raftdoc.simulation.nodes.event_loop import VirtualLoop
+from raftdoc.telemetry.metrics import Registry
+from tests.api.wire import Answer, Wire
+
+SHOP = "/v1/dbs/shop"
+ORDERS = f"{SHOP}/collections/orders"
+IMPLIED = f"{SHOP}/collections/implied"
+PASSWORD = "correct horse"
+SETTLE_S = 3
+
+Fault = Literal["unavailable", "late", "lost", "once"]
+"""`lost`: the step is done, but its answer is lost. Later steps fail too, except with `once`."""
+
+
+class Ask(NamedTuple):
+    method: str
+    path: str
+    body: Any = None
+    """A list is sent as lines, and bytes as they are."""
+    media: str = "application/json"
+
+
+class Case(NamedTuple):
+    ask: Ask
+    before: tuple[Ask, ...] = ()
+    nodes_min: int = 1
+    shows_leader: bool = False
+    """The state includes whether the leader of `shop` has changed."""
+
+
+class Layout(NamedTuple):
+    nodes: int = 1
+    parts: int = 1
+    has_key: bool = False
+
+
+class Trial(NamedTuple):
+    answer: Answer
+    state: dict[str, Any]
+    step_count: int
+
+
+class Breaker:
+    def __init__(self, fault: Fault, step: int) -> None:
+        self.step_count = 0
+        self._fault = fault
+        self._step = step
+
+    def install(self, patch: pytest.MonkeyPatch) -> None:
+        attempt, call = Router._attempt, GroupCalls._call
+
+        def write(router: Router, group: Any, command: bytes, deadline_ns: int, waiter: Any, request: Any) -> None:
+            loop, error = asyncio.get_running_loop(), self._next_error(is_write=True)
+            if error is None:
+                attempt(router, group, command, deadline_ns, waiter, request)
+                return
+            if error.outcome == "unknown":
+                attempt(router, group, command, deadline_ns, loop.create_future(), request)
+            loop.call_later(0.05, lambda: waiter.done() or waiter.set_exception(error))
+
+        async def call_group(*arguments: Any) -> Any:
+            error = self._next_error(is_write=True)
+            answer = await call(*arguments) if error is None or error.outcome == "unknown" else None
+            return answer if error is None else None
+
+        patch.setattr(GroupCalls, "_call", call_group)
+        patch.setattr(Router, "_attempt", write)
+        for owner, name in (Node, "read_barrier"), (Caller, "ask"):
+            patch.setattr(owner, name, self._breaking(getattr(owner, name)))
+
+    def _breaking(self, act: Callable[..., Any]) -> Callable[..., Any]:
+        async def step(*arguments: Any, **options: Any) -> Any:
+            error = self._next_error(is_write=options.get("is_write", False))
+            if error is None:
+                return await act(*arguments, **options)
+            if error.outcome == "unknown":
+                # The peer does the write, with steps of its own.
+                planned, self._step = self._step, 0
+                with suppress(RaftdocError):
+                    await act(*arguments, **options)
+                self._step = planned
+            await asyncio.sleep(0.05)
+            raise error
+
+        return step
+
+    def _next_error(self, *, is_write: bool) -> Unavailable | DeadlineExceeded | None:
+        self.step_count += 1
+        is_first = self.step_count == self._step
+        if not 0 < self._step <= self.step_count or (self._fault == "once" and not is_first):
+            return None
+        if self._fault == "lost" and is_first and is_write:
+            return DeadlineExceeded("planted", outcome="unknown")
+        return DeadlineExceeded("planted") if self._fault == "late" else Unavailable("planted")
+
+
+class Pipe(asyncio.Transport):
+    """Joins a client to a connection of a server: a virtual loop has no sockets."""
+
+    def __init__(self, take: Callable[[bytes], None]) -> None:
+        super().__init__({"peername": ("127.0.0.1", 1), "sockname": ("127.0.0.1", 2)})
+        self._take = take
+
+    def write(self, data: Any) -> None:
+        self._take(bytes(data))
+
+    def _nothing(self, **_: object) -> Any:
+        return False
+
+    close = abort = is_closing = is_reading = can_write_eof = _nothing
+    pause_reading = resume_reading = set_write_buffer_limits = get_write_buffer_size = _nothing
+
+    async def drain(self) -> None:
+        pass
+
+
+class Client:
+    def __init__(self, world: VirtualWorld, node: str) -> None:
+        self.world, self.node = world, node
+        # Nothing takes backups here, so the folder is never used.
+        settings = HttpSettings(backup_folder=Path("/backups"))
+        self.server = HttpServer(world.database(node), settings, Registry(), world.members[node].fatal.append)
+
+    async def send(self, ask: Ask, **headers: str) -> Answer:
+        reader, connection = asyncio.StreamReader(), Connection(self.server, asyncio.get_running_loop())
+        connection.connection_made(Pipe(reader.feed_data))
+        body, media = ask.body, ask.media
+        if isinstance(body, list):
+            body, media = b"".join(orjson.dumps(line) + b"\n" for line in body), "application/x-ndjson"
+        elif isinstance(body, dict):
+            body = orjson.dumps(body)
+        headers |= {"Host": "localhost", "Authorization": encode_basic_auth("ada", PASSWORD), "Content_Type": media}
+        try:
+            return await Wire(reader, Pipe(connection.data_received)).call(ask.method, ask.path, body, **headers)
+        finally:
+            connection.connection_lost(None)
+
+    async def _list(self, path: str, *members: str) -> list[Any]:
+        answer = await self.send(Ask("GET", path))
+        assert answer.status == 200, (path, answer.body)
+        rows = next(value for value in answer.json().values() if isinstance(value, list))
+        return [[row[member] for member in members] for row in rows] if members else rows
+
+    async def state(self) -> dict[str, Any]:
+        """Return what clients can see, without times and revisions."""
+        directory = self.world.processes[self.node].directory
+        state: dict[str, Any] = {
+            "members": [
+                id for id, state in await self._list("/v1/cluster/members", "id", "state") if state == "member"
+            ],
+            "nodes": sorted(directory.catalog.nodes),
+            "users": await self._list("/v1/users", "name", "roles"),
+            "roles": await self._list("/v1/roles", "name"),
+            "tokens": await self._list("/v1/tokens", "name"),
+            "backups": await self._list("/v1/backups", "database"),
+        }
+        for (name,) in await self._list("/v1/dbs", "name"):
+            state |= await self._database(f"/v1/dbs/{name}")
+        return state
+
+    async def _database(self, path: str) -> dict[str, Any]:
+        if (answer := await self.send(Ask("GET", f"{path}/collections"))).status != 200:
+            return {path: answer.code}
+        answer = await self.send(Ask("GET", path))
+        state: dict[str, Any] = {path: bool(answer.json()["changes"])}
+        for (name,) in await self._list(f"{path}/files", "name"):
+            state[f"{path}/files/{name}"] = (await self.send(Ask("GET", f"{path}/files/{name}"))).body
+        for name, options in await self._list(f"{path}/collections", "name", "options"):
+            if name.startswith("fs."):
+                continue
+            collection = f"{path}/collections/{name}"
+            # With parts, the first write creates its collection in a step of its own. It stays, empty.
+            if collection != IMPLIED:
+                state[collection] = options, await self._list(f"{collection}/indexes", "name")
+            state |= {f"{collection}/docs/{each['_id']}": each for each in await self._list(f"{collection}/docs")}
+        return state
+
+
+async def _trial(case: Case, layout: Layout, breaker: Breaker) -> Trial:
+    async with VirtualWorld(max(layout.nodes, case.nodes_min), leases=False, clock=LoopClock()) as world:
+        _, shop = await world.database("n1").create_database(world.request(), "shop", {"parts": layout.parts})
+        # A node without a replica has to call its peers.
+        client = Client(world, next((id for id in world.ids if id not in shop.replicas), "n1"))
+        try:
+            for ask in Ask("POST", f"{ORDERS}/docs", [{"_id": id, "n": 1} for id in "abcdef"]), *case.before:
+                assert (answer := await client.send(ask)).status < 300, answer.body
+            core = world.node(shop.replicas[0]).replicas[shop.group].core
+            term = core.term
+            with pytest.MonkeyPatch.context() as patch:
+                breaker.install(patch)
+                answer = await client.send(case.ask, **({"Idempotency_Key": "k"} if layout.has_key else {}))
+            step_count = breaker.step_count
+            await asyncio.sleep(SETTLE_S)
+            state = await client.state() | {"new leader": case.shows_leader and core.term > term}
+            return Trial(answer, state, step_count)
+        finally:
+            await client.server.close(drain_s=0)
+
+
+def trial(case: Case, layout: Layout, fault: Fault = "once", step: int = 0) -> Trial:
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
+        return runner.run(_trial(case, layout, Breaker(fault, step)))
+
+
+def untruths(case: Case, layout: Layout, *faults: Fault) -> Iterator[str]:
+    """Yield each answer that the state belies."""
+    before, whole = trial(case._replace(ask=Ask("GET", "/livez")), layout).state, trial(case, layout)
+    assert whole.answer.status < 300, whole.answer.body
+    assert whole.state != before, "the request changes nothing"
+    for fault, step in product(faults, range(1, whole.step_count + 1)):
+        answer, state, _ = trial(case, layout, fault, step)
+        for outcome, names in _claims(case.ask, answer, {*before, *whole.state, *state}):
+            wanted = {"applied": whole.state, "not_applied": before, "unknown": state}[outcome]
+            wrong = {
+                name: state.get(name, "missing") for name in names if state.get(name, ...) != wanted.get(name, ...)
+            }
+            if wrong or answer.status == 500:
+                yield f"{fault} at step {step} of {whole.step_count}: {answer.status} {outcome}, but {wrong}"
+
+
+def _claims(ask: Ask, answer: Answer, names: set[str]) -> Iterator[tuple[str, set[str]]]:
+    """Yield the outcomes in an answer, each with the parts of the state that it speaks of."""
+    if answer.status >= 400:
+        yield answer.json()["outcome"], names
+    elif isinstance(ask.body, list) and b'"error"' in answer.body:
+        for position, line in enumerate(answer.lines()):
+            id = line.get("_id") or ask.body[line.get("n", position)]["insert"]["_id"]
+            outcome = line["error"]["outcome"] if "error" in line else "applied"
+            yield outcome, {name for name in names if name.endswith(f"/docs/{id}")}
+    else:
+        yield "applied", names
