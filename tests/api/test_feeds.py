@@ -13,11 +13,13 @@ import orjson
 import pytest
 
 from raftdoc.api.server import HttpServer
-from raftdoc.database.feeds.batches import Event
+from raftdoc.database.feeds.batches import Event, Told
+from raftdoc.database.feeds.feeds import SILENT_MS_MAX
 from raftdoc.database.feeds.scope import Subject
 from raftdoc.database.feeds.token import Reached
 from raftdoc.errors import Compacted, NoLeader, RaftdocError
 from raftdoc.ids import GroupId
+from raftdoc.limits import NS_PER_MS
 
 from .conftest import Api
 from .fake_backend import FakeBackend
@@ -114,6 +116,57 @@ async def test_a_poll_answers_with_one_batch_and_goes_on_behind_it(shop: Api, ba
     assert (empty.status, empty.json()["changes"]) == (200, [])
 
 
+async def test_a_poll_from_now_misses_nothing_if_another_replica_takes_its_wait_over(
+    shop: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    follow = backend.follow
+
+    async def taken_over(*arguments: Any, wait_ms: int) -> Told:
+        if wait_ms:
+            backend.feeds.tell("insert", "a", b"{}")
+        return await follow(*arguments, wait_ms=0)
+
+    monkeypatch.setattr(backend, "follow", taken_over)
+    assert [change["_id"] for change in (await shop("GET", CHANGES, Accept=JSON)).json()["changes"]] == ["a"]
+
+
+async def test_a_long_poll_does_not_spend_all_its_time_on_one_replica(
+    shop: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    follow, waits_ms = backend.follow, []
+
+    async def silent(*arguments: Any, wait_ms: int) -> Told:
+        waits_ms.append(wait_ms)
+        backend.ahead_ns += wait_ms * NS_PER_MS
+        return await follow(*arguments, wait_ms=0)
+
+    monkeypatch.setattr(backend, "follow", silent)
+    assert (await shop("GET", CHANGES, Accept=JSON, Raftdoc_Timeout="60s")).json()["changes"] == []
+    assert max(waits_ms) < SILENT_MS_MAX < sum(waits_ms)
+
+
+async def test_a_server_that_stops_answers_a_poll_that_waits_on_another_node(
+    connect: Connect, backend: FakeBackend, server: HttpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    follow, waits = backend.follow, asyncio.Event()
+
+    async def elsewhere(*arguments: Any, wait_ms: int) -> Told:
+        if wait_ms:
+            waits.set()
+            await asyncio.Event().wait()
+        return await follow(*arguments, wait_ms=0)
+
+    monkeypatch.setattr(backend, "follow", elsewhere)
+    wire = await connect()
+    polling = asyncio.ensure_future(wire.call("GET", CHANGES, None, Accept=JSON))
+    await waits.wait()
+    stopping = asyncio.ensure_future(server.close(drain_s=5))
+    answer = await polling
+    await wire.close()
+    await stopping
+    assert (answer.status, answer.json()["changes"]) == (200, [])
+
+
 async def test_a_feed_names_the_groups_whose_changes_come_later(stream: Any, shop: Api, backend: FakeBackend) -> None:
     feed = await stream(Accept=NDJSON)
     await feed.lines()
@@ -153,7 +206,7 @@ async def test_tokens_within_a_snapshot_are_those_of_the_feed_that_is_told(shop:
     for target in (CHANGES, "/v1/dbs/shop/changes"):
         batch = (await shop("GET", target + "?snapshot=true", Accept=JSON)).json()
         token = batch["changes"][0]["token"]
-        assert (await shop("GET", f"{target}?since={token}", Accept=JSON)).status == 200
+        assert (await shop("GET", f"{target}?since={token}", Accept=JSON, Raftdoc_Timeout="20ms")).status == 200
 
 
 async def test_a_token_is_of_the_life_that_is_told_though_an_earlier_one_told_the_same(

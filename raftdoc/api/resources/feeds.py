@@ -172,9 +172,14 @@ class Feeds:
     # Answers --------------------------------------------------------------------------------------
 
     async def _poll(self, call: Call, feed: Feed, since: Since) -> Response:
-        left_ms = (call.request.deadline_ns - self._backend.now_ns()) // NS_PER_MS
-        wait_ms = max(left_ms - POLL_MARGIN_MS, left_ms // 2, 0)
-        told = await self._wait(call.request, feed, since, wait_ms)
+        request, now_ns = call.request, self._backend.now_ns
+        until_ns = request.deadline_ns - min(POLL_MARGIN_MS * NS_PER_MS, (request.deadline_ns - now_ns()) // 2)
+        # Safety: wait only behind a token. A replica that takes the wait over would begin with a later "now".
+        told = await self._wait(request, feed, since, 0)
+        while not told.batch.events and not self._is_ending and (left_ms := (until_ns - now_ns()) // NS_PER_MS) > 0:
+            since = encode_token(told.life, feed.scope.name, told.batch.reached)
+            # Only the end of a wait shows that a replica stays behind.
+            told = await self._next(self._wait(request, feed, since, min(left_ms, TOKEN_EVERY_MS))) or told
         changes = b",".join([line.text for line in self._lines_of(feed, told)])
         token = self._token(feed, told, told.batch.reached)
         self._renew(call, feed)
