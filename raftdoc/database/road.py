@@ -223,7 +223,7 @@ class Road:
     def _stand_in(self, kind: Kind[Any], replica: Replica, attempts: Attempts) -> NodeId | None:
         """Return the peer to ask in place of the replica here; None if that is fit, or if no peer is left."""
         lack_of = self._lacks.get(kind.name)
-        if lack_of is None or not lack_of(replica):
+        if lack_of is None or self._directory.level < CALLS_SINCE or not lack_of(replica):
             return None
         others = [host for host in self._places.of(replica.group).hosts if host != self._me]
         return attempts.choose(others, self._leaders.of(replica.group), self._is_up)

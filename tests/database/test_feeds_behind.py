@@ -121,3 +121,17 @@ def test_a_part_whose_leader_does_not_hear_this_node_is_not_said_to_have_none() 
                 await follow(world, mute, token)
 
     run(test())
+
+
+def test_a_node_at_level_1_that_has_lost_the_leader_does_not_deny_its_replica() -> None:
+    async def test() -> None:
+        async with VirtualWorld(clock=LoopClock(), old=["n3"]) as world:
+            await world.create()
+            leader = await world.leader()
+            behind = min(set(world.ids) - {leader})
+            world.hub.cut(leader, behind)
+            await asyncio.sleep(LONG_S)
+            with pytest.raises(DeadlineExceeded, match="leader"):
+                await follow(world, behind, "now")
+
+    run(test())
