@@ -29,6 +29,7 @@ from raftdoc.query.rules.rules import SPREADING
 if TYPE_CHECKING:
     from raftdoc.client.call import Answer
     from raftdoc.client.client import AsyncClient
+    from raftdoc.client.options import CallOptions
 
 NDJSON: Final = "application/x-ndjson"
 CALL_TIMEOUT_S: Final = 60.0
@@ -79,7 +80,7 @@ async def read_checksums(client: AsyncClient, database: str, *, is_live: bool = 
     `is_live`: it is written to, so those of all parts are of one moment.
     """
     options = CallOptions(timeout_s=CHECK_TIMEOUT_S, consistency="snapshot" if is_live else "linearizable")
-    return await client.call("GET", f"/v1/dbs/{database}/checksums", options, conditions=[RESTORING])
+    return await client.call("GET", f"/v1/dbs/{database}/checksums", options, database=database, conditions=[RESTORING])
 
 
 def definition_of(index: dict[str, Any]) -> dict[str, Any]:
@@ -371,6 +372,10 @@ class Taking:
             problem = orjson.loads(lines[-1])["$error"]
             raise error_of_problem(int(problem["status"]), problem)
 
+    async def _get(self, path: str, options: CallOptions) -> Answer:
+        """Ask the leader of the database first: a node that is behind keeps a read until its deadline."""
+        return await self._client.call("GET", path, options, database=self._database)
+
     async def _chosen(self) -> str | None:
         """Return the node that is read: one that does not lead the database, so that writes have the leader for
         themselves. If it is lost, another one goes on."""
@@ -394,7 +399,7 @@ class Taking:
 
     async def _end(self, known: Manifest | End | None) -> End:
         asked_ms = _now_ms()
-        answer = await self._client.call("GET", f"{self._path}/collections", self._options_of_end)
+        answer = await self._get(f"{self._path}/collections", self._options_of_end)
         time_ms = _time_of(answer, asked_ms)
         positions = await self.positions_of(answer)
         found = orjson.loads(answer.body)["collections"]
@@ -425,7 +430,7 @@ class Taking:
         """Raise NotFound if another collection has taken one of these names: the indexes may be that one's."""
         from raftdoc.client.errors import NotFound
 
-        answer = await self._client.call("GET", f"{self._path}/collections", self._options)
+        answer = await self._get(f"{self._path}/collections", self._options)
         ids = {info["name"]: info["id"] for info in answer.member("collections", list)}
         for each in collections:
             if ids.get(each.name, each.id) != each.id:
@@ -457,7 +462,7 @@ class Taking:
     async def _whole_info(self) -> dict[str, Any]:
         """Return what the database is. A node leaves `changes` out after a second: a restore would lose them."""
         for _ in range(INFOS_MAX):
-            info = (await self._client.call("GET", self._path, self._options)).object()
+            info = (await self._get(self._path, self._options)).object()
             if "changes" in info:
                 return info
         # The documents matter more.
@@ -472,13 +477,13 @@ class Taking:
         from raftdoc.client.errors import missing_is_answer
 
         with missing_is_answer("collection_not_found"):
-            answer = await self._client.call("GET", f"{self._path}/collections/{collection}", self._options)
+            answer = await self._get(f"{self._path}/collections/{collection}", self._options)
             return answer.member("options", dict)
         return await self._options_of_renamed(collection)
 
     async def _options_of_renamed(self, collection: str) -> dict[str, Any]:
         """Read ahead in the feed for what a collection is called now, and return its options; none if it is dropped."""
-        answer = await self._client.call("GET", f"{self._path}/collections", self._options_of_end)
+        answer = await self._get(f"{self._path}/collections", self._options_of_end)
         options: dict[str, dict[str, Any]] = {
             each["name"]: each["options"] for each in answer.member("collections", list)
         }
@@ -501,6 +506,6 @@ class Taking:
     async def _indexes(self, collection: str) -> list[dict[str, object]]:
         """Return what the cluster tells of the indexes of a collection."""
         path = f"{self._path}/collections/{collection}/indexes"
-        answer = await self._client.call("GET", path, self._options)
+        answer = await self._get(path, self._options)
         indexes: list[dict[str, object]] = orjson.loads(answer.body)["indexes"]
         return indexes

@@ -63,7 +63,7 @@ class _Another:
     def __init__(self, created_ms: int) -> None:
         self._created_ms = created_ms
 
-    async def call(self, method: str, path: str, *_: Any) -> Answer:
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
         fields = {"Raftdoc-Index": "7:0", "Date": "Thu, 01 Jan 1970 00:20:00 GMT"}
         info = {
             "group": 7,
@@ -96,7 +96,7 @@ class _Ahead:
         self._written_ms = written_ms
         self._count = 0
 
-    async def call(self, method: str, path: str, *_: Any) -> Answer:
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
         if path.endswith("/collections"):
             self._count += 1
         ended_s = self._written_ms[self._count - 1] // 1000 + 2
@@ -174,7 +174,7 @@ class _Dropping:
         self.names = ["old", "orders"]
         self.index = 0
 
-    async def call(self, method: str, path: str, *_: Any) -> Answer:
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
         fields = {"Raftdoc-Index": f"7:{self.index}", "Date": "Thu, 01 Jan 1970 00:20:00 GMT"}
         body: dict[str, Any] = {"group": 7, "created_ms": 1_100_000, "indexes": []}
         if path.endswith("/collections"):
@@ -198,7 +198,7 @@ class _Slow:
     def __init__(self, slow_count: int) -> None:
         self._slow_count = slow_count
 
-    async def call(self, method: str, path: str, *_: Any) -> Answer:
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
         body: dict[str, Any] = {"group": 7, "created_ms": 1, "collections": []}
         self._slow_count -= path.endswith("/shop")
         if self._slow_count < 0:
@@ -223,7 +223,7 @@ class _Interrupted:
     def __init__(self) -> None:
         self.reading: asyncio.Task[None] | None = None
 
-    async def call(self, *_: Any) -> Answer:
+    async def call(self, *_: Any, **__: Any) -> Answer:
         return Answer(200, {}, orjson.dumps(_cluster()))
 
     async def stream(self, *_: Any, **__: Any) -> AsyncIterator[bytes]:
@@ -254,7 +254,7 @@ class _Behind:
         self._now_s = now_s
         self._created_ms = created_ms
 
-    async def call(self, method: str, path: str, *_: Any) -> Answer:
+    async def call(self, method: str, path: str, *_: Any, **__: Any) -> Answer:
         fields = {"Raftdoc-Index": f"7:{self._index}", "Date": formatdate(self._now_s, usegmt=True)}
         info = {
             "group": 7,
@@ -392,3 +392,16 @@ async def test_damage_is_noticed_also_if_the_clock_of_the_writer_has_gone_back(
     archive.target.write(f"shop/{damaged.name}/{MANIFEST}", b"{}")
     with pytest.raises(ArchiveFault, match="may have later changes"):
         archive.moment_at(None)
+
+
+async def test_a_backup_asks_the_leader_for_the_state_so_that_a_node_that_is_behind_does_not_stop_it() -> None:
+    routes = set()
+
+    class Routed(_Another):
+        async def call(self, method: str, path: str, *_: Any, **details: Any) -> Answer:
+            if path.startswith("/v1/dbs/"):
+                routes.add(details.get("database"))
+            return await super().call(method, path)
+
+    await Taking(cast(AsyncClient, Routed(0)), "shop").end()
+    assert routes == {"shop"}
