@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple
 import orjson
 import pytest
 from aiohttp import encode_basic_auth
-from loop_clock import LoopClock, VirtualWorld
+from loop_clock import LoopClock, VirtualWorld, let_pass
 
 from raftdoc.api.connection import Connection
 from raftdoc.api.server import HttpServer, HttpSettings
@@ -107,7 +107,7 @@ class Breaker:
                 with suppress(RaftdocError):
                     await act(*arguments, **options)
                 self._step = planned
-            await asyncio.sleep(0.05)
+            await let_pass(0.05)
             raise error
 
         return step
@@ -218,7 +218,7 @@ async def _trial(case: Case, layout: Layout, breaker: Breaker) -> Trial:
                 breaker.install(patch)
                 answer = await client.send(case.ask, **({"Idempotency_Key": "k"} if layout.has_key else {}))
             step_count = breaker.step_count
-            await asyncio.sleep(SETTLE_S)
+            await let_pass(SETTLE_S)
             state = await client.state() | {"new leader": case.shows_leader and core.term > term}
             return Trial(answer, state, step_count)
         finally:

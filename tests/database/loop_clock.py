@@ -8,6 +8,7 @@ from collections.abc import Callable
 from world import World
 
 from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.simulation.nodes.event_loop import VirtualLoop
 
 
 class LoopClock:
@@ -27,3 +28,12 @@ class VirtualWorld(World):
                 return
             await asyncio.sleep(0.1)
         raise AssertionError(what)
+
+
+async def let_pass(seconds: float) -> None:
+    """Let virtual time pass. In real time, the result of the test would depend on the speed of the machine."""
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, VirtualLoop)
+    is_over = asyncio.Event()
+    loop.call_later(seconds, is_over.set)
+    await is_over.wait()

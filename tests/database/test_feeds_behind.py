@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from random import Random
 
 import pytest
-from loop_clock import LoopClock, VirtualWorld
+from loop_clock import LoopClock, VirtualWorld, let_pass
 
 from raftdoc.database.feeds.batches import Told
 from raftdoc.database.feeds.feeds import Since
@@ -42,7 +42,7 @@ async def begin(world: VirtualWorld, options: dict[str, object]) -> tuple[NodeId
     for write in (world.request(), world.request()):
         await database.put_document(write, "shop", "orders", "a", b"{}", if_match=None, if_none_match=False)
     told = await follow(world, "n1", "now")
-    await asyncio.sleep(LONG_S)
+    await let_pass(LONG_S)
     leader = world.node("n1").replicas[write.indexes[-1][0]].core.leader
     assert leader is not None
     return leader, max(set(world.ids) - {leader}), encode_token(told.life, SCOPE.name, told.batch.reached)
@@ -50,7 +50,7 @@ async def begin(world: VirtualWorld, options: dict[str, object]) -> tuple[NodeId
 
 async def delete(world: VirtualWorld, node: str) -> None:
     await world.database(node).delete_document(world.request(), "shop", "orders", "a", if_match=None)
-    await asyncio.sleep(LONG_S)
+    await let_pass(LONG_S)
 
 
 @pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])
@@ -84,7 +84,7 @@ def test_a_node_that_nobody_has_heard_since_its_start_does_not_say_that_nothing_
             for id in world.processes:
                 world.hub.cut_one_way(mute, id)
             await world.start(mute)
-            await asyncio.sleep(LONG_S)
+            await let_pass(LONG_S)
             with pytest.raises(DeadlineExceeded, match="ask another"):
                 await follow(world, mute, token)
 
@@ -99,10 +99,10 @@ def test_feeds_go_on_after_leases_were_switched_off_node_by_node() -> None:
             for id in sorted(world.ids, key=lambda id: id == leader):
                 await world.stop(id)
                 await world.start(id)
-                await asyncio.sleep(LONG_S)
-            await asyncio.sleep(LONG_S)
+                await let_pass(LONG_S)
+            await let_pass(LONG_S)
             await world.stop(leader)
-            await asyncio.sleep(LONG_S)
+            await let_pass(LONG_S)
             for id in world.processes:
                 assert not (await follow(world, id, token)).batch.events
 
@@ -115,7 +115,7 @@ def test_a_part_whose_leader_does_not_hear_this_node_is_not_said_to_have_none() 
             leader, mute, token = await begin(world, {"parts": 2})
             for id in world.ids:
                 world.hub.cut_one_way(mute, id)
-            await asyncio.sleep(LONG_S)
+            await let_pass(LONG_S)
             await delete(world, leader)
             with pytest.raises(Unavailable, match="stays behind"):
                 await follow(world, mute, token)
@@ -130,7 +130,7 @@ def test_a_node_at_level_1_that_has_lost_the_leader_does_not_deny_its_replica() 
             leader = await world.leader()
             behind = min(set(world.ids) - {leader})
             world.hub.cut(leader, behind)
-            await asyncio.sleep(LONG_S)
+            await let_pass(LONG_S)
             with pytest.raises(DeadlineExceeded, match="leader"):
                 await follow(world, behind, "now")
 
