@@ -29,7 +29,6 @@ from raftdoc.query.rules.rules import SPREADING
 if TYPE_CHECKING:
     from raftdoc.client.call import Answer
     from raftdoc.client.client import AsyncClient
-    from raftdoc.client.options import CallOptions
 
 NDJSON: Final = "application/x-ndjson"
 CALL_TIMEOUT_S: Final = 60.0

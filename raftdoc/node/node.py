@@ -678,11 +678,9 @@ class Node:
         later = put_off(due, now_ns)
         for replica in due:
             if replica.group not in later or replica.due_ns == 0 or concerns_all:
-                own = (
-                    verdict._replace(unfit=verdict.unfit | self._not_ahead(replica))
-                    if verdict.is_state_hung
-                    else verdict
-                )
+                own = verdict
+                if verdict.is_state_hung:
+                    own = verdict._replace(unfit=verdict.unfit | self._not_ahead(replica))
                 replica.tick(own, now_ns, may_campaign=replica.group not in later)
                 # The core's remaining work is collected, and its next due time set, at the end of this turn.
                 self._touched[replica.group] = replica
