@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
@@ -51,7 +51,7 @@ from raftdoc.errors import (
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, StoreId, Term, revision
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.limits import CHANGES_KEEP_MS
-from raftdoc.query.context import Budget, Context
+from raftdoc.query.context import Context
 from raftdoc.query.indexes.definition import IndexDefinition, parse_index_definition
 from raftdoc.query.reads.answers import Work
 from raftdoc.query.rules.rules import check_options, merged_options
@@ -169,9 +169,6 @@ class FakeBackend:
 
     def now_ns(self) -> int:
         return time.monotonic_ns() + self.ahead_ns
-
-    async def finish_steps(self, steps: Iterator[Any], budget: Budget, deadline_ns: int) -> Any:
-        return next(step for step in steps if step is not None)
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
