@@ -79,8 +79,11 @@ class Health:
 
     def _check_state(self, now_ns: int) -> bool:
         """Return whether the state hangs. A full disk has rules of its own."""
+        if self.is_disk_full and self.state_refuses_since_ns is not None:
+            # Otherwise the state would count as hung as soon as there is room, before it is asked again.
+            self.state_refuses_since_ns = now_ns
         since_ns = self.state_refuses_since_ns
-        is_hung = since_ns is not None and now_ns - since_ns > STATE_HUNG_NS and not self.is_disk_full
+        is_hung = since_ns is not None and now_ns - since_ns > STATE_HUNG_NS
         if is_hung and not self._is_state_hung:
             log.warning("the state has taken no write for seconds: this node avoids leading")
         self._is_state_hung = is_hung

@@ -32,3 +32,13 @@ def test_a_state_hangs_only_after_a_long_refusal_and_not_on_a_full_disk() -> Non
     assert health.check(STATE_HUNG_NS + 1, None, 0).is_state_hung
     health.is_state_full = lambda: True
     assert not health.check(2 * STATE_HUNG_NS, None, 0).is_state_hung
+
+
+def test_the_time_of_a_full_disk_does_not_count_when_there_is_room_again() -> None:
+    health = Health(SystemClock(), open_log(MemoryFiles()), 1000)
+    health.state_refuses_since_ns = 0
+    health.is_state_full = lambda: True
+    health.check(2 * STATE_HUNG_NS, None, 0)
+    health.is_state_full = lambda: False
+    assert not health.check(2 * STATE_HUNG_NS + DISK_CHECK_INTERVAL_NS, None, 0).is_state_hung
+    assert health.check(3 * STATE_HUNG_NS + 1, None, 0).is_state_hung
