@@ -166,7 +166,7 @@ class Queries:
         return finished(self._beside.query(work, *args))
 
     async def aside_if_large(self, byte_count: int, work: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Return the result of work on a document of so many bytes. If it is large, the work runs `aside`."""
+        """Run `work` and return its result. A thread runs it if `byte_count`, the size of its document, is large."""
         return await self.aside(work, *args) if byte_count > LARGE_DOCUMENT_BYTES else work(*args)
 
     async def finish(

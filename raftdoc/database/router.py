@@ -340,10 +340,7 @@ class Router:
 
         This node may lack a drop, a rename or a change of access. Then no leader serves it until its disk has room.
         """
-        catalog = self._node.replicas[CATALOG_GROUP]
-        leader = catalog.core.leader
-        told = None if leader is None else self._node.staleness.applied_index(leader, CATALOG_GROUP)
-        if told is not None and (error := catalog.refusal_to_wait(told)):
+        if error := self._node.staleness.lack_of_room(self._node.replicas[CATALOG_GROUP]):
             raise error
 
     def _learn(self, group: GroupId, error: RaftdocError) -> None:

@@ -192,7 +192,7 @@ class Store(DocumentStore, QueryStore, CatalogStore, IndexStore, Protocol):
         """Return the lease of one attempt at `$out`, which is not taken yet."""
 
     def aside_if_large(self, byte_count: int, work: Callable[[], Found], /) -> Awaitable[Found]:
-        """Return the result of work on a document of so many bytes. If it is large, a thread does the work."""
+        """Run `work` and return its result. A thread runs it if `byte_count`, the size of its document, is large."""
 
     def wall_ms(self) -> int:
         """Return the time of day."""

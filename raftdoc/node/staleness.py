@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Container, Iterable
 from statistics import median_low
 
+from raftdoc.errors import Unavailable
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS, PEER_SILENCE_MS_MAX
 from raftdoc.node.replica import Replica
@@ -129,6 +130,12 @@ class Staleness:
         self._settle(replica)
         fresh_ns = self._fresh_ns.get(replica.group)
         return None if fresh_ns is None else max(0, now_ns - fresh_ns) // NS_PER_MS + 1
+
+    def lack_of_room(self, replica: Replica) -> Unavailable | None:
+        """Return an error if a full disk keeps entries from the replica that its leader has applied."""
+        leader = replica.core.leader
+        told = None if leader is None else self.applied_index(leader, replica.group)
+        return None if told is None else replica.refusal_to_wait(told)
 
     def behind_ms(self, replica: Replica, now_ns: int) -> int | None:
         """Return for how long at least the replica has lacked an entry that a voter has applied, or None.

@@ -225,9 +225,7 @@ class Feeds:
 
     def _check_room(self, request: Request, replica: Replica) -> None:
         """Send the reader away if a full disk keeps changes from this replica. It still hears the leader."""
-        leader = replica.core.leader
-        told = None if leader is None else self._node.staleness.applied_index(leader, replica.group)
-        if told is not None and (error := replica.refusal_to_wait(told)):
+        if error := self._node.staleness.lack_of_room(replica):
             # After NoLeader, a peer asks another replica. This node would only ask its own again.
             raise NoLeader(error.detail) if request.is_sent_on else error
 
