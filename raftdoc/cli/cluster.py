@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_group, complain, table, whole_number
+from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_group, complain, outcome_lines, table, whole_number
 from raftdoc.cli.connection import add_action, control_of
 
 if TYPE_CHECKING:
@@ -268,7 +268,7 @@ def _change(
 
 def _refused(answer: Answer) -> int:
     problem = answer.json()
-    complain(f"{problem['code']}: {problem['detail']}")
+    complain(f"{problem['code']}: {problem['detail']}", *outcome_lines(problem.get("outcome")))
     return EXIT_BAD_NEWS
 
 

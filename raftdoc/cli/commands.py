@@ -84,6 +84,15 @@ def typed_again(more: Sequence[str]) -> str:
     return f"{program()} {shlex.join([*sys.argv[1:], *more])}"
 
 
+def outcome_lines(outcome: str | None) -> list[str]:
+    """Return what to add to an error, so that nobody takes a change for refused that was not."""
+    if outcome == "applied":
+        return ["the cluster has made the change: only what came after it has failed"]
+    if outcome == "unknown":
+        return ["the cluster may have made the change, or may still make it: check before you run the command again"]
+    return []
+
+
 def complain(*lines: str) -> None:
     """Write lines to standard error, where there are any."""
     try:

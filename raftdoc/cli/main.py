@@ -23,10 +23,11 @@ from raftdoc.cli.commands import (
     CannotRun,
     complain,
     give_up_output,
+    outcome_lines,
     require_output,
 )
 from raftdoc.cli.connection import refusal, unavailable
-from raftdoc.client.errors import AccessDenied, LoginRequired, RaftdocError, Unreachable
+from raftdoc.client.errors import AccessDenied, InvalidAnswer, LoginRequired, RaftdocError, Unreachable
 
 COMMANDS: Final = {
     "dev": "dev",
@@ -123,8 +124,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     except Unreachable as error:
         return unavailable(error)
     except RaftdocError as error:
-        made = "the cluster has made the change: only what came after it has failed"
-        complain(refusal(arguments, error), *([made] if error.outcome == "applied" else []))
+        # An invalid answer has the outcome "unknown" even if the request was a read.
+        complain(refusal(arguments, error), *outcome_lines(None if isinstance(error, InvalidAnswer) else error.outcome))
         return os.EX_NOPERM if isinstance(error, LoginRequired | AccessDenied) else EXIT_BAD_NEWS
     except BrokenPipeError:
         # The reader of the output (a pager, head) has closed it. What the command found out is so all the same.

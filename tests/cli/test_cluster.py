@@ -94,3 +94,16 @@ async def test_a_pass_that_leaves_groups_unmoved_is_bad_news(done: int, code: in
 
     async with running(ScriptedServer(tell)) as (url,):
         assert await asyncio.to_thread(main, ["cluster", "rebalance", "--url", url]) == code
+
+
+@pytest.mark.parametrize("command", [["cluster", "transfer", "1"], ["cluster", "drain", "n1"], ["user", "drop", "ada"]])
+@pytest.mark.parametrize("outcome", ["unknown", "not_applied"])
+async def test_a_failed_command_says_if_its_change_may_still_be_made(
+    command: list[str], outcome: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def fail(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(problem(500, "internal", outcome=outcome))
+
+    async with running(ScriptedServer(fail)) as (url,):
+        assert await asyncio.to_thread(main, [*command, "--url", url]) == 1
+    assert ("may still make it" in capsys.readouterr().err) == (outcome == "unknown")
