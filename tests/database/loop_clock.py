@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from random import Random
 
 from world import World
 
@@ -37,3 +38,8 @@ async def let_pass(seconds: float) -> None:
     is_over = asyncio.Event()
     loop.call_later(seconds, is_over.set)
     await is_over.wait()
+
+
+def run_virtually(test: Coroutine[None, None, None]) -> None:
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
+        runner.run(test)

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Coroutine
-from random import Random
-
 import pytest
-from loop_clock import LoopClock, VirtualWorld, let_pass
+from loop_clock import LoopClock, VirtualWorld, let_pass, run_virtually
 
 from raftdoc.database.feeds.batches import Told
 from raftdoc.database.feeds.feeds import Since
@@ -15,7 +11,6 @@ from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import encode_token
 from raftdoc.errors import DeadlineExceeded, Unavailable
 from raftdoc.ids import NodeId
-from raftdoc.simulation.nodes.event_loop import VirtualLoop
 
 SCOPE = Scope(Subject("orders"))
 LONG_S = 1
@@ -24,11 +19,6 @@ LONG_S = 1
 @pytest.fixture(autouse=True)
 def _patience_is_short(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftdoc.database.feeds.feeds.SILENT_MS_MAX", 500)
-
-
-def run(test: Coroutine[None, None, None]) -> None:
-    with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
-        runner.run(test)
 
 
 async def follow(world: VirtualWorld, node: str, since: Since) -> Told:
@@ -72,7 +62,7 @@ def test_other_replicas_tell_what_this_one_lacks(options: dict[str, object], rea
                 world.members[behind].engine.busy_writes = 0
             assert ([event.operation for event in told.batch.events], told.missing) == (["delete"], ())
 
-    run(test())
+    run_virtually(test())
 
 
 def test_a_node_that_nobody_has_heard_since_its_start_does_not_say_that_nothing_changes() -> None:
@@ -88,7 +78,7 @@ def test_a_node_that_nobody_has_heard_since_its_start_does_not_say_that_nothing_
             with pytest.raises(DeadlineExceeded, match="ask another"):
                 await follow(world, mute, token)
 
-    run(test())
+    run_virtually(test())
 
 
 def test_feeds_go_on_after_leases_were_switched_off_node_by_node() -> None:
@@ -106,7 +96,7 @@ def test_feeds_go_on_after_leases_were_switched_off_node_by_node() -> None:
             for id in world.processes:
                 assert not (await follow(world, id, token)).batch.events
 
-    run(test())
+    run_virtually(test())
 
 
 def test_a_part_whose_leader_does_not_hear_this_node_is_not_said_to_have_none() -> None:
@@ -120,7 +110,7 @@ def test_a_part_whose_leader_does_not_hear_this_node_is_not_said_to_have_none() 
             with pytest.raises(Unavailable, match="stays behind"):
                 await follow(world, mute, token)
 
-    run(test())
+    run_virtually(test())
 
 
 def test_a_node_at_level_1_that_has_lost_the_leader_does_not_deny_its_replica() -> None:
@@ -134,4 +124,4 @@ def test_a_node_at_level_1_that_has_lost_the_leader_does_not_deny_its_replica() 
             with pytest.raises(DeadlineExceeded, match="leader"):
                 await follow(world, behind, "now")
 
-    run(test())
+    run_virtually(test())

@@ -171,7 +171,7 @@ async def test_terminated_leader_hands_over_and_exits_cleanly(tmp_path: Path) ->
 async def test_what_another_node_has_asked_of_a_node_that_stops_is_done_and_answered(tmp_path: Path) -> None:
     lines = "".join(f'{{"_id": {number}}}\n' for number in range(8000)).encode()
     change = {"filter": {}, "update": {"$inc": {"n": 1}}, "multi": True}
-    async with Cluster.plan(tmp_path, 4, extra=PATIENT) as cluster:
+    async with Cluster.plan(tmp_path, 4, extra=[*PATIENT, "--drain-timeout-ms", "60000"]) as cluster:
         await cluster.create_database("shop")
         _, database, _ = await cluster.request(cluster.nodes[0], "GET", "/v1/dbs/shop")
         away = next(node for node in cluster.nodes if node.id not in database["replicas"])

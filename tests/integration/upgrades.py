@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import subprocess
 import sys
 import time
@@ -26,6 +27,7 @@ from tests.first_release import unpack_first_release
 ROOT: Final = Path(__file__).resolve().parents[2]
 COLLECTION: Final = "/v1/dbs/shop/collections/orders"
 REFUSED: Final = 78
+FOUNDING_S: Final = 60
 
 
 class Acknowledged(NamedTuple):
@@ -132,7 +134,7 @@ class Run:
         self._writers = writers
 
     async def __aenter__(self) -> Run:
-        await self.cluster.__aenter__()
+        await self._found()
         await self.cluster.create_database("shop")
         self.load = Load(self.cluster, self._writers)
         await self.load.send("POST", f"{COLLECTION}/indexes", {"fields": {"t": 1}})
@@ -140,6 +142,15 @@ class Run:
 
     async def __aexit__(self, *details: object) -> None:
         await self.cluster.__aexit__(*details)
+
+    async def _found(self) -> None:
+        """Start the cluster. The first release leaves a founder out for good if it starts slowly: then start anew."""
+        try:
+            await asyncio.wait_for(self.cluster.__aenter__(), FOUNDING_S)
+        except TimeoutError:
+            for node in self.cluster.nodes:
+                shutil.rmtree(node.data)
+            await self.cluster.__aenter__()
 
     async def phase(self, what: str, step: Callable[[], Awaitable[object]]) -> Phase:
         """Take a step and note what clients saw of it."""
