@@ -127,12 +127,16 @@ class HttpServer:
         self._date_answers(loop)
         self._close_idle(loop)
 
-    async def close(self, drain_s: float = 10.0) -> None:
+    async def drain(self, drain_s: float) -> None:
         """Stop accepting, let what is under way be answered for up to drain_s, then end every connection."""
         self.is_closing = True
         self._feeds.end()
         await self._entrance.close()
         await self._entrance.end_connections(drain_s, self.dispatcher.cancel)
+
+    async def close(self, drain_s: float = 10.0) -> None:
+        """Drain, then end the timers, the parser and the audit."""
+        await self.drain(drain_s)
         for timer in self._timers:
             timer.cancel()
         await self.dispatcher.close()

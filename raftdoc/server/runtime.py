@@ -255,8 +255,11 @@ class Runtime:
         self.node.is_draining = True
         deadline_ns = self._clock.now_ns() + timeout_ms * NS_PER_MS
         await self._handed_over(deadline_ns)
-        for server in self._servers():
-            await server.close(max(0, deadline_ns - self._clock.now_ns()) / NS_PER_S)
+        left_s = max(0, deadline_ns - self._clock.now_ns()) / NS_PER_S
+        if self._mongo is not None:
+            # Both drain at once: a change stream may wait until the deadline, and leave no time for requests of HTTP.
+            await asyncio.gather(self._mongo.close(left_s), self._http.drain(left_s))
+        await self._http.close(left_s)
         while self.node.is_owing and self._clock.now_ns() < deadline_ns:  # noqa: ASYNC110  # no one event tells
             await asyncio.sleep(POLL_INTERVAL_S)
         # An election that nobody else could win may have brought a group back.

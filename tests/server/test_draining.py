@@ -1,0 +1,37 @@
+"""How a node that stops shares its time among the ports for clients."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from raftdoc.server.config import load_settings
+from raftdoc.server.runtime import Runtime
+from tests.server.test_lost_log import fail
+
+
+async def test_http_drains_while_the_gateway_waits_for_a_command_and_the_audit_stays_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flags = {"node": "n1", "cluster_id": "c", "data": str(tmp_path), "mongo": "127.0.0.1:1"}
+    # The node is not started, so it listens nowhere.
+    node = Runtime.open(load_settings(flags), on_fatal=fail)
+    seen: list[str] = []
+
+    async def close_audit() -> None:
+        seen.append("audit closed")
+
+    async def wait_for_command(_drain_s: float) -> None:
+        for _ in range(100):
+            await asyncio.sleep(0)
+        seen.append("HTTP drains" if node._http.is_closing else "HTTP accepts")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(node._mongo, "close", wait_for_command)
+        patch.setattr(node._http, "audit", SimpleNamespace(close=close_audit))
+        await node.drain(10_000)
+    await node.close()
+    assert seen == ["HTTP drains", "audit closed"]
