@@ -20,6 +20,8 @@ from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS
 REISSUE_AFTER_NS = 3 * HEARTBEAT_INTERVAL_MS * NS_PER_MS
 """A question to the leader may be lost on the way: it is asked again after this long, and then after twice as long each
 time. The answer may take longer than this, and one to an earlier question does not count."""
+NOT_CONFIRMED = "the read could not be confirmed by a quorum in time"
+NOT_APPLIED = "this node did not apply in time the writes that the read has to see"
 
 
 class ReadWaiter(NamedTuple):
@@ -93,7 +95,7 @@ class Reads:
                 self.issued[context] = issued._replace(waiters=left)
         self.asking = [waiter for waiter in self.asking if not self._expired(waiter, now_ns)]
         if any(entry[2].deadline_ns <= now_ns or entry[2].future.cancelled() for entry in self.applying):
-            self.applying = [entry for entry in self.applying if not self._expired(entry[2], now_ns)]
+            self.applying = [entry for entry in self.applying if not self._expired(entry[2], now_ns, NOT_APPLIED)]
             heapq.heapify(self.applying)
 
     def close(self, error: RaftdocError) -> None:
@@ -107,10 +109,10 @@ class Reads:
         self.sequence += 1
         heapq.heappush(self.applying, (index, self.sequence, waiter))
 
-    def _expired(self, waiter: ReadWaiter, now_ns: int) -> bool:
+    def _expired(self, waiter: ReadWaiter, now_ns: int, detail: str = NOT_CONFIRMED) -> bool:
         if waiter.deadline_ns > now_ns and not waiter.future.cancelled():
             return False
-        self._fail(waiter, DeadlineExceeded("the read could not be confirmed by a quorum in time"))
+        self._fail(waiter, DeadlineExceeded(detail))
         return True
 
     def _fail(self, waiter: ReadWaiter, error: RaftdocError) -> None:

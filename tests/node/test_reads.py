@@ -146,3 +146,17 @@ async def test_a_read_that_its_caller_gave_up_counts_no_more_long_before_its_dea
     reads.sweep(0)
     assert reads.waiting_count == 1
     assert [entry[2] for entry in reads.applying] == [waiting]
+
+
+async def test_a_read_that_waits_for_its_own_node_does_not_blame_the_quorum() -> None:
+    reads, loop = Reads(), asyncio.get_running_loop()
+    confirmed, unconfirmed, of_index = (ReadWaiter(loop.create_future(), 5) for _ in range(3))
+    reads.ask(confirmed)
+    reads.issue(1, 0)
+    reads.confirmed(1, Index(7))
+    reads.ask(unconfirmed)
+    reads.wait_applied(Index(7), of_index)
+    reads.sweep(5)
+    assert "quorum" in str(unconfirmed.future.exception())
+    for each in (confirmed, of_index):
+        assert "this node did not apply" in str(each.future.exception())
