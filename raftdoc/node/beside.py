@@ -42,7 +42,7 @@ class Beside:
         return self._loop.run_in_executor(self._hasher, work, *args)
 
     def close(self) -> None:
-        """Start nothing more, and wait for running work: the engine may be closed afterwards."""
+        """Start nothing more, and wait for the applier. Running queries and hashes end by themselves."""
         self._queries.shutdown(wait=False, cancel_futures=True)
         self._hasher.shutdown(wait=False, cancel_futures=True)
         self._applier.shutdown(wait=True, cancel_futures=True)
