@@ -11,6 +11,7 @@ from raftdoc.client.caller import Caller
 from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import InvalidUse
+from raftdoc.client.exchange import list_of
 from raftdoc.client.files import AsyncDownload, Content, FileInfo
 from raftdoc.client.options import CallOptions
 from raftdoc.client.transaction import AsyncTransaction, Attempts, commit
@@ -124,7 +125,9 @@ class AsyncDatabase(NamesElsewhere):
         Raises:
             TransactionConflict: a check does not hold.
         """
-        return await commit(self._caller, self.name, self._options, list(writes), list(checks))
+        writes = list_of(writes, "writes must be a list of dicts")
+        checks = list_of(checks, "checks must be a list of dicts")
+        return await commit(self._caller, self.name, self._options, writes, checks)
 
     async def upload(
         self,

@@ -10,7 +10,7 @@ import pytest
 
 from raftdoc.client.blocking import Database
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import InvalidUse
+from raftdoc.client.errors import InvalidUse, TransactionConflict
 from raftdoc.client.operations import DeleteMany, InsertOne
 from raftdoc.testing import LocalCluster
 
@@ -53,6 +53,18 @@ async def test_a_generator_may_fill_one_dict_again_for_the_asynchronous_client(
     async with AsyncClient(raftdoc_cluster.urls) as client:
         await client[raftdoc_database.name]["rows"].insert_many(_rows())
     assert raftdoc_database["rows"].find({}, {"_id": 0}, sort="in.n").to_list() == ROWS
+
+
+async def test_the_writes_and_checks_of_a_commit_may_fill_one_dict_again(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database
+) -> None:
+    writes: Any = ({"collection": "rows", "insert": row} for row in _rows())
+    async with AsyncClient(raftdoc_cluster.urls) as client:
+        *_, last = await client[raftdoc_database.name].commit(writes)
+        assert raftdoc_database["rows"].find({}, {"_id": 0}, sort="in.n").to_list() == ROWS
+        checks: Any = ({"collection": "rows", "id": last["_id"], "filter": row} for row in _rows())
+        with pytest.raises(TransactionConflict):
+            await client[raftdoc_database.name].commit([], checks)
 
 
 def test_a_cursor_keeps_the_filter_that_it_was_given(raftdoc_database: Database) -> None:
