@@ -509,7 +509,8 @@ class Database(NamesElsewhere):
         attempts = self._inner.attempts()
         while (transaction := self._portal.run(attempts.begin())) is not None:
             try:
-                result = function(Transaction(self._portal, transaction))
+                with transaction.run.in_function():
+                    result = function(Transaction(self._portal, transaction))
             except Exception:
                 if self._portal.run(attempts.is_overtaken(transaction)):
                     continue

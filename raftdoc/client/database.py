@@ -103,7 +103,8 @@ class AsyncDatabase(NamesElsewhere):
             if not isinstance(running, Awaitable):
                 raise InvalidUse("the function of a transaction must be an async def here: a plain def is for Client")
             try:
-                result = await running
+                with transaction.run.in_function():
+                    result = await running
             except Exception:
                 if await attempts.is_overtaken(transaction):
                     continue

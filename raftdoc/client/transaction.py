@@ -20,6 +20,8 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from io import IOBase
 from random import Random
 from typing import Any, Final
@@ -54,6 +56,8 @@ Body = dict[str, Any]
 RANGES: Final = frozenset({"$gt", "$gte", "$lt", "$lte", "$ne", "$nin", "$regex", "$options", "$regularExpression"})
 """A query that has only these operators for `_id` asks all parts, unless it compares with null."""
 SINCE_POINTER: Final = re.compile(r"/checks/\d+/since")
+_OUTER_RUNS: Final[ContextVar[tuple[Run, ...]]] = ContextVar("outer_runs", default=())
+"""The runs whose functions have called the current code, or have started its task."""
 
 
 class Run:
@@ -75,6 +79,18 @@ class Run:
         """The function has ended, and what it has asked for is sent."""
         self.refusal: RaftdocError | None = None
         """Of a held write, by which a read has failed."""
+
+    @contextmanager
+    def in_function(self) -> Iterator[None]:
+        """Let transactions that the function begins know of this run, until the function ends."""
+        token = _OUTER_RUNS.set((*[run for run in _OUTER_RUNS.get() if not run.is_over], self))
+        try:
+            yield
+        finally:
+            self.is_over = True
+            # The collector closes an abandoned coroutine in another context.
+            with suppress(ValueError):
+                _OUTER_RUNS.reset(token)
 
     def left(self) -> CallOptions:
         """Return the options for the next call: with the time that is left of the whole.
@@ -355,6 +371,8 @@ class Attempts:
     """
 
     def __init__(self, caller: Caller, database: str, options: CallOptions) -> None:
+        if options.idempotency_key is not None:
+            _refuse_nested(caller, database, options.idempotency_key)
         self._caller = caller
         self._database = database
         self._options = options
@@ -515,6 +533,16 @@ class Attempts:
                 self.answer = read_typed(kept[RETURNED]) if self._options.typed else kept[RETURNED]
                 return True
             self._run_count += 1
+
+
+def _refuse_nested(caller: Caller, database: str, key: str) -> None:
+    """Safety: the outer transaction would take the commit of the inner one for its own, and drop its writes."""
+    for run in _OUTER_RUNS.get():
+        if not run.is_over and (run.caller, run.database, run.options.idempotency_key) == (caller, database, key):
+            raise InvalidUse(
+                f"this transaction began within another one with the same idempotency key, {key!r}: "
+                "pass txn to the inner function instead"
+            )
 
 
 def _refuse_lazy(answer: object) -> None:

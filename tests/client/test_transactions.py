@@ -325,6 +325,25 @@ async def test_a_key_under_which_something_else_was_done_is_not_taken_for_a_tran
     assert (caught.value.code, caught.value.outcome) == ("key_reused", "not_applied")
 
 
+async def test_a_transaction_is_refused_within_one_of_the_same_name() -> None:
+    shop = Remembering({}, *[DONE] * 4)
+
+    def nest_blocking(urls: list[str]) -> None:
+        with Client(urls) as client:
+            named = client["shop"].with_options(idempotency_key="k")
+            named.transaction(lambda _: named.transaction(lambda txn: txn["stock"].put("ink", {})))
+
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        outer, same, other = (client["shop"].with_options(idempotency_key=key) for key in ("k", "k", "other"))
+        with pytest.raises(errors.InvalidUse, match="same idempotency key"):
+            await outer.transaction(lambda _: other.transaction(lambda _: same.transaction(take)))
+        with pytest.raises(errors.InvalidUse, match="same idempotency key"):
+            await asyncio.to_thread(nest_blocking, urls)
+        assert shop.sent == []
+        assert await outer.transaction(lambda _: other.transaction(take)) == 5
+        assert list(await asyncio.gather(outer.transaction(take), same.transaction(take))) == [5, 5]
+
+
 async def test_a_key_of_another_user_is_refused_after_one_run() -> None:
     """The cluster does not tell him what was done under it."""
     shop = Remembering({}, *[problem(422, "key_reused")] * 2)
