@@ -226,7 +226,7 @@ class ChangeStream:
         shown = []
         for event, token in zip(events, tokens, strict=True):
             if event.operation in OPERATIONS:
-                shown.append(_Shown(_encoded(self._shown(event, token)), token, _bytes_of(event)))
+                shown.append(_Shown(_encoded(self._shown(event, token)), token, event.byte_count))
             if self._ends_with(event):
                 shown.append(_Shown(self._run_pipeline(event, _head(event, token, "invalidate")), token))
         return shown
@@ -342,12 +342,8 @@ def refuse_start_time(pipeline: object) -> None:
             raise CommandRefused(detail, BAD_VALUE)
 
 
-def _bytes_of(event: Event) -> int:
-    return len(event.document or b"") + len(event.old or b"")
-
-
 def _cost_of(event: Event) -> int:
-    return EVENT_BYTES + _bytes_of(event)
+    return EVENT_BYTES + event.byte_count
 
 
 def _pieces(events: list[Event]) -> Iterator[list[Event]]:

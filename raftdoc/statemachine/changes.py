@@ -93,6 +93,11 @@ class Change(NamedTuple):
     """The JSON of the id as a deleted document had it, where neither `old` nor the key tells that."""
 
     @property
+    def byte_count(self) -> int:
+        """The size of the new and the old document together."""
+        return len(self.document or b"") + len(self.old or b"")
+
+    @property
     def new_name(self) -> str:
         """The name that a renamed collection has from here on; empty: the change is another one."""
         if self.operation != "rename_collection" or self.document is None:

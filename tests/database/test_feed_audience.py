@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdoc.database.feeds.audience import Audience, Parsed
+from raftdoc.database.feeds.batches import BATCH_BYTES
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.document import id_key
 from raftdoc.statemachine.changes import Change
@@ -91,3 +92,13 @@ def test_who_waits_no_longer_leaves_nothing_behind() -> None:
         audience.discard(scope, number)
     assert not audience
     assert vars(audience) == vars(Audience())
+
+
+@pytest.mark.parametrize("with_old", [True, False])
+def test_old_documents_fill_the_batch_of_a_waiting_feed_that_gets_them(with_old: bool) -> None:
+    audience: Audience[int] = Audience()
+    audience.add(Scope(Subject("orders", None, with_old=with_old)), 0)
+    change = change_of("delete", None, {"text": "x" * BATCH_BYTES})
+    for _ in range(10):
+        (interest,) = audience.hear(change, Parsed())
+    assert (interest.is_full, len(interest.take())) == ((True, 1) if with_old else (False, 10))

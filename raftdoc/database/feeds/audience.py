@@ -59,8 +59,9 @@ class Interest(Generic[Waiter]):
         if operation is None:
             return False
         if not self.is_full:
-            self.events.append(event_of(change, operation, self.scope))
-            self.byte_count += EVENT_BYTES + len(change.document or b"")
+            event = event_of(change, operation, self.scope)
+            self.events.append(event)
+            self.byte_count += EVENT_BYTES + event.byte_count
         return True
 
 

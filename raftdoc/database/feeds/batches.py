@@ -67,6 +67,11 @@ class Event(NamedTuple):
     to: str = ""
     """The new name of a collection that was renamed."""
 
+    @property
+    def byte_count(self) -> int:
+        """The size of the new and the old document together."""
+        return len(self.document or b"") + len(self.old or b"")
+
 
 class Batch(NamedTuple):
     events: tuple[Event, ...]
@@ -148,7 +153,7 @@ def read_batch(
                 yield Batch(tuple(writer.events), Reached(end_of(Index(entry)), watermark))
                 return
             entry = its_entry
-        if writer.rest(change.document, change.old):
+        if writer.rest(change.byte_count):
             yield None
         if watermark is not None and change.new_name and scope.hears(change):
             watermark = writer.add_rename(change, watermark)
@@ -167,7 +172,7 @@ def _add_documents(
     for collection, id_key, document in documents:
         if writer.is_full:
             return watermark
-        if writer.rest(document.body):
+        if writer.rest(len(document.body)):
             yield None
         watermark = collection, id_key
         writer.add_document(document, Reached(end, watermark))
@@ -219,12 +224,13 @@ class _Writer:
             or self._read_bytes >= LOOKED_AT_BYTES_MAX
         )
 
-    def rest(self, document: bytes | None, old: bytes | None = None) -> bool:
+    def rest(self, byte_count: int) -> bool:
         """Return whether a pause is due before the next document is looked at."""
         self._looked_at += 1
-        size = len(document or b"") + len(old or b"")
-        self._read_bytes += size
-        is_large = size > LARGE_DOCUMENT_BYTES and (self._scope.filter is not None or self._read_bytes > BATCH_BYTES)
+        self._read_bytes += byte_count
+        is_large = byte_count > LARGE_DOCUMENT_BYTES and (
+            self._scope.filter is not None or self._read_bytes > BATCH_BYTES
+        )
         if is_large or self._looked_at > AT_ONCE_MAX:
             self._budget.on_loop = False
         return is_large or self._looked_at % AT_ONCE_MAX == 0
@@ -274,7 +280,7 @@ class _Writer:
 
     def _add(self, event: Event) -> None:
         self.events.append(event)
-        self._byte_count += self._event_bytes + len(event.document or b"") + len(event.old or b"")
+        self._byte_count += self._event_bytes + event.byte_count
 
 
 def event_of(change: Change, operation: str, scope: Scope, watermark: tuple[str, bytes] | None = None) -> Event:

@@ -67,10 +67,10 @@ class Recent:
 
     def add(self, change: Change, parsed: Parsed) -> None:
         self._changes.append((change, parsed))
-        self._byte_count += _size(change)
+        self._byte_count += change.byte_count
         while len(self._changes) > RECENT_MAX or self._byte_count > RECENT_BYTES:
             oldest, _ = self._changes.popleft()
-            self._byte_count -= _size(oldest)
+            self._byte_count -= oldest.byte_count
             self.after = oldest.position
 
     def told(self, scope: Scope, start: int) -> tuple[Event, ...]:
@@ -284,7 +284,7 @@ def _hear(
     """Yield None at pauses, then the interests that the changes after a position concern."""
     found: dict[bytes, Interest[Waiter]] = {}
     for count, change in enumerate(changes.read_in_steps(after, UNBOUNDED)):
-        if change is None or _size(change) > LARGE_DOCUMENT_BYTES or count > AT_ONCE_MAX:
+        if change is None or change.byte_count > LARGE_DOCUMENT_BYTES or count > AT_ONCE_MAX:
             budget.on_loop = False
         if not budget.on_loop or count % 8 == 7:
             yield None
@@ -295,7 +295,3 @@ def _hear(
             found[interest.scope.name] = interest
         recent.add(change, parsed)
     yield list(found.values())
-
-
-def _size(change: Change) -> int:
-    return len(change.document or b"") + len(change.old or b"")
