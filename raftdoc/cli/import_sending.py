@@ -23,7 +23,7 @@ from raftdoc.cli.import_ids import check_id_types, may_have_lookalikes, stored_d
 from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
 from raftdoc.cli.progress import Progress
 from raftdoc.document import DocumentId, id_key, is_same_json, with_id
-from raftdoc.errors import TooLarge
+from raftdoc.errors import DuplicateKey, KeyReused, TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
 
 if TYPE_CHECKING:
@@ -40,8 +40,6 @@ LINE_BYTES_PER_S_MIN: Final = 128 * 1024
 """Beside CALL_TIMEOUT_S, a batch gets the time that it needs on such a line, which it shares with the others."""
 UNDECIDED_S_MAX: Final = 120.0
 """How long a batch is sent again because parts of it were not decided."""
-KEY_REUSED: Final = "key_reused"
-DUPLICATE_KEY: Final = "duplicate_key"
 ID_NAME: Final = re.compile(r"(?:^|[\W_])(?:id|nr|no|number|key|sku|uuid)\W*$|nr$|(?-i:[a-z]I[dD])$", re.IGNORECASE)
 VIOLATIONS: Final = re.compile(r"(.*?)(?:; (\d+) documents break rules)?")
 """The header `Raftdoc-Violation`."""
@@ -339,7 +337,7 @@ class Import:
                 continue
             results = () if answer is None else results_of(answer)
             self._tally.note_violations(None if answer is None else violation_of(answer))
-            if answer is None or any((result.error or {}).get("code") == KEY_REUSED for result in results):
+            if answer is None or any((result.error or {}).get("code") == KeyReused.code for result in results):
                 self._check_keeps(batch)
                 # Some of them may be new: what is there already stays as it is.
                 key = run.key(f"{position}-{_digest(lines)}{suffix}")
@@ -430,7 +428,7 @@ class Import:
         try:
             return await self._client.call("POST", path, options, is_write=True, database=self._database, **details)
         except InvalidRequest as error:
-            if error.code == KEY_REUSED:
+            if error.code == KeyReused.code:
                 return None
             place = first_fault(error.problem)
             # Of the batch; the caller knows lines of the file.
@@ -510,14 +508,14 @@ async def _settled(tasks: deque[asyncio.Task[None]]) -> None:
 
 def _is_same_id(error: Mapping[str, Any]) -> bool:
     """Return whether a document was refused because of its `_id`, and not because of a unique index."""
-    return error.get("code") == DUPLICATE_KEY and error.get("index") is None
+    return error.get("code") == DuplicateKey.code and error.get("index") is None
 
 
 def _fault(record: Record, error: Mapping[str, Any]) -> str:
     if _is_same_id(error):
         id = orjson.dumps(record.id).decode()
         return f"{record.place}: a document with the _id {id} already exists; --upsert replaces it"
-    if error.get("code") == DUPLICATE_KEY:
+    if error.get("code") == DuplicateKey.code:
         return f"{record.place}: another document has the same key in the unique index {error['index']}"
     if error.get("index") and not error.get("detail"):
         return f"{record.place}: the index {error['index']} cannot take the document"

@@ -28,7 +28,7 @@ from raftdoc.cli.commands import complain, first_fault
 from raftdoc.cli.progress import Progress
 from raftdoc.client.options import CallOptions
 from raftdoc.document import check_id, id_key, is_same_json
-from raftdoc.errors import TooLarge
+from raftdoc.errors import DuplicateKey, TooLarge
 from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.query.rules.rules import SPREADING
 from raftdoc.statemachine.catalog_records import ATTEMPT, NO_ATTEMPT, attempt_of
@@ -44,7 +44,6 @@ BATCHES_IN_FLIGHT: Final = 4
 CREATED_AT_ONCE: Final = 1000
 SUFFIX: Final = ".restoring"
 PAUSE_S: Final = 0.5
-DUPLICATE: Final = "duplicate_key"
 VIOLATION: Final = "schema_violation"
 PASSING: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT})
 """Of a line of a bulk that has met a change of the leader, or a busy node: nothing is wrong with its document."""
@@ -295,7 +294,7 @@ class NewDatabase:
         for record, text in zip(records, answer.splitlines(), strict=True):
             if b'"error":' not in text or "error" not in (line := orjson.loads(text)):
                 continue
-            if line["error"]["code"] != DUPLICATE and line["status"] not in PASSING:
+            if line["error"]["code"] != DuplicateKey.code and line["status"] not in PASSING:
                 await self._explain(line["error"]["code"])
                 raise Refused([record], line["error"])
             there.append(record)
@@ -358,9 +357,9 @@ class NewDatabase:
             writes += [self._write(collection, chosen[start : start + step]) for start in range(0, len(chosen), step)]
         refused = [each for found in await asyncio.gather(*writes) for each in found]
         # A unique value has gone from one document to another, which came first.
-        rivals = [record for record, error in refused if error["code"] == DUPLICATE]
+        rivals = [record for record, error in refused if error["code"] == DuplicateKey.code]
         if rivals:
-            refused = [each for each in refused if each[1]["code"] != DUPLICATE]
+            refused = [each for each in refused if each[1]["code"] != DuplicateKey.code]
             for collection, run in groupby(rivals, key=attrgetter("collection")):
                 again = list(run)
                 await self._write(collection, [record._replace(operation="delete") for record in again])

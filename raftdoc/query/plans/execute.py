@@ -16,6 +16,7 @@ from typing import Final, NamedTuple, TypeAlias
 import orjson
 
 from raftdoc.document import decode_key
+from raftdoc.document.key import STRING
 from raftdoc.document.path import MISSING
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidCursor, QueryOverBudget
@@ -37,7 +38,6 @@ CHUNK_MAX: Final = 128
 SEEN_IDS_PER_BYTE: Final = 16
 """A run remembers an id only while it holds fewer ids than this number times the size of that document. This limits
 the memory for short documents, and leaves room for those with long arrays."""
-STRING_TAG: Final = 0x30
 MAX_DOCUMENTS_EXCEEDED: Final = 50
 
 
@@ -267,7 +267,7 @@ class _IndexRun:
 
     def _covered(self, entry: IndexEntry) -> Row | None:
         """Return a row made from the entry alone. None: the key of the id does not show how the id is written."""
-        if entry.id_key[0] != STRING_TAG:
+        if entry.id_key[0] != STRING:
             return None
         document: Document = {"_id": decode_key(entry.id_key)[0]}
         for name, value in zip(self._names, decode_values(entry.value_key, entry.exact), strict=True):
