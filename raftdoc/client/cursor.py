@@ -164,11 +164,12 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
             documents, cursor = await self._page(caller, query, min(left or size, size), skip, cursor)
             if self._reads_again(len(documents)):
                 size = min(2 * size, PAGE_DOCUMENTS_MAX)
+            # This comes first, because the caller may change the list.
+            if left is not None:
+                left -= len(documents)
             if documents:
                 yield documents
             skip = 0
-            if left is not None:
-                left -= len(documents)
             if cursor is None:
                 return
 

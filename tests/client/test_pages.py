@@ -57,6 +57,21 @@ async def test_who_changes_his_filter_while_he_reads_gets_all_pages_of_the_first
     assert [body.get("cursor") for body in asked] == [None, "c1", "c2"]
 
 
+@pytest.mark.parametrize("factor", [0, 2], ids=["emptied", "extended"])
+async def test_a_limit_holds_if_the_caller_changes_the_pages(factor: int) -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        number = len(server.received)
+        page = {"documents": [{"_id": number}], "cursor": None if number == 3 else f"c{number}"}
+        writer.write(answer(200, json.dumps(page).encode()))
+
+    server, ids = ScriptedServer(act), []
+    async with running(server) as urls, AsyncClient(urls) as client:
+        async for page in client["d"]["c"].find(limit=2).pages():
+            ids.append(page[0]["_id"])
+            page[:] = page * factor
+    assert ids == [1, 2]
+
+
 @pytest.mark.parametrize(("limit", "sent"), [(0, None), (5, 5), (10_001, 10_000)])
 async def test_explain_asks_for_no_more_than_a_page_can_have(limit: int, sent: int | None) -> None:
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:
