@@ -99,12 +99,9 @@ class AsyncDatabase(NamesElsewhere):
         """
         attempts = self.attempts()
         while (transaction := await attempts.begin()) is not None:
-            running = function(transaction)
-            if not isinstance(running, Awaitable):
-                raise InvalidUse("the function of a transaction must be an async def here: a plain def is for Client")
             try:
                 with transaction.run.in_function():
-                    result = await running
+                    result = await _awaitable(function(transaction))
             except Exception:
                 if await attempts.is_overtaken(transaction):
                     continue
@@ -206,6 +203,12 @@ class AsyncDatabase(NamesElsewhere):
         """Return the cluster's description of this database."""
         answer = await self._caller.call("GET", path_of("dbs", self.name), self._options, database=self.name)
         return answer.object()
+
+
+def _awaitable(running: Awaitable[T]) -> Awaitable[T]:
+    if not isinstance(running, Awaitable):
+        raise InvalidUse("the function of a transaction must be an async def here: a plain def is for Client")
+    return running
 
 
 def collection_info(info: dict[str, Any]) -> CollectionInfo:

@@ -339,6 +339,8 @@ async def test_a_transaction_is_refused_within_one_of_the_same_name() -> None:
             await outer.transaction(lambda _: other.transaction(lambda _: same.transaction(take)))
         with pytest.raises(errors.InvalidUse, match="same idempotency key"):
             await asyncio.to_thread(nest_blocking, urls)
+        with pytest.raises(errors.InvalidUse, match="same idempotency key"):
+            await outer.transaction(lambda _: asyncio.gather(same.transaction(take)))
         assert shop.sent == []
         assert await outer.transaction(lambda _: other.transaction(take)) == 5
         assert list(await asyncio.gather(outer.transaction(take), same.transaction(take))) == [5, 5]
