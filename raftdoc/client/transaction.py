@@ -32,6 +32,7 @@ from raftdoc.client.backoff import wait_s
 from raftdoc.client.call import Answer, key_of_run, outcome_path, path_of
 from raftdoc.client.caller import Caller
 from raftdoc.client.collection import AsyncCollection, Filter
+from raftdoc.client.copies import copied
 from raftdoc.client.cursor import AsyncCursor, separate_reads
 from raftdoc.client.errors import (
     DeadlineExceeded,
@@ -250,6 +251,8 @@ class AsyncTransactionCollection:
     async def get(self, id: DocumentId) -> Document | None:
         """Return a document, None if there is none. The transaction is done only if that is still so."""
         run = self._run
+        # Safety: another task may change a dict during the read, and the check must name the same document.
+        id = copied(id)
         found = await self._ask(()).get_versioned(id)
         if found is None:
             run.check(collection=self.name, id=id, absent=True)
@@ -296,7 +299,7 @@ class AsyncTransactionCollection:
         if "_id" not in members:
             members = {"_id": self._run.keys.next_key(), **members}
         self._run.hold(self.name, InsertOne(members))
-        id: DocumentId = members["_id"]
+        id: DocumentId = copied(members["_id"])
         return id
 
     def put(self, id: DocumentId, document: Mapping[str, Any]) -> None:

@@ -12,6 +12,7 @@ from raftdoc.client.blocking import Database
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidUse, TransactionConflict
 from raftdoc.client.operations import DeleteMany, InsertOne
+from raftdoc.client.transaction import AsyncTransaction
 from raftdoc.testing import LocalCluster
 
 pytestmark = pytest.mark.processes
@@ -82,6 +83,27 @@ async def test_the_later_requests_of_a_bulk_do_what_it_was_given(
         asyncio.get_running_loop().call_soon(filter.clear)
         done = await client[raftdoc_database.name]["rows"].bulk_write([InsertOne({"n": 1}), DeleteMany(filter)])
     assert done.deleted_count == 0
+
+
+def test_a_transaction_returns_the_ids_that_it_has_inserted(raftdoc_database: Database) -> None:
+    ids = raftdoc_database.transaction(lambda txn: [txn["rows"].insert_one({"_id": row["in"][0]}) for row in _rows()])
+    assert ids == [{"n": 0}, {"n": 1}, {"n": 2}]
+
+
+async def test_a_transaction_checks_the_id_that_it_has_read(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database
+) -> None:
+    async def count(txn: AsyncTransaction) -> None:
+        id = {"n": 1}
+        asyncio.get_running_loop().call_soon(id.update, {"n": 2})
+        found = await txn["rows"].get(id)
+        if found is None:
+            raftdoc_database["rows"].put({"n": 1}, {"count": 5})
+        txn["rows"].put({"n": 1}, {"count": found["count"] + 1 if found else 1})
+
+    async with AsyncClient(raftdoc_cluster.urls) as client:
+        await client[raftdoc_database.name].transaction(count)
+    assert raftdoc_database["rows"].distinct("count") == [6]
 
 
 def test_a_document_that_contains_itself_is_refused(raftdoc_database: Database) -> None:
