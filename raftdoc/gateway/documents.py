@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import bson
+from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
 from raftdoc.document import DocumentId, document_of, with_id
 from raftdoc.errors import InvalidDocument, InvalidName
-from raftdoc.gateway.values import bson_document, json_of
+from raftdoc.gateway.values import bson_document, bson_of, json_of
 from raftdoc.limits import KIB
 from raftdoc.query.values.regex import PATTERN
 
 CONVERTED_AT_ONCE_BYTES_MAX: Final = 64 * KIB
 """Of answers that the loop itself turns into BSON: some 2 ms."""
+_ONLY_MEMBER: Final = slice(6, -1)
+"""The value in the BSON of `{"": value}`."""
 
 
 def stored_document(
@@ -40,6 +44,21 @@ def stored_document(
 def encoded_documents(texts: Sequence[bytes]) -> list[Any]:
     """Return the same as `bson_documents`, of which the loop has only to copy the bytes."""
     return [RawBSONDocument(bson.encode(bson_document(text))) for text in texts]
+
+
+def encode_values(values: list[Any]) -> list[Any]:
+    """Turn JSON values into those of BSON, and return the same list. The loop has only to copy the objects then.
+
+    Each value is encoded and freed on its own, because both hold Python's lock.
+    """
+    for place, value in enumerate(values):
+        values[place] = converted = bson_of(value)
+        if type(converted) is dict:
+            # The server refuses such a value when it writes the answer.
+            with suppress(BSONError, OverflowError):
+                # At the top level, the library would move an `_id` to the front.
+                values[place] = RawBSONDocument(bson.encode({"": converted})[_ONLY_MEMBER])
+    return values
 
 
 def bson_documents(texts: Sequence[bytes]) -> list[Any]:

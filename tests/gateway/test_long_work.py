@@ -6,9 +6,11 @@ import threading
 from typing import Any
 
 import pytest
+from bson import ObjectId
 from pymongo.errors import OperationFailure
 
 from raftdoc.gateway import change_streams, documents
+from raftdoc.gateway.collations import Collation
 from raftdoc.gateway.commands import reads
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
 from raftdoc.query.context import Context
@@ -81,3 +83,15 @@ async def test_a_long_pipeline_without_collections_runs_in_a_thread(
     )
     assert await cursor.to_list() == [{"n": 2}]
     assert places == {"thread"}
+
+
+@pytest.mark.parametrize(("count", "place"), [(2, "loop"), (100, "thread")], ids=["few", "many"])
+async def test_the_loop_converts_only_a_few_distinct_values(
+    orders: Any, monkeypatch: pytest.MonkeyPatch, count: int, place: str
+) -> None:
+    values = [{"n": number, "_id": ObjectId()} for number in range(count)]
+    await orders.insert_one({"values": values})
+    places = places_of(monkeypatch, "different", Collation)
+    # The order of the members counts too.
+    assert repr(await orders.distinct("values")) == repr(values)
+    assert places == {place}

@@ -20,7 +20,7 @@ from raftdoc.gateway.command import Answer, Command, Row, checked_namespace, int
 from raftdoc.gateway.commands.operations import lists_operations, of_stage, source_of
 from raftdoc.gateway.cursors import BATCH_BYTES, Batch, Cursors
 from raftdoc.gateway.databases import in_database
-from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX, bson_documents, encoded_documents
+from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX, bson_documents, encode_values, encoded_documents
 from raftdoc.gateway.failures import HISTORY_LOST, QUERY_PLAN_KILLED, CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.hints import Hints, in_order
@@ -29,11 +29,12 @@ from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.sizes import collection_stats
 from raftdoc.gateway.transactions import Transactions, encode_pending, seeing
-from raftdoc.gateway.values import bson_document, bson_of
+from raftdoc.gateway.values import bson_document
 from raftdoc.gateway.without_input import SOURCE, run_without_input, taking_nothing
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
+from raftdoc.query.plans.brevity import is_brief
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer, Work
 from raftdoc.query.reads.asked import Asked
@@ -304,8 +305,12 @@ class Reads:
         }
         request = await self._parse(command, requests.parse_distinct, body)
         answer = await self.run(command, command.database, collection, request, answers.distinct_work)
-        values = [] if answer is None else collation.different(answer.members["values"])
-        return {"values": bson_of(values), "ok": 1.0}
+        values = [] if answer is None else answer.members["values"]
+
+        def convert() -> list[Any]:
+            return encode_values(collation.different(values))
+
+        return {"values": convert() if is_brief(values) else await self._parser.run_in_turn(convert), "ok": 1.0}
 
 
 class _Found:
