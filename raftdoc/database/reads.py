@@ -16,7 +16,7 @@ from raftdoc.database.router import Router
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import Moved, NotFound, NotHosted, StalenessNotMet
 from raftdoc.ids import CATALOG_GROUP, GroupId
-from raftdoc.limits import LIST_BYTES_MAX, NS_PER_US
+from raftdoc.limits import KIB, LIST_BYTES_MAX, NS_PER_US
 from raftdoc.node.node import Node
 from raftdoc.node.replica import READ_US, Replica
 from raftdoc.query.filters.filter import Filter
@@ -37,6 +37,8 @@ class View(Protocol):
 T = TypeVar("T", bound=View)
 
 PINS_MAX: Final = 8
+JUDGED_AT_ONCE_BYTES_MAX: Final = 256 * KIB
+"""Of documents that the loop judges for grants in one turn, for all requests together: some milliseconds."""
 
 
 class Reads:
@@ -48,6 +50,7 @@ class Reads:
         self._router = router
         self._places = places
         self._turn = asyncio.Lock()
+        self._judged_bytes = 0
         self._see_committed = see_committed
         self._now_ns = self.now_ns = node.clock.now_ns
         self.wall_ms = node.time_ms
@@ -114,16 +117,22 @@ class Reads:
         return None
 
     async def matches(self, sight: Filter, document: StoredDocument) -> bool:
-        """Return whether the filter of a grant shows a document. A thread judges a large one."""
+        """Return whether the filter of a grant shows a document. A thread judges a large one, or one of many."""
 
         def judge() -> bool:
             return sight.matches(orjson.loads(document.body))
 
-        if len(document.body) <= LARGE_DOCUMENT_BYTES:
+        if len(document.body) <= min(LARGE_DOCUMENT_BYTES, JUDGED_AT_ONCE_BYTES_MAX - self._judged_bytes):
+            if not self._judged_bytes:
+                asyncio.get_running_loop().call_soon(self._forget_judged)
+            self._judged_bytes += len(document.body)
             return judge()
         # One batch can bring hundreds. A query waits behind one of them at most.
         async with self._turn:
             return await self._node.beside.query(judge)
+
+    def _forget_judged(self) -> None:
+        self._judged_bytes = 0
 
     def near(self, request: Request, database: str, collection: str, id: DocumentId) -> Request:
         """Return a request as it is put to the part that has a document, if this node has a replica of that part."""

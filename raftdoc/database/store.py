@@ -228,6 +228,14 @@ async def find(
     Raises:
         NotFound: the database is.
     """
+    texts, is_more = await find_texts(store, request, database, collection, body)
+    return [orjson.loads(text) for text in texts], is_more
+
+
+async def find_texts(
+    store: Store, request: Request, database: str, collection: str, body: dict[str, Any]
+) -> tuple[list[bytes], bool]:
+    """Return the same as `find`, but do not parse the documents."""
     try:
         page = await store.run_query(
             request, database, collection, Asked.of(parse_find(body), find_work), max_time_ms=None
@@ -236,7 +244,7 @@ async def find(
         if error.what != "collection":
             raise
         return [], False
-    return [orjson.loads(document) for document in page.documents], page.after is not None
+    return page.documents, page.after is not None
 
 
 async def ensure_collection(

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from functools import partialmethod
 from typing import Any
 
 import orjson
@@ -20,6 +21,7 @@ from raftdoc.access.rights import Rights
 from raftdoc.database.feeds.batches import Told
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import encode_token
+from raftdoc.database.outputs.unique_values import UniqueValues
 from raftdoc.database.parts.queries import CHUNK_ON_LOOP_BYTES_MAX
 from raftdoc.database.requests import Request
 from raftdoc.database.transactions.asked import TransactionCheck
@@ -138,3 +140,53 @@ async def test_the_loop_reads_only_the_start_of_a_long_command(world: World, mon
     told = [(int(event.id), event.transaction) for event in (await feed).batch.events]
     assert told == [(number, count) for number in range(count)]
     assert threads.count(threading.get_ident()) < count // 2
+
+
+async def test_the_loop_judges_only_some_of_many_documents_at_once(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database: Any = world.database("n1")
+    text, loads = orjson.dumps({"_id": "b", "of": "bob", "text": "x" * (LARGE_DOCUMENT_BYTES - 100)}), orjson.loads
+    await database.create_documents(world.request(), "shop", "c", [("b", text)], atomic=False)
+    threads: list[int] = []
+
+    def noting(parsed: bytes) -> Any:
+        if parsed == text:
+            threads.append(threading.get_ident())
+        return loads(parsed)
+
+    monkeypatch.setattr(orjson, "loads", noting)
+    for _ in range(2):
+        threads.clear()
+        gets = [database.get_document(request_of(world, name), "shop", "c", "b") for name in ["bob", "ada"] * 32]
+        assert [found and found.body for found in await asyncio.gather(*gets)] == [text, None] * 32
+        assert 0 < threads.count(threading.get_ident()) < 32
+
+
+async def test_a_thread_reads_large_descriptions_of_files(world: World, places: set[str]) -> None:
+    database = world.database("n1")
+    file = {**LARGE, "filename": "a", "length": 0, "chunkSize": 1, "uploadDate": {"$date": "2020-01-01T00:00:00Z"}}
+    await database.create_documents(world.request(), "shop", "fs.files", [("a", orjson.dumps(file))], atomic=False)
+    listed = await database.files.list(world.request(), "shop", limit=10)
+    assert listed.files == [await database.files.get(world.request(), "shop", "a")]
+    assert places == {"thread"}
+
+
+async def test_a_thread_finds_the_unique_values_of_large_documents_for_out(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database = world.database("n1")
+    await database.create_collection(world.request(), "shop", "d", {})
+    await database.create_index(world.request(), "shop", "d", {"fields": {"n": 1}, "unique": True})
+    await write(world, {"$out": "d"}, [{**LARGE, "_id": n, "n": n} for n in range(3)])
+    monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 4)
+    loop_thread, calls = threading.get_ident(), set[tuple[str, bool]]()
+
+    def noting(unique: UniqueValues, method: Any, document: Any) -> Any:
+        calls.add((method.__name__, threading.get_ident() == loop_thread))
+        return method(unique, document)
+
+    for method in (UniqueValues.add, UniqueValues.successors):
+        monkeypatch.setattr(UniqueValues, method.__name__, partialmethod(noting, method))
+    await write(world, {"$out": "d"}, [{**LARGE, "_id": n + 3, "n": n} for n in range(3)])
+    assert calls == {("add", False), ("successors", False)}

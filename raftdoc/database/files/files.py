@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from random import Random
 from typing import Any, Final, NamedTuple
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.files.download import Download
-from raftdoc.database.files.layout import FILES, StoredFile, file_of
+from raftdoc.database.files.layout import StoredFile
 from raftdoc.database.files.rights import check_rights
-from raftdoc.database.files.turns import Condition, Turns, Written
+from raftdoc.database.files.turns import Condition, Turns, Written, find_files
 from raftdoc.database.files.upload import Uploads
 from raftdoc.database.requests import Request
-from raftdoc.database.store import Store, find
-from raftdoc.errors import InvalidDocument, NotFound
+from raftdoc.database.store import Store
+from raftdoc.errors import NotFound
 from raftdoc.limits import LIST_LIMIT_MAX
 from raftdoc.statemachine.outcome import Idempotency
 
@@ -90,22 +89,20 @@ class Files:
             "sort": {"filename": 1, "uploadDate": 1},
             "limit": min(limit + 1, LIST_LIMIT_MAX),
         }
-        documents, is_more = await find(self._store, request, database, FILES, body)
-        if any(isinstance(document["filename"], list) for document in documents):
+        found, is_more = await find_files(self._store, request, database, body)
+        if any(isinstance(each.name, list) for each in found):
             # No list can go on behind an array of names. This condition may cost a scan, so it comes only now.
             body["filter"]["filename.0"] = {"$exists": False}
-            documents, is_more = await find(self._store, self._turns.step(request), database, FILES, body)
+            found, is_more = await find_files(self._store, self._turns.step(request), database, body)
         newest: dict[str, StoredFile] = {}
-        for document in documents:
-            with suppress(InvalidDocument):
-                file = file_of(document)
-                # Of versions with one time, the first counts, as in `get`.
-                if file.name not in newest or file.uploaded_ms > newest[file.name].uploaded_ms:
-                    newest[file.name] = file
+        for name, file in found:
+            # Of versions with one time, the first counts, as in `get`.
+            if file is not None and (name not in newest or file.uploaded_ms > newest[name].uploaded_ms):
+                newest[name] = file
         if not is_more and len(newest) <= limit:
             return FileList([*newest.values()], None)
         # There may be a newer version of the last one on the next page.
-        last: str = documents[-1]["filename"]
+        last: str = found[-1].name
         newest.pop(last, None)
         if newest:
             return FileList([*newest.values()], next(reversed(newest)))

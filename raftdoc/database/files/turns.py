@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import orjson
 from xxhash import xxh3_64_intdigest
@@ -20,7 +20,7 @@ from raftdoc.database.files.layout import CHUNKS, FILES, OWN_INDEXES, UPKEEP, St
 from raftdoc.database.outcomes import error_of, result_of
 from raftdoc.database.request_fates import OWN_ANSWER, attempt_key
 from raftdoc.database.requests import Request
-from raftdoc.database.store import Store, fate_of, find, get
+from raftdoc.database.store import Store, fate_of, find, find_texts, get
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, encode_json, id_key
@@ -91,6 +91,31 @@ async def some_chunks(store: Store, request: Request, database: str, file: Docum
     return [chunk["_id"] for chunk in chunks]
 
 
+class FoundFile(NamedTuple):
+    """What a node needs of a document of `fs.files`."""
+
+    name: Any
+    """A driver may have stored any value."""
+    file: StoredFile | None
+    """None: the document describes no file."""
+
+
+async def find_files(
+    store: Store, request: Request, database: str, body: dict[str, Any]
+) -> tuple[list[FoundFile], bool]:
+    """Return the first results of a query of `fs.files`, and whether there may be more."""
+    texts, is_more = await find_texts(store, request, database, FILES, body)
+    # With the metadata of drivers, a page can have 16 MiB.
+    return await store.aside_if_large(sum(map(len, texts)), lambda: [_found_file(text) for text in texts]), is_more
+
+
+def _found_file(text: bytes) -> FoundFile:
+    document, file = orjson.loads(text), None
+    with suppress(InvalidDocument):
+        file = file_of(document)
+    return FoundFile(document["filename"], file)
+
+
 class Turns:
     def __init__(self, store: Store, random: Random) -> None:
         self._store = store
@@ -103,12 +128,8 @@ class Turns:
     async def versions(self, request: Request, database: str, name: str, limit: int = 1) -> list[StoredFile]:
         """Return the newest versions of a name, the newest first."""
         body = {"filter": {"filename": name}, "sort": {"uploadDate": -1}, "limit": limit}
-        documents, _ = await find(self._store, request, database, FILES, body)
-        files = []
-        for document in documents:
-            with suppress(InvalidDocument):
-                files.append(file_of(document))
-        return files
+        found, _ = await find_files(self._store, request, database, body)
+        return [each.file for each in found if each.file is not None]
 
     async def change(
         self,

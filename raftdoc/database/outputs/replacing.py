@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import replace
+from functools import partial
 from typing import Final, TypeVar
 
 import orjson
@@ -156,7 +157,7 @@ class Replacing:
         unique = UniqueValues(status.info.definition for status in indexes)
         if unique.has_index:
             async for each in _parsed_in_slices(self._progress, made, lambda each: len(each.text)):
-                unique.add(each)
+                await self._store.aside_if_large(len(each.text), partial(unique.add, each))
         return unique
 
     async def _handovers(
@@ -175,9 +176,9 @@ class Replacing:
         with unless_missing():
             async for page in self._pages({}):
                 async for text in _parsed_in_slices(self._progress, page, len):
-                    old = orjson.loads(text)
+                    old = await self._store.aside_if_large(len(text), partial(orjson.loads, text))
                     holder = id_key(old["_id"])
-                    for key in unique.successors(old):
+                    for key in await self._store.aside_if_large(len(text), partial(unique.successors, old)):
                         if key in puts and key != holder:
                             holders[key].append(holder)
         handovers = [
