@@ -32,7 +32,7 @@ from raftdoc.cli.files.written_dates import (
 )
 from raftdoc.cli.files.written_numbers import COMMA, PLAIN, POINT, amount_of, as_typed, number_of, plain_number
 from raftdoc.document import parse_json
-from raftdoc.errors import InvalidRequest
+from raftdoc.errors import InvalidRequest, shown
 
 ISO_DAY_CHARACTERS: Final = 10
 WRITTEN_BOOLEANS: Final = {"true": True, "false": False, "yes": True, "no": False, "1": True, "0": False}
@@ -162,7 +162,7 @@ def _typed_json(text: str, _: Style) -> Any:
     try:
         return parse_json(text.encode())
     except InvalidRequest as error:
-        raise BadCell(f"{text[:40]!r} is not JSON: {error.detail}") from None
+        raise BadCell(f"{shown(text)} is not JSON: {error.detail}") from None
 
 
 def _typed_date(text: str, style: Style) -> dict[str, str]:

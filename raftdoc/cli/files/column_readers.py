@@ -30,6 +30,7 @@ from raftdoc.cli.files.shapes import (
 )
 from raftdoc.cli.files.written_dates import CENTURY_BEGINS, MOMENT, SHORT_YEAR, of_serial
 from raftdoc.cli.files.written_numbers import CODE, COMMA, SPACED, as_typed, number_of
+from raftdoc.errors import shown
 
 ALWAYS: Final = frozenset({BLANK, NULL, BOOLEAN, JSON, MOMENT})
 """What has one meaning, whatever else is in the column."""
@@ -38,7 +39,6 @@ SERIAL_DAYS: Final = (20_000, 60_000)
 CELLS_KEPT: Final = 256
 """Of each column, with their values: many columns repeat themselves."""
 DATE_EFFECT: Final = 'makes dates of them, which queries call {"$date": "YYYY-MM-DDT00:00:00Z"}'
-SHOWN_CHARACTERS: Final = 30
 COLUMNS_SHOWN: Final = 5
 _IDENTIFIER: Final = re.compile(r"[A-Z]{3}(?:-.+|[0-9]+)|.*[@_].*")
 """INV-1001, SKU123 and 12345@qq.com have the shape of amounts, but the type `number` would make -1001 of the first."""
@@ -163,7 +163,7 @@ def _hint(
     found = {column.name: place for column in columns if (place := example(column)) is not None}
     if not found:
         return None
-    cells = [f"{place.text[:SHOWN_CHARACTERS]!r} in {name} (line {place.line})" for name, place in found.items()]
+    cells = [f"{shown(place.text)} in {name} (line {place.line})" for name, place in found.items()]
     types = ",".join(f"{name}:{kind}" for name in found)
     # As text, most dates sort as well, and are easier to ask for.
     is_better = example in {_serial, _amount, _boolean}
