@@ -331,6 +331,9 @@ class Archive:
         end = ""
         if time_ms > max(moments):
             end = f": {lost}" if lost else ", where the last one ends: later changes, if there were any, are in none"
+        elif near > time_ms > min(moments):
+            # After an accident, the operator needs the earlier one.
+            end = f", and the last earlier one is {shown_time(max(each for each in moments if each < time_ms))}"
         raise ArchiveFault(
             f"no backup of {self.database} has the moment {shown_time(time_ms)}; the nearest is {shown_time(near)}{end}"
         )

@@ -537,3 +537,10 @@ def test_clusters_that_take_turns_in_one_place_are_named(tmp_path: Path, writers
         SmallArchive(Folder(tmp_path), cluster=writer[0], origin=writer[1], rank_ms=until).add(0, until)
     faults = SmallArchive(Folder(tmp_path)).listing().faults
     assert faults == ["shop: the clusters x and y write to one place: give each its own"] * is_fault
+
+
+def test_a_time_in_a_gap_is_refused_with_the_moment_before_it(archive: SmallArchive) -> None:
+    archive.add(0, 2)
+    archive.add(0, 9)
+    with pytest.raises(ArchiveFault, match=r"nearest is \S+00.009Z, and the last earlier one is \S+00.002Z"):
+        archive.moment_at(8)
