@@ -84,6 +84,20 @@ class ObjectStore:
     def write(self, name: str, data: bytes) -> None:
         with self._told():
             self._library.put(self._store, name, data, max_concurrency=PARTS_AT_ONCE)
+            # Safety: the library follows a 303 with a GET, and takes the page that it gets for the store's consent.
+            is_missing = self._lacks(name, len(data))
+        if is_missing:
+            raise OSError(f"{self._url} has not stored {name}: check whether a proxy answers in place of the store")
+
+    def _lacks(self, name: str, byte_count: int) -> bool:
+        """Return whether the store shows that it has no such file of this size."""
+        try:
+            return bool(self._library.head(self._store, name)["size"] != byte_count)
+        except FileNotFoundError:
+            return True
+        except self._library.exceptions.PermissionDeniedError:
+            # A writer need not have the right to read.
+            return False
 
     def delete(self, name: str) -> None:
         with suppress(FileNotFoundError), self._told():

@@ -6,6 +6,7 @@ import select
 import threading
 import urllib.request
 from collections.abc import Iterator
+from contextlib import nullcontext
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
@@ -118,6 +119,43 @@ def test_an_endpoint_that_is_no_url_is_a_fault_like_others(server: str, monkeypa
     monkeypatch.setenv("AWS_ENDPOINT_URL", server.removeprefix("http://"))
     with pytest.raises(OSError, match="an endpoint begins with https:// or http://"):
         stores.ObjectStore(PLACE).files("")
+
+
+class Doorkeeper(BaseHTTPRequestHandler):
+    """Sends each writer to a page, as a proxy does that wants a login. A file's name is the status of its HEAD."""
+
+    def do_PUT(self) -> None:
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self._answer(303)
+
+    def do_GET(self) -> None:
+        self._answer(200)
+
+    def do_HEAD(self) -> None:
+        self._answer(int(self.path[-3:]))
+
+    def _answer(self, status: int) -> None:
+        self.send_response(status)
+        for name, value in {"Location": "/200", "ETag": '"1"', "Content-Length": "0"}.items():
+            self.send_header(name, value)
+        self.end_headers()
+
+
+@pytest.mark.parametrize(("status", "fails"), [("303", True), ("404", True), ("403", False)])
+def test_a_write_fails_if_the_store_shows_that_it_lacks_the_file(
+    status: str, fails: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with HTTPServer(("127.0.0.1", 0), Doorkeeper) as proxy:
+        threading.Thread(target=proxy.serve_forever, args=(0.01,), daemon=True).start()
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{proxy.server_port}")
+        monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", "somebody")
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "hidden")
+        try:
+            with pytest.raises(OSError, match="has not stored") if fails else nullcontext():
+                stores.ObjectStore(PLACE).write(status, b"data")
+        finally:
+            proxy.shutdown()
 
 
 class NoContainer(BaseHTTPRequestHandler):
