@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdoc.cli.commands import CannotRun, Subparsers, add_command, complain
+from raftdoc.cli.commands import CannotRun, Subparsers, add_command, complain, outcome_lines
 
 if TYPE_CHECKING:
     from raftdoc.client.blocking import Client
@@ -185,9 +185,12 @@ def refusal(arguments: argparse.Namespace, error: RaftdocError) -> str:
 
 def unavailable(error: Exception) -> int:
     """Report that the cluster cannot be reached, and return the exit code for that."""
-    from raftdoc.client.control import NodeFailed, NodeUntrusted
+    from raftdoc.client.control import NodeFailed, NodeUnreachable, NodeUntrusted
     from raftdoc.client.errors import Unreachable, Untrusted
 
+    if isinstance(error, NodeUnreachable) and error.is_in_doubt:
+        complain(str(error), *outcome_lines("unknown"))
+        return os.EX_UNAVAILABLE
     if isinstance(error, NodeUntrusted | Untrusted):
         complain(str(error))
         return os.EX_UNAVAILABLE

@@ -61,9 +61,13 @@ class Answer(NamedTuple):
 class NodeUnreachable(ConnectionError):
     """No HTTP answer came: nothing listens there, or it is not a raftdoc node."""
 
-    def __init__(self, url: str, reason: object) -> None:
+    is_in_doubt = False
+    """A change was sent, so the node may have made it."""
+
+    def __init__(self, url: str, reason: object, *, is_in_doubt: bool = False) -> None:
         super().__init__(f"{url} does not answer: {reason}")
         self.url = url
+        self.is_in_doubt = is_in_doubt
 
 
 class NodeUntrusted(NodeUnreachable):
@@ -114,7 +118,9 @@ def call(
         reason = error.reason if isinstance(error, urllib.error.URLError) else error
         if isinstance(reason, ssl.SSLError):
             raise NodeUntrusted(url, reason) from error
-        raise NodeUnreachable(url, reason) from error
+        # urllib wraps an error only until it has sent the request.
+        is_sent = not isinstance(error, urllib.error.URLError | http.client.InvalidURL | ValueError)
+        raise NodeUnreachable(url, reason, is_in_doubt=is_sent and method not in ("GET", "HEAD")) from error
 
 
 def _lower(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
@@ -123,11 +129,18 @@ def _lower(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
 
 def _is_unavailable(answer: Answer) -> bool:
     """Return whether a node has done nothing, for a reason that another node may not have."""
-    return (
-        answer.status == http.HTTPStatus.SERVICE_UNAVAILABLE
-        and answer.headers.get("content-type") == PROBLEM_JSON
-        and answer.json().get("outcome") == "not_applied"
-    )
+    return answer.status == http.HTTPStatus.SERVICE_UNAVAILABLE and _is_refusal(answer)
+
+
+def _is_refusal(answer: Answer) -> bool:
+    return answer.headers.get("content-type") == PROBLEM_JSON and answer.json().get("outcome") == "not_applied"
+
+
+def _with_doubt(answer: Answer, failure: NodeUnreachable | None) -> Answer:
+    """Return an answer with the outcome of all attempts: a node that refuses speaks only of its own."""
+    if failure is None or not failure.is_in_doubt or not _is_refusal(answer):
+        return answer
+    return answer._replace(body=json.dumps(answer.json() | {"outcome": "unknown"}).encode())
 
 
 class Control:
@@ -175,13 +188,14 @@ class Control:
             try:
                 answer = self.call(method, url + path, data, content_type="application/json")
             except NodeUnreachable as error:
-                failure = error
+                if failure is None or not failure.is_in_doubt:
+                    failure = error
             else:
                 if not _is_unavailable(answer):
-                    return answer
+                    return _with_doubt(answer, failure)
                 refusal = refusal or answer
         if refusal is not None:
-            return refusal
+            return _with_doubt(refusal, failure)
         assert failure is not None, "parse_nodes takes no empty list"
         raise failure
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 
 import pytest
 
@@ -107,3 +108,29 @@ async def test_a_failed_command_says_if_its_change_may_still_be_made(
     async with running(ScriptedServer(fail)) as (url,):
         assert await asyncio.to_thread(main, [*command, "--url", url]) == 1
     assert ("may still make it" in capsys.readouterr().err) == (outcome == "unknown")
+
+
+async def _hang_up(request: Received, writer: asyncio.StreamWriter) -> None:
+    writer.transport.abort()
+
+
+@pytest.mark.parametrize("command", [["cluster", "drain", "n1"], ["diagnostics", "slow", "--set", "5"]])
+@pytest.mark.parametrize("status", [None, 409, 503])
+async def test_a_change_without_an_answer_stays_in_doubt_if_the_next_node_refuses(
+    command: list[str], status: int | None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    other = ScriptedServer(echo, refuse=lambda request: problem(status or 500, "conflict", outcome="not_applied"))
+    async with running(ScriptedServer(_hang_up), other) as (first, second):
+        more = ["--url", second] if status else []
+        assert await asyncio.to_thread(main, [*command, "--url", first, *more]) == (1 if status else 69)
+    assert "may still make it" in capsys.readouterr().err
+
+
+async def test_a_read_or_a_change_that_was_not_sent_leaves_no_doubt(capsys: pytest.CaptureFixture[str]) -> None:
+    async with running(ScriptedServer(_hang_up)) as (url,):
+        assert await asyncio.to_thread(main, ["cluster", "status", "--url", url]) == 69
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        url = f"http://127.0.0.1:{deaf.getsockname()[1]}"
+        assert await asyncio.to_thread(main, ["cluster", "drain", "n1", "--url", url]) == 69
+    assert "may still make it" not in capsys.readouterr().err
