@@ -1,4 +1,4 @@
-"""An update of many documents that makes much more of them than it has read."""
+"""An update of many documents that are large, or that it makes large."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 from world import World
 
-from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.updates.plan import Plan, Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.errors import TooLarge
 from raftdoc.limits import MIB
@@ -66,3 +66,22 @@ async def test_an_atomic_update_is_refused_before_it_has_made_all_results(world:
 async def test_results_that_are_refused_do_not_stay_in_memory(world: World) -> None:
     with memory_below(70 * MIB), pytest.raises(TooLarge):
         await change(world, copying(20))
+
+
+async def test_large_documents_that_an_index_has_found_are_not_read_again_for_each_chunk(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = range(COUNT, COUNT + 40)
+    items = [(id, orjson.dumps({"_id": id, "text": "x" * 150_000})) for id in ids]
+    await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=False)
+    judged, matches = [], Plan.matches
+
+    def noting(plan: Plan, document: Any, **options: Any) -> bool:
+        judged.append(document["_id"])
+        return matches(plan, document, **options)
+
+    monkeypatch.setattr(Plan, "matches", noting)
+    changed = await change(world, {"$inc": {"n": 1}}, filter={"_id": {"$gte": COUNT}})
+    assert (changed.matched, changed.modified) == (len(ids), len(ids))
+    # The document that does not fit into a chunk is read again for the next one.
+    assert len(judged) <= 2 * len(ids)

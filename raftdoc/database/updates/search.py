@@ -250,12 +250,18 @@ class Search:
     def _slice(
         self, replica: Replica, keys: list[bytes] | None, after: bytes | None
     ) -> tuple[list[StoredDocument], bytes | None]:
+        machine = database_machine(replica)
         if keys is not None:
             start = 0 if after is None else bisect_right(keys, after)
-            stop = start + SLICE_DOCUMENTS
-            following = keys[stop - 1] if stop < len(keys) else None
-            return self._stored(replica, keys[start:stop]), following
-        machine = database_machine(replica)
+            documents, byte_count, last = [], 0, None
+            for last in keys[start : start + SLICE_DOCUMENTS]:
+                if (stored := machine.get(self._collection, last)) is not None:
+                    documents.append(stored)
+                    byte_count += len(stored.body)
+                # The next chunk reads again what does not fit into this one.
+                if byte_count >= SLICE_BYTES:
+                    break
+            return documents, None if last is None or last == keys[-1] else last
         return machine.list_documents(self._collection, after=after, limit=SLICE_DOCUMENTS, bytes_max=SLICE_BYTES)
 
     def _stored(self, replica: Replica, keys: Sequence[bytes]) -> list[StoredDocument]:
