@@ -714,6 +714,21 @@ async def test_what_a_join_has_read_can_be_checked_whichever_parts_it_asked(worl
     await commit_what_was_read(world, Asked.of(parse_aggregate(body), aggregate_work), {})
 
 
+async def test_a_part_gets_only_its_own_index_with_the_check_of_a_query(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the bytes of a check grow with the square of the number of parts."""
+    sent, prepare = [], commands.prepare
+
+    def noting(id: bytes, part: commands.Part, **options: Any) -> bytes:
+        sent.append(part)
+        return prepare(id, part, **options)
+
+    monkeypatch.setattr(commands, "prepare", noting)
+    await commit_what_was_read(world, Asked.of(parse_find({}), find_work), {})
+    assert {len(indexes) for part in sent for _, (_, _, indexes) in part.checks} == {1}
+
+
 async def commit_what_was_read(world: World, asked: Asked[Any], filter: JsonValue) -> None:
     """Commit a transaction that has read, if no document that matches has changed since."""
     for tries_left in reversed(range(3)):

@@ -41,7 +41,7 @@ from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spread.targets import choices_of_parts
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.checks import CheckKind, placed
+from raftdoc.statemachine.checks import Check, CheckKind, placed
 from raftdoc.statemachine.commands import Part
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.service import is_claim
@@ -219,21 +219,24 @@ class GroupTransactions:
         refused: Container[int],
     ) -> dict[GroupId, Part]:
         """Return what each group has to check and to write."""
-        checked: dict[GroupId, list[int]] = {}
+        checked: dict[GroupId, dict[int, tuple[str, Check]]] = {}
         written: dict[GroupId, list[int]] = {}
-        for position, (collection, id, (kind, condition, since)) in enumerate(checks):
+        for position, (collection, id, check) in enumerate(checks):
+            kind, condition, since = check
             if kind == CheckKind.SINCE:
-                for place in self._read(database, collection, condition, dict(since)):
-                    checked.setdefault(place.group, []).append(position)
+                near = self._places.spread(database, collection).near
+                # A group judges only by its own index. With all, the bytes would grow with the square of the parts.
+                own = {group: ((group, index),) for group, index in since}
+                for place in self._read(database, collection, condition, own):
+                    sent = placed((kind, condition, own.get(place.group, ())), near)
+                    checked.setdefault(place.group, {})[position] = collection, sent
             else:
-                checked.setdefault(self._group(database, collection, id), []).append(position)
+                checked.setdefault(self._group(database, collection, id), {})[position] = collection, check
         for position, (collection, item) in enumerate(writes):
             if position not in refused:
                 written.setdefault(self._group(database, collection, item.id), []).append(position)
-        spread = partial(self._places.spread, database)
-        sent = [each._replace(check=placed(each.check, spread(each.collection).near)) for each in checks]
         return {
-            group: _part(sent, writes, checked.get(group, ()), written.get(group, ()))
+            group: _part(checked.get(group, {}), writes, written.get(group, ()))
             for group in sorted({*checked, *written})
         }
 
@@ -307,17 +310,12 @@ def _note(request: Request, group: GroupId, outcome: Outcome) -> None:
     request.take_in(seen)
 
 
-def _part(
-    checks: Sequence[TransactionCheck],
-    writes: Sequence[TransactionWrite],
-    checked: Sequence[int],
-    written: Sequence[int],
-) -> Part:
-    """Return the checks and writes at these positions."""
+def _part(checks: Mapping[int, tuple[str, Check]], writes: Sequence[TransactionWrite], written: Sequence[int]) -> Part:
+    """Return these checks, which are given by their positions, and the writes at the positions `written`."""
     steps, changes = encode_items([writes[position].item for position in written])
     return Part(
-        [(checks[position].collection, checks[position].check) for position in checked],
+        list(checks.values()),
         [(writes[position].collection, step) for position, step in zip(written, steps, strict=True)],
         changes,
-        (checked, written),
+        (list(checks), written),
     )
