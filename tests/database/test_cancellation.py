@@ -62,7 +62,7 @@ async def test_an_update_ends_on_the_nodes_that_do_it(parts: int, monkeypatch: p
         changed = await changed_count(world)
         assert 0 < changed <= CHUNK * parts
         assert caught.value.outcome == "unknown"
-        assert f"; {changed} documents were already changed" in caught.value.detail
+        assert f"; at least {changed} documents were already changed" in caught.value.detail
 
 
 async def test_a_bulk_begins_no_more_chunks() -> None:

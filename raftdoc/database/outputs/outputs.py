@@ -110,7 +110,7 @@ class Outputs:
                 error.pointer = output.pointer
             if progress.written and error.outcome == "not_applied":
                 error.outcome = "unknown"
-                error.detail += f"; {progress.written} writes were already done"
+                error.detail += f"; at least {progress.written} writes were already done"
                 if output.is_fed_back:
                     error.detail += f", and the pipeline reads {output.collection}: it cannot be continued"
                 elif output.name == "$out" and progress.place != ALL:

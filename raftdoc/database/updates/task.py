@@ -615,7 +615,7 @@ def tell_changed(error: RaftdocError, key: Idempotency | None) -> None:
     """Have an error say how many documents were changed before it, and what to do. `key` is that of the request."""
     if error.changed_before:
         error.outcome = "unknown"
-        error.detail += f"; {error.changed_before} documents were already changed"
+        error.detail += f"; at least {error.changed_before} documents were already changed"
         if key is not None:
             error.detail += ": send the same request with the same key, and it continues from there"
 
