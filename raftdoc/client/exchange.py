@@ -96,6 +96,8 @@ def bulk_error(
     outcome = _outcome_of(failures, is_begun=len(results) > len(failures))
     if unknown_count := sum(failure.get("outcome") == "unknown" for failure in failures):
         detail += f", but the outcome of {unknown_count} is unknown"
+    if causes := sorted({str(failure.get("code")) for failure in failures if failure.get("retryable") is True}):
+        detail += f" ({', '.join(causes)})"
     origin: dict[str, Any] = {}
     if answer is not None:
         origin = {"status": answer.status, "idempotency_key": answer.idempotency_key}

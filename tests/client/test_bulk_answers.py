@@ -317,3 +317,12 @@ async def test_lines_that_a_retry_did_not_reach_may_be_done_by_the_attempt_that_
 async def test_insert_many_does_not_say_that_a_document_in_doubt_was_not_created() -> None:
     error = await error_of(USES["insert_many"], [DONE, failed("unknown")])
     assert error.detail == "1 of 2 documents were created, but the outcome of 1 is unknown"
+
+
+@pytest.mark.parametrize("use", USES.values(), ids=USES)
+@pytest.mark.parametrize("retryable", [True, False])
+async def test_a_bulk_that_failed_in_part_names_a_passing_cause(
+    use: Callable[[Docs], Awaitable[object]], retryable: bool
+) -> None:
+    error = await error_of(use, [DONE, failed(retryable=retryable)])
+    assert error.detail.endswith("(x)") == retryable
