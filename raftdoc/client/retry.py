@@ -49,6 +49,9 @@ class Cluster(Protocol):
 ATTEMPT_S_MIN: Final = 0.05
 """An attempt with less time than this has none to be answered."""
 
+CHOICE_SHARE: Final = 1 / 3
+"""Of the time that a call has left: so much may pass until a node has said that it reaches the catalog."""
+
 REMEMBERED_STATUSES: Final = frozenset({404, 409, 412, 422})
 """Of refusals that the cluster keeps under the key of a write."""
 
@@ -113,6 +116,19 @@ class Retrier:
         cluster = self.cluster
         leader = call.node or cluster.leader(call.database)
         return self._balancer.choose(cluster.nodes(), leader=leader, tried=tried, now_s=self.loop.time())
+
+    async def choose_well(self, call: Call, tried: Sequence[NodeState], deadline_s: float) -> NodeState:
+        """Return the node to ask next; if possible one that says that it can answer."""
+        cluster = self.cluster
+        # A node that is not checked may belong to another cluster, so it gets no question here.
+        unchecked = [node for node in cluster.nodes() if not node.is_checked]
+        share_s = (deadline_s - self.loop.time()) * CHOICE_SHARE / len(cluster.nodes())
+        passed = list(tried)
+        while (node := self.choose(call, passed + unchecked)) not in passed + unchecked:
+            if await cluster.is_well(node, call.database, min(share_s, patience_s(call.options.timeout_s))):
+                return node
+            passed.append(node)
+        return self.choose(call, passed if set(unchecked) - set(tried) else tried)
 
     def note_failure(self, node: NodeState) -> None:
         """Note that a node is out of reach. Calls that meet the same failure at once count as one."""
@@ -257,6 +273,9 @@ class Journey(Generic[T]):
         """Ask a node, and return what it begins to answer. `on_wait` is called when that takes a while."""
         call, retrier, deadline_s = self._call, self._retrier, self._deadline_s
         cluster = retrier.cluster
+        if node is None and not call.is_safe and call.database is None and len(cluster.nodes()) > 1:
+            # No second node gets this change while the first has it, and one that is cut off keeps it until the end.
+            node = await retrier.choose_well(call, self._tried, deadline_s)
         node = node or retrier.choose(call, self._tried)
         self._tried.append(node)
         pool = cluster.pool(node)

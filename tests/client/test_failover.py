@@ -118,6 +118,31 @@ def test_a_call_that_needs_the_catalog_waits_only_at_a_node_that_knows_its_leade
     assert sum(len(node.asked) for node in cluster.nodes) == asked_count
 
 
+@pytest.mark.parametrize("ill", [0, 2])
+@pytest.mark.parametrize("health", ["cut off", "unheard", "hangs"])
+def test_a_change_that_is_sent_only_once_goes_to_a_node_that_reaches_the_catalog(health: Health, ill: int) -> None:
+    cluster = Cluster()
+
+    async def use(client: AsyncClient) -> None:
+        await client.cluster()
+        cluster.nodes[ill].health = health
+        for _ in cluster.nodes:
+            await client.drop_token("web")
+
+    cluster.run(use)
+    assert cluster.nodes[ill].asked == []
+    assert sum(len(node.asked) for node in cluster.nodes) == 3
+
+
+def test_a_change_that_is_sent_only_once_waits_at_a_node_if_none_reaches_the_catalog() -> None:
+    cluster = Cluster()
+    for node in cluster.nodes:
+        node.health = "cut off"
+    with pytest.raises(errors.DeadlineExceeded):
+        cluster.run(lambda client: client.drop_token("web"))
+    assert sum(len(node.asked) for node in cluster.nodes) == 1
+
+
 HEALTHS = st.sampled_from(["well", "hangs", "cut off", "gone"])
 
 

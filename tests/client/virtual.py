@@ -63,6 +63,9 @@ class Node:
             self.asked.append(method)
             delay_s = int(fields["Raftdoc-Timeout"].removesuffix("ms")) / 1000
             data = problem(504, "deadline_exceeded", retryable=True)
+        elif path.startswith("/v1/tokens/"):
+            self.asked.append(method)
+            delay_s, data = self.line_s + self.work_s, answer(200, b'{"created": false, "pending": []}')
         elif path.endswith("/batch"):
             self.asked.append("BATCH")
             delay_s, data = self.line_s + self.work_s, self.cluster.do_batch(body)
