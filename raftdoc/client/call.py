@@ -64,6 +64,11 @@ class Call(NamedTuple):
     make_body: Callable[[], bytes] | None = None
     """Makes the body for each attempt, in the place of `body`: some of it may have been given up since the last one."""
 
+    @property
+    def is_about_database(self) -> bool:
+        """Whether it shows or changes its database itself. A node needs the catalog for that too."""
+        return self.database is not None and self.path == f"/v1/dbs/{self.database}"
+
     def encode(
         self,
         authority: str,

@@ -358,6 +358,8 @@ class Journey(Generic[T]):
         progress = lease.progress()
         while True:
             is_well = lease.has_head or await cluster.is_well(node, call.database, pause_s)
+            if is_well and call.is_about_database:
+                is_well = lease.has_head or await cluster.is_well(node, None, pause_s)
             before, progress = progress, lease.progress()
             # A large request can fill a slow line, and delay the question. A copy would share that line.
             if not is_well and progress <= before:
