@@ -460,10 +460,15 @@ class Taking:
 
     async def _whole_info(self) -> dict[str, Any]:
         """Return what the database is. A node leaves `changes` out after a second: a restore would lose them."""
-        for _ in range(INFOS_MAX):
-            info = (await self._get(self._path, self._options)).object()
+        node = None
+        for attempt in range(INFOS_MAX):
+            answer = await self._client.call("GET", self._path, self._options, database=self._database, node=node)
+            info = answer.object()
             if "changes" in info:
                 return info
+            # This node may not reach the leader of the database, so the replicas take turns.
+            if replicas := info.get("replicas"):
+                node = replicas[attempt % len(replicas)]
         # The documents matter more.
         complain(f"{self._database} is too slow to tell the settings of its change log: they are left out")
         return info

@@ -20,7 +20,8 @@ def scripted_node(name: str, *, reaches_catalog: bool = True, reaches_shop: bool
             writer.write(answer(200, b'{"collections": []}', node=name, fields=fields))
         elif request.id == "shop" and reaches_catalog:
             changes = b', "changes": {"keep": "7d", "old": false, "always": true}' if reaches_shop else b""
-            writer.write(answer(200, b'{"group": 1, "created_ms": 1%b}' % changes, node=name))
+            body = b'{"group": 1, "created_ms": 1, "replicas": ["n1", "n2", "n3"]%b}' % changes
+            writer.write(answer(200, body, node=name, fields="" if reaches_shop else "Raftdoc-Leader: n1\r\n"))
 
     groups: list[dict[str, object]] = [
         {"id": 0, "database": None, "leader": "n1" if reaches_catalog else None},
