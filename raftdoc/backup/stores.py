@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Final
 
@@ -21,6 +21,8 @@ PATIENCE: Final[Any] = {"max_retries": 5, "retry_timeout": timedelta(seconds=30)
 PARTS_AT_ONCE: Final = 2
 """Of a long file, each of 5 MiB. They share the line, and each has to arrive in time (`server.config.STORE_TIMES`)."""
 MISSING: Final = 'object stores need the extra: pip install "raftdoc[backup]"'
+ABSENT: Final = "raftdoc-never-writes-this.file"
+PROXY: Final = "check whether a proxy answers in place of the store"
 UNUSABLE: Final = (
     "check the settings of the store (an endpoint begins with https:// or http://); the library has failed"
 )
@@ -66,8 +68,20 @@ class ObjectStore:
                 # Not every store can begin behind a name.
                 rest = self._listed(folder)
             if max(rest, default="") <= max(found, default=""):
-                return {name: size for name, size in sorted(found.items()) if name.startswith(prefix)}
+                break
             found |= rest
+        # Safety: the library takes a login page for an empty list. A proxy shows that page for any name.
+        if not found and self._shows(f"{prefix}{ABSENT}"):
+            raise OSError(f"{self._url} lists no files, but answers for any name: {PROXY}")
+        return {name: size for name, size in sorted(found.items()) if name.startswith(prefix)}
+
+    def _shows(self, name: str) -> bool:
+        with self._told():
+            try:
+                self._library.head(self._store, name)
+            except (FileNotFoundError, self._library.exceptions.PermissionDeniedError):
+                return False
+        return True
 
     def _listed(self, folder: str, after: str = "") -> dict[str, int]:
         with self._told():
@@ -87,7 +101,7 @@ class ObjectStore:
             # Safety: the library follows a 303 with a GET, and takes the page that it gets for the store's consent.
             is_missing = self._lacks(name, len(data))
         if is_missing:
-            raise OSError(f"{self._url} has not stored {name}: check whether a proxy answers in place of the store")
+            raise OSError(f"{self._url} has not stored {name}: {PROXY}")
 
     def _lacks(self, name: str, byte_count: int) -> bool:
         """Return whether the store shows that it has no such file of this size."""
@@ -100,8 +114,13 @@ class ObjectStore:
             return False
 
     def delete(self, name: str) -> None:
-        with suppress(FileNotFoundError), self._told():
-            self._library.delete(self._store, name)
+        try:
+            with self._told():
+                self._library.delete(self._store, name)
+        except FileNotFoundError:
+            # The 404 may come from a proxy, and so may that of a HEAD. A listing fails then.
+            if name in self.files(name):
+                raise OSError(f"{self._url} has not deleted {name}: {PROXY}") from None
 
     @contextmanager
     def _told(self) -> Iterator[None]:

@@ -6,7 +6,7 @@ import select
 import threading
 import urllib.request
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
@@ -141,21 +141,60 @@ class Doorkeeper(BaseHTTPRequestHandler):
         self.end_headers()
 
 
-@pytest.mark.parametrize(("status", "fails"), [("303", True), ("404", True), ("403", False)])
-def test_a_write_fails_if_the_store_shows_that_it_lacks_the_file(
-    status: str, fails: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with HTTPServer(("127.0.0.1", 0), Doorkeeper) as proxy:
+@contextmanager
+def behind(handler: type[BaseHTTPRequestHandler], monkeypatch: pytest.MonkeyPatch) -> Iterator[stores.ObjectStore]:
+    with HTTPServer(("127.0.0.1", 0), handler) as proxy:
         threading.Thread(target=proxy.serve_forever, args=(0.01,), daemon=True).start()
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{proxy.server_port}")
         monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", "somebody")
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "hidden")
         try:
-            with pytest.raises(OSError, match="has not stored") if fails else nullcontext():
-                stores.ObjectStore(PLACE).write(status, b"data")
+            yield stores.ObjectStore(PLACE)
         finally:
             proxy.shutdown()
+
+
+@pytest.mark.parametrize(("status", "fails"), [("303", True), ("404", True), ("403", False)])
+def test_a_write_fails_if_the_store_shows_that_it_lacks_the_file(
+    status: str, fails: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = pytest.raises(OSError, match="has not stored") if fails else nullcontext()
+    with behind(Doorkeeper, monkeypatch) as store, expected:
+        store.write(status, b"data")
+
+
+class OnePage(BaseHTTPRequestHandler):
+    """Shows the same page to every reader, and knows no route for deletions."""
+
+    page = b"<html><body>Log in</body></html>"
+
+    def do_HEAD(self) -> None:
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(self.page)))
+        self.end_headers()
+
+    def do_GET(self) -> None:
+        self.do_HEAD()
+        self.wfile.write(self.page)
+
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self.send_error(404)
+
+
+def test_a_login_page_is_not_taken_for_an_empty_place(monkeypatch: pytest.MonkeyPatch) -> None:
+    with behind(OnePage, monkeypatch) as store, pytest.raises(OSError, match="whether a proxy answers"):
+        store.files("")
+
+
+def test_a_deletion_that_gets_404_fails_if_the_file_is_still_there(monkeypatch: pytest.MonkeyPatch) -> None:
+    file = b"<Key>backups/kept</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified>"
+    monkeypatch.setattr(OnePage, "page", b"<ListBucketResult><Contents>%s</Contents></ListBucketResult>" % file)
+    with behind(OnePage, monkeypatch) as store:
+        store.delete("gone")
+        with pytest.raises(OSError, match="has not deleted kept"):
+            store.delete("kept")
 
 
 class NoContainer(BaseHTTPRequestHandler):
