@@ -224,7 +224,8 @@ def _drain(arguments: argparse.Namespace) -> int:
 
 
 def _rebalance(arguments: argparse.Namespace) -> int:
-    answer = _call(arguments, "POST", "/v1/cluster/rebalance", {"dry_run": arguments.dry_run})
+    is_dry = arguments.dry_run
+    answer = control_of(arguments).ask("POST", "/v1/cluster/rebalance", {"dry_run": is_dry}, is_dry=is_dry)
     if answer.status >= BAD_STATUS:
         return _refused(answer)
     begun = answer.json()

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import IO, Any, NamedTuple
 
-from raftdoc.client.answers import ABOUT_THE_CALLER, PROBLEM_JSON
+from raftdoc.client.answers import ABOUT_THE_CALLER, NODE_FIELD, PROBLEM_JSON
 from raftdoc.client.cluster_view import view_of
 from raftdoc.client.credentials import warn_of_listeners
 from raftdoc.client.errors import InvalidUse, RaftdocError, error_of_problem
@@ -22,6 +22,7 @@ from raftdoc.client.trust import Trust, untrusted
 
 CALL_TIMEOUT_S = 10.0
 AUTHORIZATION = "Authorization"
+READS = ("GET", "HEAD")
 
 
 class _OwnRedirects(urllib.request.HTTPRedirectHandler):
@@ -30,7 +31,8 @@ class _OwnRedirects(urllib.request.HTTPRedirectHandler):
     def redirect_request(
         self, req: urllib.request.Request, fp: IO[bytes], code: int, msg: str, headers: Any, newurl: str
     ) -> urllib.request.Request | None:
-        if req.has_header(AUTHORIZATION):
+        # Safety: urllib turns a POST into a GET, whose success says nothing about the change.
+        if req.has_header(AUTHORIZATION) or req.get_method() not in READS:
             return None
         return super().redirect_request(req, fp, code, msg, headers, newurl)
 
@@ -120,7 +122,7 @@ def call(
             raise NodeUntrusted(url, reason) from error
         # urllib wraps an error only until it has sent the request.
         is_sent = not isinstance(error, urllib.error.URLError | http.client.InvalidURL | ValueError)
-        raise NodeUnreachable(url, reason, is_in_doubt=is_sent and method not in ("GET", "HEAD")) from error
+        raise NodeUnreachable(url, reason, is_in_doubt=is_sent and method not in READS) from error
 
 
 def _lower(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
@@ -158,12 +160,16 @@ class Control:
         """Return the answer of a node, whatever its status; see the function of this name.
 
         Raises:
-            NodeUnreachable: no answer came.
+            NodeUnreachable: no answer came from a node.
             LoginRequired, AccessDenied, Unavailable: the node does not do this for the user.
         """
         if self._authorization:
             headers[AUTHORIZATION] = self._authorization
         answer = call(method, url, body, timeout_s=timeout_s, tls=self.tls_for(url), **headers)
+        if NODE_FIELD.lower() not in answer.headers:
+            reason = f"a proxy or another server answered, not a raftdoc node: status {answer.status}"
+            # A proxy may have passed the request on.
+            raise NodeUnreachable(url, reason, is_in_doubt=method not in READS)
         if answer.status in ABOUT_THE_CALLER and answer.headers.get("content-type") == PROBLEM_JSON:
             raise error_of_problem(answer.status, answer.json())
         return answer
@@ -176,10 +182,11 @@ class Control:
         """
         return self._trust.context() if url.startswith("https:") else None
 
-    def ask(self, method: str, path: str, body: dict[str, Any] | None = None) -> Answer:
+    def ask(self, method: str, path: str, body: dict[str, Any] | None = None, *, is_dry: bool = False) -> Answer:
         """Return the answer of the first node that answers, whatever its status; raises as `call` does.
 
         If a node has done nothing because it is not available, the next one is asked.
+        `is_dry`: the request changes nothing, whatever its method.
         """
         failure: NodeUnreachable | None = None
         refusal: Answer | None = None
@@ -188,6 +195,8 @@ class Control:
             try:
                 answer = self.call(method, url + path, data, content_type="application/json")
             except NodeUnreachable as error:
+                if is_dry:
+                    error.is_in_doubt = False
                 if failure is None or not failure.is_in_doubt:
                     failure = error
             else:

@@ -134,3 +134,35 @@ async def test_a_read_or_a_change_that_was_not_sent_leaves_no_doubt(capsys: pyte
         url = f"http://127.0.0.1:{deaf.getsockname()[1]}"
         assert await asyncio.to_thread(main, ["cluster", "drain", "n1", "--url", url]) == 69
     assert "may still make it" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("status", [None, 503])
+@pytest.mark.parametrize("flags", [[], ["--dry-run"]])
+async def test_a_dry_run_without_an_answer_leaves_no_doubt(
+    flags: list[str], status: int | None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    other = ScriptedServer(echo, refuse=lambda request: problem(503, "unavailable"))
+    async with running(ScriptedServer(_hang_up), other) as (first, second):
+        command = ["cluster", "rebalance", *flags, "--url", first, *(["--url", second] if status else [])]
+        assert await asyncio.to_thread(main, command) == (1 if status else 69)
+    assert ("may still make it" in capsys.readouterr().err) == (not flags)
+
+
+@pytest.mark.parametrize("command", ["cluster drain n1 --undo", "diagnostics cancel n1-1", "status"])
+@pytest.mark.parametrize("status", [200, 404, 502])
+async def test_the_page_of_a_proxy_is_not_taken_for_the_answer_of_a_node(
+    command: str, status: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with running(ScriptedServer(echo, refuse=lambda request: answer(status, b"{}", node=None))) as (url,):
+        assert await asyncio.to_thread(main, [*command.split(), "--url", url]) == 69
+    printed, said = capsys.readouterr()
+    assert not printed
+    assert f"not a raftdoc node: status {status}" in said
+    assert ("may still make it" in said) == (command != "status")
+
+
+async def test_a_change_does_not_follow_a_redirect_to_a_page_of_a_node() -> None:
+    moved = answer(303, b"", node=None, fields="Location: /v1/cluster\r\n")
+    proxy = ScriptedServer(echo, refuse=lambda request: moved if request.method == "POST" else None)
+    async with running(proxy) as (url,):
+        assert await asyncio.to_thread(main, ["cluster", "drain", "n1", "--undo", "--url", url]) == 69
