@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from playwright.sync_api import Page
 
 pytestmark = pytest.mark.processes
+OF_A_NODE = {"Raftdoc-Node": "n1"}
 SUGGESTED = """{
   "type": "object",
   "required": ["name", "stock", "barcode"],
@@ -461,7 +462,7 @@ def test_a_line_with_an_unknown_outcome_is_not_told_as_not_written(
 ) -> None:
     line = '{"_id":9007199254740993,"status":504,"error":{"title":"The deadline passed","outcome":"unknown"}}\n'
     page = look.at(f"data/{raftdoc_database.name}/goods")
-    page.route("**/goods/docs", lambda route: route.fulfill(status=207, body=line))
+    page.route("**/goods/docs", lambda route: route.fulfill(status=207, headers=OF_A_NODE, body=line))
     import_a_cap(page)
     told = result_of_import(page)
     assert "0 documents created, 1 may be there\n" in told
@@ -474,7 +475,7 @@ def test_an_import_stops_at_a_request_that_was_cancelled_halfway(look: Look, raf
     page = look.at(f"data/{raftdoc_database.name}/goods")
     body = '{"status":201}\n' * 1_500 + cancelled * 500
     page.route("**/goods/bulk?*", lambda route: route.continue_())
-    page.route("**/goods/bulk?*", lambda route: route.fulfill(status=207, body=body), times=1)
+    page.route("**/goods/bulk?*", lambda route: route.fulfill(status=207, headers=OF_A_NODE, body=body), times=1)
     told = import_a_table(page, "name\n" + "Cap\n" * 2_001)
     assert goods.count_documents({"name": "Cap"}) == 0
     assert "1,500 documents created, 500 may be there, 1 not written" in told
@@ -488,7 +489,7 @@ def test_an_import_repeats_a_request_whose_lines_failed_for_now(
     def fail(route: Any) -> None:
         route.fetch()
         error = {"retryable": status == 503, "outcome": "not_applied"}
-        route.fulfill(status=207, json={"_id": 1, "status": status, "error": error})
+        route.fulfill(status=207, headers=OF_A_NODE, json={"_id": 1, "status": status, "error": error})
 
     page = look.at(f"data/{raftdoc_database.name}/goods")
     page.route("**/goods/docs", lambda route: route.continue_())
@@ -496,6 +497,16 @@ def test_an_import_repeats_a_request_whose_lines_failed_for_now(
     import_a_cap(page)
     assert "1 document created\n" in result_of_import(page)
     assert goods.count_documents({"name": "Cap"}) == 1
+
+
+@pytest.mark.parametrize("body", ["", "<html>Log in</html>"])
+def test_the_page_of_a_proxy_is_not_taken_for_a_write(look: Look, raftdoc_database: Any, goods: Any, body: str) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    page.route("**/docs/new", lambda route: route.continue_())
+    page.route("**/docs/new", lambda route: route.fulfill(body=body), times=1)
+    save = """async (path) => { await (await import("/ui/core/api.js")).send("PUT", path, {body: {}, once: true}) }"""
+    page.evaluate(save, f"/v1/dbs/{raftdoc_database.name}/collections/goods/docs/new")
+    assert goods.exists("new")
 
 
 def test_an_import_is_sent_again_if_a_proxy_gives_up(look: Look, raftdoc_database: Any, goods: Any) -> None:

@@ -374,7 +374,7 @@ def test_a_stream_that_breaks_off_has_not_ended(run: Any) -> None:
             else stream.error(new TypeError("network error"));
         }}, {highWaterMark: 0});
         const { fetch } = window;
-        window.fetch = async () => new Response(body);
+        window.fetch = async () => new Response(body, {headers: {"Raftdoc-Node": "n1"}});
         const seen = [];
         try {
             for await (const lines of m.lines("/v1/any")) seen.push(...lines);
@@ -425,7 +425,8 @@ ACTING = """async (m, answers) => {
         if (!(request in answers)) return fetch(path, options);
         asked.push({ request, signal: options.signal, body: options.body });
         if (answers[request] === null) throw new TypeError("network error");
-        return Response.json(answers[request], { status: answers[request].status ?? 200 });
+        const headers = { "Raftdoc-Node": "n1" };
+        return Response.json(answers[request], { status: answers[request].status ?? 200, headers });
     };
     try {
         ACT
@@ -615,7 +616,8 @@ def test_a_node_that_stays_silent_is_told_as_not_answering(run: Any) -> None:
     script = """const store = await import("/ui/core/store.js"), seen = [];
         store.set({isConnected: true});
         store.watch(["isConnected"], signal, ({isConnected}) => seen.push(isConnected));
-        window.fetch = () => new Promise((resolve) => setTimeout(() => resolve(Response.json({})), 20));
+        const node = {headers: {"Raftdoc-Node": "n1"}};
+        window.fetch = () => new Promise((resolve) => setTimeout(() => resolve(Response.json({}, node)), 20));
         const asking = m.get("/v1/any", {silenceMs: 1});
         window.fetch = fetch;
         await asking;
@@ -679,7 +681,8 @@ def test_a_list_that_cannot_be_read_is_no_failure_of_the_save_before_it(run: Any
 
 
 def test_an_export_tells_of_its_filter(run: Any) -> None:
-    script = """window.fetch = async () => new Response('{}\\n{}\\n{"$end": {"count": 2, "cursor": null}}\\n');
+    script = """window.fetch = async () => new Response('{}\\n{}\\n{"$end": {"count": 2, "cursor": null}}\\n',
+            {headers: {"Raftdoc-Node": "n1"}});
         const exporting = m.exportDocuments({database: "shop", name: "orders"}, new Map([["a", 1]]));
         window.fetch = fetch;
         await exporting;
@@ -703,7 +706,8 @@ def test_live_names_the_groups_whose_changes_come_later(run: Any, end: str) -> N
         const others = window.fetch, body = new ReadableStream({start: (controller) => feed = controller});
         const tell = (line) => feed.enqueue(new TextEncoder().encode(`${JSON.stringify(line)}\\n`));
         const warning = () => find(".warn:not([hidden])")?.textContent;
-        window.fetch = async (path, options) => path.includes("/changes") ? new Response(body) : others(path, options);
+        window.fetch = async (path, options) => path.includes("/changes")
+            ? new Response(body, {headers: {"Raftdoc-Node": "n1"}}) : others(path, options);
         await m.open(view, signal, {path: ["shop", "orders"], query: {}});
         tell({op: "token", token: "a", waits_for: [7]});
         const told = await until(warning);
@@ -716,7 +720,8 @@ def test_live_says_that_its_database_has_no_leader(run: Any) -> None:
     """The feed itself tells it much later, by an error."""
     script = """const store = await import("/ui/core/store.js"), { cluster } = store.get(), others = window.fetch;
         const error = `${JSON.stringify({$error: {status: 503, detail: "no quorum"}})}\\n`;
-        window.fetch = async (path, more) => path.includes("/changes") ? new Response(error) : others(path, more);
+        window.fetch = async (path, more) => path.includes("/changes")
+            ? new Response(error, {headers: {"Raftdoc-Node": "n1"}}) : others(path, more);
         await m.open(view, signal, {path: ["shop", "orders"], query: {}});
         const told = [null, "n1"].map((leader) => {
           const groups = [{id: 7, database: "shop", leader}, {id: 8, database: "other", leader: null}];

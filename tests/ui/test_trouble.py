@@ -19,7 +19,7 @@ from tests.cli.dev_process import leader_of, wait_until
 from tests.integration.processes import free_port
 
 from .conftest import PATIENCE_MS, Look, expect, look_at
-from .test_data import import_a_cap, result_of_import
+from .test_data import OF_A_NODE, import_a_cap, result_of_import
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page, Route
@@ -313,7 +313,7 @@ def test_a_rebalance_says_that_it_adds_or_deletes_a_copy(look: Look) -> None:
     step = {"group": 1, "database": "shop", "kind": "replica", "why": "it must"}
     steps = [step | {"from": source, "to": target} for source, target in ((None, "n2"), ("n3", None), ("n1", "n2"))]
     page = look.at("members")
-    page.route("**/v1/cluster/rebalance", lambda route: route.fulfill(json={"steps": steps}))
+    page.route("**/v1/cluster/rebalance", lambda route: route.fulfill(headers=OF_A_NODE, json={"steps": steps}))
     page.get_by_role("button", name="Rebalance").click()
     told = ["n2 gets a copy", "n3 loses its copy", "a copy moves from n1 to n2"]
     expect(page.get_by_role("dialog").get_by_role("listitem")).to_contain_text(told)
@@ -322,7 +322,7 @@ def test_a_rebalance_says_that_it_adds_or_deletes_a_copy(look: Look) -> None:
 def test_the_view_of_a_node_that_lacks_changes_of_the_catalog_is_called_old(look: Look) -> None:
     cluster = look.page.request.get(f"{look.url}/v1/cluster").json()
     cluster["groups"][0]["commit_index"] = 0
-    look.page.route("**/v1/cluster", lambda route: route.fulfill(json=cluster))
+    look.page.route("**/v1/cluster", lambda route: route.fulfill(headers=OF_A_NODE, json=cluster))
     expect(look.at("cluster").get_by_text("This view is old")).to_be_visible()
     look.page.unroute("**/v1/cluster")
 

@@ -148,6 +148,12 @@ async function attempt(method, path, headers, body, options) {
   } finally {
     clearTimeout(silence);
   }
+  // Safety: the login page of a proxy has the status 200 too.
+  if (answer.ok && !answer.headers.has("Raftdoc-Node")) {
+    connected(false);
+    const detail = "A proxy or another server answered, not this node. It may want a login.";
+    throw new Problem(0, { detail, outcome: method === "GET" ? undefined : "unknown" });
+  }
   connected(true);
   if (answer.ok || answer.status === 304) return answer;
   const problem = await problemOf(answer, options.signal);
