@@ -65,9 +65,19 @@ class Call(NamedTuple):
     """Makes the body for each attempt, in the place of `body`: some of it may have been given up since the last one."""
 
     @property
-    def is_about_database(self) -> bool:
-        """Whether it shows or changes its database itself. A node needs the catalog for that too."""
-        return self.database is not None and self.path == f"/v1/dbs/{self.database}"
+    def needs(self) -> tuple[str | None, ...]:
+        """The databases whose leaders a node must reach to answer. None stands for the catalog."""
+        parent, _, name = self.path.rpartition("/")
+        # To create, show, change or delete a database itself, a node needs both.
+        return (name, None) if parent == "/v1/dbs" else (self.database,)
+
+    @property
+    def needs_well_node(self) -> bool:
+        """Whether to ask a node for its health first, because no second node gets the call while the first has it.
+
+        Writes of documents without a key are too frequent for that.
+        """
+        return self.source is not None or (not self.is_safe and None in self.needs)
 
     def encode(
         self,

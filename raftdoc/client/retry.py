@@ -50,7 +50,7 @@ ATTEMPT_S_MIN: Final = 0.05
 """An attempt with less time than this has none to be answered."""
 
 CHOICE_SHARE: Final = 1 / 3
-"""Of the time that a call has left: so much may pass until a node has said that it reaches the catalog."""
+"""Of the time that a call has left: so much may pass until a node has said that it can answer."""
 
 REMEMBERED_STATUSES: Final = frozenset({404, 409, 412, 422})
 """Of refusals that the cluster keeps under the key of a write."""
@@ -125,10 +125,27 @@ class Retrier:
         share_s = (deadline_s - self.loop.time()) * CHOICE_SHARE / len(cluster.nodes())
         passed = list(tried)
         while (node := self.choose(call, passed + unchecked)) not in passed + unchecked:
-            if await cluster.is_well(node, call.database, min(share_s, patience_s(call.options.timeout_s))):
+            if await self.is_well(node, call, min(share_s, patience_s(call.options.timeout_s))):
                 return node
             passed.append(node)
         return self.choose(call, passed if set(unchecked) - set(tried) else tried)
+
+    async def is_well(self, node: NodeState, call: Call, timeout_s: float) -> bool:
+        """Return whether a node says in time that it reaches all leaders that a call needs."""
+        for database in call.needs:
+            if not await self.cluster.is_well(node, database, timeout_s):
+                return False
+        return True
+
+    async def may_move(self, call: Call, others: Sequence[NodeState], timeout_s: float) -> bool:
+        """Return whether a call that waits at a silent node may go to one of the others."""
+        if others and self.budget.take():
+            return True
+        # The budget spares a cluster in trouble. One node that stays cut off uses it up, although the others work.
+        for node in others:
+            if node.is_checked and await self.is_well(node, call, timeout_s):
+                return True
+        return False
 
     def note_failure(self, node: NodeState) -> None:
         """Note that a node is out of reach. Calls that meet the same failure at once count as one."""
@@ -273,8 +290,8 @@ class Journey(Generic[T]):
         """Ask a node, and return what it begins to answer. `on_wait` is called when that takes a while."""
         call, retrier, deadline_s = self._call, self._retrier, self._deadline_s
         cluster = retrier.cluster
-        if node is None and not call.is_safe and call.database is None and len(cluster.nodes()) > 1:
-            # No second node gets this change while the first has it, and one that is cut off keeps it until the end.
+        if node is None and call.needs_well_node and len(cluster.nodes()) > 1:
+            # A node that is cut off would keep the call until its deadline.
             node = await retrier.choose_well(call, self._tried, deadline_s)
         node = node or retrier.choose(call, self._tried)
         self._tried.append(node)
@@ -357,15 +374,13 @@ class Journey(Generic[T]):
         pause_s = patience_s(call.options.timeout_s)
         progress = lease.progress()
         while True:
-            is_well = lease.has_head or await cluster.is_well(node, call.database, pause_s)
-            if is_well and call.is_about_database:
-                is_well = lease.has_head or await cluster.is_well(node, None, pause_s)
+            is_well = lease.has_head or await retrier.is_well(node, call, pause_s)
             before, progress = progress, lease.progress()
             # A large request can fill a slow line, and delay the question. A copy would share that line.
             if not is_well and progress <= before:
                 retrier.note_silence(node)
-                has_another = any(other not in self._tried for other in cluster.nodes())
-                if call.is_safe and has_another and retrier.budget.take():
+                others = [other for other in cluster.nodes() if other not in self._tried]
+                if call.is_safe and await retrier.may_move(call, others, pause_s):
                     return
             await asyncio.sleep(pause_s)
 

@@ -1,0 +1,80 @@
+"""The link between the leader of the catalog and the leader of a database is broken. A third node reaches both."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from raftdoc.client.backoff import BUDGET_MAX
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.options import ClientOptions
+from tests.client.scripted import Received, ScriptedServer, answer, problem, running
+from tests.client.virtual import Cluster
+
+FILE = {"name": "a", "bytes": 1, "content_type": "text/plain", "etag": '"1"', "sha256": "0", "uploaded_ms": 1}
+
+
+def node_with(name: str, *, catalog: str | None, shop: str | None) -> ScriptedServer:
+    """Return a node that knows these leaders. Unless it knows both, it keeps its callers waiting."""
+    groups: list[dict[str, object]] = [
+        {"id": 0, "database": None, "leader": catalog},
+        {"id": 1, "database": "shop", "leader": shop},
+    ]
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        if all(group["leader"] for group in groups):
+            writer.write(answer(200, json.dumps(FILE | {"changes": {}}).encode(), node=name))
+        elif request.id == "readyz":
+            writer.write(problem(503, "not_ready"))
+
+    return ScriptedServer(act, node=name, groups=groups)
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda client: client.create_database("shop"),
+        lambda client: client.drop_database("shop"),
+        lambda client: client["shop"].keep_changes(keep="1d"),
+    ],
+    ids=["create", "drop", "settings"],
+)
+async def test_a_change_of_a_database_finds_the_node_that_reaches_both_leaders(
+    change: Callable[[AsyncClient], Awaitable[object]], has_keys: bool
+) -> None:
+    nodes = (
+        node_with("n1", catalog="n1", shop=None),
+        node_with("n2", catalog=None, shop="n2"),
+        node_with("n3", catalog="n1", shop="n2"),
+    )
+    async with running(*nodes) as urls, AsyncClient(urls, ClientOptions(idempotency=has_keys)) as client:
+        for _ in nodes:
+            await change(client)
+    if not has_keys:
+        assert [sum(request.id == "shop" for request in node.received) for node in nodes] == [0, 0, 3]
+
+
+async def test_an_upload_does_not_go_to_a_former_leader_that_is_cut_off() -> None:
+    nodes = [node_with(name, catalog="n1", shop="n1") for name in ("n1", "n2")]
+    async with running(*nodes) as urls, AsyncClient(urls) as client:
+        for _ in nodes:
+            await client.cluster()
+        nodes[0].groups[1]["leader"], nodes[1].groups[1]["leader"] = None, "n2"
+        await client["shop"].upload("a", iter([b"a"]))
+    assert [sum(request.method == "PUT" for request in node.received) for node in nodes] == [0, 1]
+
+
+def test_calls_leave_a_node_that_is_cut_off_also_when_no_retries_are_left() -> None:
+    cluster = Cluster()
+    cluster.nodes[0].health = "cut off"
+
+    async def use(client: AsyncClient) -> None:
+        while len(cluster.nodes[0].asked) < 2 * BUDGET_MAX:
+            await client["d"]["c"].get("a")
+            await asyncio.sleep(1)
+
+    cluster.run(use)
