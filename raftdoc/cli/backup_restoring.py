@@ -259,7 +259,9 @@ async def put_back(client: AsyncClient, database: str, record: Record) -> None:
     options = CallOptions(timeout_s=CALL_TIMEOUT_S)
     path = f"/v1/dbs/{database}/collections/{record.collection}/bulk"
     with naming_too_large(record.collection, [record]):
-        answer = await client.call("POST", path, options, body=bulk_line(record), media=NDJSON, is_write=True)
+        answer = await client.call(
+            "POST", path, options, body=bulk_line(record), media=NDJSON, is_write=True, database=database
+        )
     line = orjson.loads(answer.body)
     if line["status"] >= HTTPStatus.BAD_REQUEST:
         raise ArchiveFault(f"document {line['_id']} of {record.collection}: {line['error']['detail']}")

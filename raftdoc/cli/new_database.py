@@ -35,6 +35,7 @@ from raftdoc.statemachine.catalog_records import ATTEMPT, NO_ATTEMPT, attempt_of
 from raftdoc.statemachine.checksum import Checksum
 
 if TYPE_CHECKING:
+    from raftdoc.client.call import Answer
     from raftdoc.client.client import AsyncClient
 
 JSON: Final = "application/json"
@@ -403,7 +404,7 @@ class NewDatabase:
 
     async def _collections(self) -> list[str]:
         """Return the names of all that are there."""
-        found = await self._client.call("GET", f"{self._path}/collections", self._options, conditions=[RESTORING])
+        found = await self._read(f"{self._path}/collections")
         return [info["name"] for info in found.member("collections", list)]
 
     async def cut_back(self, collection: str, id: Any) -> None:
@@ -515,7 +516,7 @@ class NewDatabase:
         for collection in collections:
             await self._make(collection.name, collection.options)
             path = f"/collections/{collection.name}"
-            found = await self._client.call("GET", self._path + path, self._options, conditions=[RESTORING])
+            found = await self._read(self._path + path)
             there = found.member("options", dict)
             # One may be whole for its unique index: see `create`.
             if not there.get("whole") and (
@@ -566,8 +567,12 @@ class NewDatabase:
 
     async def _indexes(self, collection: str) -> list[dict[str, Any]]:
         path = f"{self._path}/collections/{collection}/indexes"
-        answer = await self._client.call("GET", path, self._options, conditions=[RESTORING])
+        answer = await self._read(path)
         return answer.member("indexes", list)
+
+    async def _read(self, path: str) -> Answer:
+        """Ask the leader of the database first: a node that does not reach it keeps a read until its deadline."""
+        return await self._client.call("GET", path, self._options, database=self.stored_name, conditions=[RESTORING])
 
     async def _send_call(self, method: str, path: str, body: bytes = b"", *, media: str = JSON) -> bytes:
         """Send a write that may be done twice: its idempotency key could count as an old one here.

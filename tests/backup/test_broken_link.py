@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from raftdoc.cli.backup_taking import Taking
+from raftdoc.cli.new_database import NewDatabase
 from raftdoc.client.client import AsyncClient
 from tests.client.scripted import Received, ScriptedServer, answer, problem, running
 
@@ -36,3 +37,12 @@ async def test_a_backup_gets_the_settings_of_its_database_from_a_node_that_reach
         for _ in nodes:
             end = await Taking(client, "shop").end()
             assert end.changes == {"keep": "7d", "old": False}
+
+
+async def test_a_restore_reads_its_database_at_a_node_that_reaches_its_leader() -> None:
+    nodes = scripted_node("n1", reaches_shop=False), scripted_node("n2", reaches_catalog=False), scripted_node("n3")
+    for node in nodes:
+        node.groups[1]["database"] = "shop.restoring"
+    async with running(*nodes) as urls, AsyncClient(urls) as client:
+        for _ in nodes:
+            await NewDatabase(client, "shop").cut_back("orders", 1)
