@@ -131,7 +131,9 @@ def _lower(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
 
 def _is_unavailable(answer: Answer) -> bool:
     """Return whether a node has done nothing, for a reason that another node may not have."""
-    return answer.status == http.HTTPStatus.SERVICE_UNAVAILABLE and _is_refusal(answer)
+    # A node that is cut off waits for a leader until the deadline.
+    statuses = http.HTTPStatus.SERVICE_UNAVAILABLE, http.HTTPStatus.GATEWAY_TIMEOUT
+    return answer.status in statuses and _is_refusal(answer)
 
 
 def _is_refusal(answer: Answer) -> bool:
@@ -150,6 +152,8 @@ class Control:
 
     def __init__(self, urls: Sequence[str], options: ClientOptions) -> None:
         self.urls = tuple(urls)
+        self._helpful_url: str | None = None
+        """Where `ask` got its last answer."""
         self._authorization = options.credentials.authorization
         self._trust = Trust(options)
         warn_of_listeners(options.credentials, parse_nodes(urls))
@@ -191,7 +195,7 @@ class Control:
         failure: NodeUnreachable | None = None
         refusal: Answer | None = None
         data = None if body is None else json.dumps(body).encode()
-        for url in self.urls:
+        for url in self._in_turn():
             try:
                 answer = self.call(method, url + path, data, content_type="application/json")
             except NodeUnreachable as error:
@@ -201,12 +205,17 @@ class Control:
                     failure = error
             else:
                 if not _is_unavailable(answer):
+                    self._helpful_url = url
                     return _with_doubt(answer, failure)
                 refusal = refusal or answer
         if refusal is not None:
             return _with_doubt(refusal, failure)
         assert failure is not None, "parse_nodes takes no empty list"
         raise failure
+
+    def _in_turn(self) -> list[str]:
+        """Return the URLs, beginning with the one that has helped: a node that is cut off delays a command once."""
+        return sorted(self.urls, key=lambda url: url != self._helpful_url)
 
     def reaches(self, cluster: dict[str, Any], url: str) -> bool:
         """Return whether an advertised URL leads to this cluster. Behind a tunnel, it leads nowhere, or to another."""
@@ -231,7 +240,7 @@ class Control:
             LoginRequired, AccessDenied, Unavailable: a node does not do this for the user.
         """
         failure: NodeUnreachable | None = None
-        for url in self.urls:
+        for url in self._in_turn():
             try:
                 answer = self.call("GET", url + path)
             except NodeUnreachable as error:

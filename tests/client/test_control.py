@@ -73,3 +73,15 @@ async def test_the_next_node_is_asked_if_a_refusal_breaks_off() -> None:
 
     async with await asyncio.start_server(break_off, "127.0.0.1", 0) as dying, running(ScriptedServer(echo)) as urls:
         assert await first_answer([f"http://127.0.0.1:{dying.sockets[0].getsockname()[1]}", *urls]) == 200
+
+
+@pytest.mark.parametrize(("outcome", "status", "asked_count"), [("not_applied", 200, 1), ("unknown", 504, 2)])
+async def test_a_node_that_has_waited_in_vain_is_left_only_if_it_has_done_nothing(
+    outcome: str, status: int, asked_count: int
+) -> None:
+    cut_off = ScriptedServer(echo, refuse=lambda request: problem(504, "deadline_exceeded", outcome=outcome))
+    async with running(cut_off, ScriptedServer(echo)) as urls:
+        control = Control(urls, OPTIONS)
+        for _ in range(2):
+            assert (await asyncio.to_thread(control.ask, "DELETE", "/v1/cluster/members/n1")).status == status
+    assert len(cut_off.credentials) == asked_count
