@@ -123,12 +123,21 @@ class Retrier:
         # A node that is not checked may belong to another cluster, so it gets no question here.
         unchecked = [node for node in cluster.nodes() if not node.is_checked]
         share_s = (deadline_s - self.loop.time()) * CHOICE_SHARE / len(cluster.nodes())
+        timeout_s = min(share_s, patience_s(call.options.timeout_s))
         passed = list(tried)
+        is_slow = False
         while (node := self.choose(call, passed + unchecked)) not in passed + unchecked:
-            if await self.is_well(node, call, min(share_s, patience_s(call.options.timeout_s))):
+            asked_s = self.loop.time()
+            if await self.is_well(node, call, timeout_s):
                 return node
+            # A node that is cut off says so at once.
+            is_slow = is_slow or self.loop.time() - asked_s > timeout_s / 2
             passed.append(node)
-        return self.choose(call, passed if set(unchecked) - set(tried) else tried)
+        others = [node for node in unchecked if node not in tried]
+        # A slow node may be well. Behind a tunnel, the others never answer, and would take all the time of the call.
+        if is_slow and (len(others) < len(unchecked) or all(node.is_absent for node in others)):
+            return self.choose(call, tried)
+        return self.choose(call, passed if others else tried)
 
     async def is_well(self, node: NodeState, call: Call, timeout_s: float) -> bool:
         """Return whether a node says in time that it reaches all leaders that a call needs."""

@@ -78,3 +78,32 @@ def test_calls_leave_a_node_that_is_cut_off_also_when_no_retries_are_left() -> N
             await asyncio.sleep(1)
 
     cluster.run(use)
+
+
+def test_a_change_does_not_leave_a_slow_node_for_those_that_never_answer() -> None:
+    cluster = Cluster(4)
+    tunnel, *hidden = cluster.nodes
+    tunnel.line_s, tunnel.work_s = 1.0, 3.0
+    for node in hidden:
+        node.health = "hangs"
+
+    async def use(_: AsyncClient) -> None:
+        async with AsyncClient([tunnel.url]) as client:
+            for _node in cluster.nodes:
+                await client.drop_token("web")
+                await asyncio.sleep(1)
+
+    cluster.run(use)
+    assert tunnel.asked == ["DELETE"] * 4
+
+
+def test_a_change_leaves_a_node_that_is_cut_off_for_those_that_it_takes_for_dead() -> None:
+    cluster = Cluster()
+    cluster.nodes[0].health = "unheard"
+
+    async def use(_: AsyncClient) -> None:
+        async with AsyncClient([cluster.nodes[0].url]) as client:
+            await client.drop_token("web")
+
+    cluster.run(use)
+    assert cluster.nodes[0].asked == []
