@@ -47,6 +47,11 @@ class Pulse:
         health = question.result() if done and not question.cancelled() else False
         return _can_answer(health, database)
 
+    def has_declined(self, pool: Pool) -> bool:
+        """Return whether the node has just said that it is not ready. One that is slow or hangs says nothing."""
+        told_s, health = self._told.get(pool, (float("-inf"), False))
+        return not isinstance(health, bool) and self._loop.time() - told_s < FRESH_S
+
     async def _ask(self, pool: Pool) -> Health:
         try:
             health = await _health_of(pool)

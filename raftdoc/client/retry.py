@@ -45,6 +45,10 @@ class Cluster(Protocol):
         """Return whether a node says within this time that it can answer for a database."""
         ...
 
+    def has_declined(self, node: NodeState) -> bool:
+        """Return whether a node has just said that it is not ready."""
+        ...
+
 
 ATTEMPT_S_MIN: Final = 0.05
 """An attempt with less time than this has none to be answered."""
@@ -127,11 +131,9 @@ class Retrier:
         passed = list(tried)
         is_slow = False
         while (node := self.choose(call, passed + unchecked)) not in passed + unchecked:
-            asked_s = self.loop.time()
             if await self.is_well(node, call, timeout_s):
                 return node
-            # A node that is cut off says so at once.
-            is_slow = is_slow or self.loop.time() - asked_s > timeout_s / 2
+            is_slow = is_slow or not cluster.has_declined(node)
             passed.append(node)
         others = [node for node in unchecked if node not in tried]
         # A slow node may be well. Behind a tunnel, the others never answer, and would take all the time of the call.
@@ -146,11 +148,14 @@ class Retrier:
                 return False
         return True
 
-    async def may_move(self, call: Call, others: Sequence[NodeState], timeout_s: float) -> bool:
+    async def may_move(self, call: Call, silent: NodeState, others: Sequence[NodeState], timeout_s: float) -> bool:
         """Return whether a call that waits at a silent node may go to one of the others."""
         if others and self.budget.take():
             return True
-        # The budget spares a cluster in trouble. One node that stays cut off uses it up, although the others work.
+        if not self.cluster.has_declined(silent):
+            # It may be an overloaded leader, to which the others would pass the copy on.
+            return False
+        # One node that stays cut off uses the budget up, although the others work.
         for node in others:
             if node.is_checked and await self.is_well(node, call, timeout_s):
                 return True
@@ -389,7 +394,7 @@ class Journey(Generic[T]):
             if not is_well and progress <= before:
                 retrier.note_silence(node)
                 others = [other for other in cluster.nodes() if other not in self._tried]
-                if call.is_safe and await retrier.may_move(call, others, pause_s):
+                if call.is_safe and await retrier.may_move(call, node, others, pause_s):
                     return
             await asyncio.sleep(pause_s)
 

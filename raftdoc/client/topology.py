@@ -136,6 +136,10 @@ class Topology:
         """Return whether a node says within this time that it can answer for a database."""
         return await self._pulse.is_felt(self.pool(node), database, timeout_s)
 
+    def has_declined(self, node: NodeState) -> bool:
+        """Return whether a node has just said that it is not ready."""
+        return self._pulse.has_declined(self.pool(node))
+
     def _raise_fault(self) -> None:
         if self._fault is not None:
             raise WrongCluster(self._fault)

@@ -107,3 +107,19 @@ def test_a_change_leaves_a_node_that_is_cut_off_for_those_that_it_takes_for_dead
 
     cluster.run(use)
     assert cluster.nodes[0].asked == []
+
+
+def test_calls_at_an_overloaded_leader_are_copied_only_within_the_budget() -> None:
+    """Its followers are ready, but they would pass the copies on to it."""
+    cluster = Cluster()
+    leader, *followers = cluster.nodes
+
+    async def use(client: AsyncClient) -> None:
+        await client["d"]["c"].get("a")
+        leader.line_s = 4
+        for node in followers:
+            node.work_s = 4
+        await asyncio.gather(*[client["d"]["c"].get("a") for _ in range(200)])
+
+    cluster.run(use, options=ClientOptions(connections_max=256))
+    assert sum(len(node.asked) for node in followers) <= BUDGET_MAX
