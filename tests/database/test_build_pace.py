@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from itertools import count, islice
-from random import Random
 from typing import Any
 
 import orjson
 import pytest
-from loop_clock import LoopClock, VirtualWorld
+from loop_clock import LoopClock, VirtualWorld, run_virtually
 
 from raftdoc.database.indexes.build_pace import HASTE_MAX, haste
 from raftdoc.limits import INDEX_STEP_BYTES_MAX, KIB
-from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.statemachine import index_commands
 
 
 def test_a_build_ends_beside_inserts_that_are_faster_than_its_usual_pace() -> None:
-    async def build() -> str:
+    async def build() -> None:
         async with VirtualWorld(1, clock=LoopClock()) as world:
             await world.create()
             database, ids = world.database("n1"), count()
@@ -34,10 +32,9 @@ def test_a_build_ends_beside_inserts_that_are_faster_than_its_usual_pace() -> No
                 await asyncio.sleep(0.005)
                 if (state := (await database.operation(world.request(), index.operation)).state) != "running":
                     break
-            return state
+            assert state == "done"
 
-    with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
-        assert runner.run(build()) == "done"
+    run_virtually(build())
 
 
 @pytest.mark.parametrize(("added", "factor"), [(-50_000, 1), (0, 1), (60_000, 1), (1_000_000, HASTE_MAX)])
@@ -71,6 +68,5 @@ def test_haste_does_not_raise_the_bytes_of_a_step(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr("raftdoc.database.indexes.driver.haste", lambda **_: HASTE_MAX)
     monkeypatch.setattr(index_commands, "_build", count_step)
-    with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
-        runner.run(build())
+    run_virtually(build())
     assert max(step_documents) * 8 * KIB <= INDEX_STEP_BYTES_MAX

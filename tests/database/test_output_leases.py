@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from random import Random
 from typing import Any
 
 import orjson
 import pytest
 import pytest_asyncio
-from loop_clock import LoopClock
+from loop_clock import LoopClock, run_virtually
 from test_build_pace import VirtualWorld
 from world import LateClock, World
 from writing_outputs import Shaky, Stalled, write
@@ -21,7 +20,6 @@ from raftdoc.database.store import find
 from raftdoc.database.transactions.coordinator import Coordinator
 from raftdoc.errors import Cancelled, Conflict, DeadlineExceeded, NotFound, SchemaViolation
 from raftdoc.limits import MIB, NS_PER_MS
-from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.statemachine.commands import raise_epoch
 
 OUT = {"$out": "report"}
@@ -78,8 +76,7 @@ def test_many_outs_that_come_at_once_all_get_their_turn() -> None:
             outs = [write(world, OUT, result("a"), store=Stalled(database, 0, be_slow)) for _ in range(40)]
             assert await asyncio.gather(*outs, return_exceptions=True) == [Written()] * 40
 
-    with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
-        runner.run(run())
+    run_virtually(run())
 
 
 def test_a_pipeline_that_reads_its_target_keeps_the_lease_while_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,8 +99,7 @@ def test_a_pipeline_that_reads_its_target_keeps_the_lease_while_it_runs(monkeypa
             await asyncio.gather(*[database.outputs.write(r, output, add, new_id=str, bytes_max=MIB) for r in requests])
             assert await report(world) == [{"_id": "a", "n": 2}]
 
-    with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
-        runner.run(run())
+    run_virtually(run())
 
 
 async def test_an_out_keeps_its_place_when_the_leader_dies(monkeypatch: pytest.MonkeyPatch) -> None:
