@@ -279,15 +279,13 @@ class Runtime:
 
     async def close(self) -> None:
         """Close everything from the top down. The applied state is flushed, and the log gets its closing frame."""
-        for server in self._servers():
-            await server.close()
+        if self._mongo is not None:
+            await self._mongo.close()
+        # HTTP closes last: it has the audit, which the gateway uses too.
+        await self._http.close()
         await self._assembly.close()
         self._engine.close()
         self._data.close()
-
-    def _servers(self) -> list[HttpServer | GatewayServer]:
-        """Return the servers in the order in which they are closed: the last one has the audit, which all use."""
-        return [self._http] if self._mongo is None else [self._mongo, self._http]
 
     def _make_gateway(self, on_fatal: Callable[[BaseException], None]) -> GatewayServer:
         """Return the server for MongoDB's clients. Only here its package is loaded.
