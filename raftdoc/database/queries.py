@@ -94,7 +94,7 @@ class Queries:
             command = permitted(request, database, pending)
             draft = await self._reads.pinned(request, database, DatabaseMachine.draft)
             reader = await self.with_pending(draft, pending, command)
-        now: JsonValue = {"$date": {"$numberLong": str(self._wall_ms())}}
+        now: JsonValue = {"$date": {"$numberLong": str(request.now_ms or self._wall_ms())}}
         # The moment is as good a seed as any: what is drawn has to be even, not secret.
         context = Context(now=now, seed=started_ns, held=[])
         try:

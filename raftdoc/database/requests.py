@@ -91,6 +91,8 @@ class Request:
     """An answer that no node has now is not waited for: its absence is an error at once."""
     cancellation: Cancellation | None = None
     """Ends a write between its steps. None: it is done as a whole, or is a read that nobody has cancelled."""
+    now_ms: int | None = None
+    """The value of `$$NOW` in all its parts and stages. None: each step reads the clock."""
 
     group: GroupId | None = None
     """The group that answered; None while none did, or when more than one did."""

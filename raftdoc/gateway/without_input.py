@@ -27,7 +27,8 @@ async def run_without_input(database: Database, command: Command, pipeline: list
     """Return what a pipeline makes of no documents, or of those that it begins with."""
     collection = await _any_collection(database, command)
     if collection is None:
-        context = Context(now=tagged_date(database.wall_ms(), ""), seed=database.now_ns(), reader=_NoCollections())
+        now = tagged_date(command.request.now_ms or database.wall_ms(), "")
+        context = Context(now=now, seed=database.now_ns(), reader=_NoCollections())
         made = parse_pipeline(pipeline, "/pipeline").run(iter(()), context)
         steps = answers.whole_answer(made, lambda: answers.Stats(0, 0, None))
         # A few documents can become millions, by `$range` and `$unwind`.

@@ -305,13 +305,13 @@ def encode_call(kind: Kind[Any], database: str, arguments: Sequence[Any], reques
     sender = None if caller is None else (caller.identity, caller.number)
     pin = None if request.cut is None else request.cut.pin
     terms = request.consistency, request.max_staleness_ms, request.min_index, request.idempotency, sender, pin
-    return _pack((kind.name, database, kind.encode_arguments(arguments), (*terms, request.attempt)))
+    return _pack((kind.name, database, kind.encode_arguments(arguments), (*terms, request.attempt, request.now_ms)))
 
 
 def decode_call(data: bytes, deadline_ns: int) -> Call:
     """Return what `encode_call` was given. The request may not be sent on once more."""
     name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
-    consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt = terms
+    consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms = terms
     kind = KINDS[name]
     request = Request(
         deadline_ns,
@@ -321,6 +321,7 @@ def decode_call(data: bytes, deadline_ns: int) -> Call:
         idempotency=None if idempotency is None else Idempotency(*idempotency),
         is_sent_on=True,
         attempt=attempt,
+        now_ms=now_ms,
         cut=None if pin is None else Cut(Pin(*pin)),
         cancellation=Cancellation() if kind.is_write else None,
     )

@@ -91,7 +91,7 @@ class Merging:
         verbs = verbs_of(output)
         filters = [filter_of(request, verb, output.database, output.collection) for verb in verbs]
         self._sight = [filter_ for filter_ in filters if filter_ is not None]
-        self._now = tagged_date(store.wall_ms(), "")
+        self._now = tagged_date(request.now_ms or store.wall_ms(), "")
         self._seeds = Context(seed=store.now_ns())
         """Draws a seed of `$rand` for each document."""
         self._read_count = 1

@@ -100,6 +100,8 @@ class Outputs:
 
         try:
             if output.name == "$merge":
+                # The pipeline stamps new documents, and `whenMatched` the others: both need one `$$NOW`.
+                request.now_ms = request.now_ms or self._store.wall_ms()
                 await self._merge(progress, await make(), Merging(self._store, request, output, bytes_max))
             else:
                 await self._replace(progress, make, output, bytes_max)

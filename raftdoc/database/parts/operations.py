@@ -104,6 +104,7 @@ class PartOperations:
                     raise
         await self._home.claim(request, database, collection, Whole(len(groups), 0, is_ordered=False), must_exist=True)
         share = replace(wanted, is_share=True)
+        request.now_ms = self._reads.wall_ms()
 
         async def change(group: GroupId) -> Changed:
             act = partial(self._road.do_in, group, calls.CHANGE, request, database, collection, share)

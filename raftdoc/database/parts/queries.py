@@ -105,7 +105,7 @@ class PartQueries:
         asked = request
         if max_time_ms is not None:
             asked = replace(request, deadline_ns=min(request.deadline_ns, started_ns + max_time_ms * NS_PER_MS))
-        moment = Moment({"$date": {"$numberLong": str(self._reads.wall_ms())}}, started_ns)
+        moment = Moment({"$date": {"$numberLong": str(request.now_ms or self._reads.wall_ms())}}, started_ns)
         shared = share(value.kind, work.query, value.body, moment)
         try:
             if value.pending is not None:

@@ -111,6 +111,6 @@ class Updates:
         if request.caller is not None:
             filter_ = narrowed(request, database, collection, wanted.filter, tells=wanted.tells)
             wanted = wanted.narrowed_to(filter_)
-        now_ms, seed = self._reads.wall_ms(), self._reads.now_ns()
+        now_ms, seed = request.now_ms or self._reads.wall_ms(), self._reads.now_ns()
         is_long = is_long_request(wanted.filter, SPEC_PARTS_MAX) or is_long_request(wanted.update, SPEC_PARTS_MAX)
         return await self._queries.aside(Plan, wanted, now_ms, seed) if is_long else Plan(wanted, now_ms, seed)

@@ -88,13 +88,18 @@ class Reads:
             "killCursors": Row(self.kill_cursors, frozenset({"cursors"})),
         }
 
+    def now_of(self, command: Command) -> int:
+        """Return the `$$NOW` of a command. It stays the same from the first call on."""
+        command.request.now_ms = command.request.now_ms or self._database.wall_ms()
+        return command.request.now_ms
+
     # find -----------------------------------------------------------------------------------------
 
     def find(self, command: Command) -> Answer:
         collection = command.collection()
         filter_, projection = command.json("filter"), command.json("projection")
         if "let" in command.body:
-            variables = command.variables(self._database.wall_ms())
+            variables = command.variables(self.now_of(command))
             filter_, projection = variables.in_filter(filter_), variables.in_projection(projection)
         limit = command.integer("limit", 0)
         id = _id_alone(command, filter_)
@@ -210,7 +215,7 @@ class Reads:
 
     async def aggregate(self, command: Command) -> Body:
         refuse_start_time(command.body.get("pipeline"))
-        pipeline = command.variables(self._database.wall_ms()).in_pipeline(command.json("pipeline"))
+        pipeline = command.variables(self.now_of(command)).in_pipeline(command.json("pipeline"))
         if not isinstance(pipeline, list) or not all(isinstance(stage, dict) for stage in pipeline):
             raise CommandRefused("'pipeline' option must be specified as an array of objects", TYPE_MISMATCH)
         pipeline = command.collation().pipeline(pipeline, COUNT_GROUP)
@@ -333,8 +338,11 @@ class _Found:
         self._left = limit or None
         """How many documents there may still be; None: any number."""
         self._is_single = is_single
+        self._now_ms: int | None = None
+        """The `$$NOW` of the first batch. A later one would let a filter by it lose documents between batches."""
 
     async def fetch(self, command: Command, size: int | None) -> Batch:
+        command.request.now_ms = self._now_ms = self._now_ms or self._reads.now_of(command)
         wanted = min(number for number in (size, self._left, LIST_LIMIT_MAX) if number is not None)
         query = replace(self._request.query, limit=wanted, bytes_max=BATCH_BYTES)
         request = replace(self._request, query=query)

@@ -1,0 +1,52 @@
+"""`$$NOW` is one time in all parts, batches and stages of a request."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from itertools import count
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from world import World
+
+from raftdoc.database.calls.values import GET, decode_call, encode_call
+from raftdoc.database.requests import Request
+from raftdoc.node.node import Node
+
+STAMP = {"$set": {"at": "$$NOW"}}
+
+
+@pytest_asyncio.fixture(params=[1, 3])
+async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    """Return a node that never tells the same time twice."""
+    ticks, time_ms = count(), Node.time_ms
+    monkeypatch.setattr(Node, "time_ms", lambda node: time_ms(node) + next(ticks))
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": request.param})
+        items = [(id, b'{"_id":%d}' % id) for id in range(12)]
+        await database.create_documents(world.request(), "shop", "orders", items, atomic=False)
+        yield world
+
+
+async def test_an_update_of_many_documents_gives_all_one_time(orders: Any) -> None:
+    assert (await orders.update_many({}, [STAMP])).modified_count == 12
+    assert len(await orders.distinct("at")) == 1
+
+
+async def test_all_batches_of_a_find_have_one_time(orders: Any) -> None:
+    found = await orders.find({}, {"at": "$$NOW", "let": "$$t"}, batch_size=5, let={"t": "$$NOW"}).to_list()
+    assert len({each[name] for each in found for name in ("at", "let")}) == 1
+
+
+async def test_a_merge_gives_new_and_matched_documents_one_time(orders: Any) -> None:
+    merge = {"$merge": {"into": "orders", "whenMatched": [STAMP]}}
+    await orders.aggregate([{"$set": {"_id": {"$add": ["$_id", 6]}}}, STAMP, merge])
+    assert await orders.count_documents({"at": {"$exists": True}}) == 12
+    assert len(await orders.distinct("at")) == 1
+
+
+def test_the_time_of_a_request_goes_with_it_to_another_node() -> None:
+    call = encode_call(GET, "shop", ("orders", "a"), Request(0, now_ms=7))
+    assert decode_call(call, 0).request.now_ms == 7
