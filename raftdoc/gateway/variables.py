@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from raftdoc.database.outputs.asked import NEW
 from raftdoc.document.path import MISSING, mapped_value, parse_path
 from raftdoc.errors import escaped
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
@@ -90,6 +91,9 @@ def _in_stage(name: str, spec: Any, values: Mapping[str, Any]) -> Any:
         member = _PIPELINES[name]
         let = spec.get("let")
         own: dict[str, Any] = let if isinstance(let, dict) else {}
+        if name == "$merge":
+            # The stage binds this name without a `let`.
+            own = own | {NEW: None}
         made = {other: _in_expression(value, values) for other, value in spec.items() if other != member}
         return made | ({member: _in_pipeline(spec[member], _without(values, own))} if member in spec else {})
     return _in_expression(spec, values)
@@ -117,7 +121,9 @@ def _in_operator(name: str, argument: Any, values: Mapping[str, Any]) -> Any:
         return {part: _in_expression(value, inner if part == "in" else values) for part, value in argument.items()}
     if name in ("$map", "$filter"):
         inner = _without(values, {str(argument.get("as", "this")): None})
-        return {part: _in_expression(value, values if part == "input" else inner) for part, value in argument.items()}
+        return {
+            part: _in_expression(value, inner if part in ("in", "cond") else values) for part, value in argument.items()
+        }
     if name == "$reduce":
         inner = _without(values, {"this": None, "value": None})
         return {part: _in_expression(value, inner if part == "in" else values) for part, value in argument.items()}

@@ -105,3 +105,15 @@ def test_a_variable_can_be_a_text_with_a_dollar(value: Any) -> None:
 
 def test_a_constant_does_not_refer_to_them(variables: Variables) -> None:
     assert variables.in_projection({"a": {"$const": "$$x"}}) == {"a": {"$const": "$$x"}}
+
+
+async def test_the_new_document_of_a_merge_hides_a_variable_of_its_name(orders: Any) -> None:
+    await orders.insert_one({"_id": 1, "qty": 2})
+    merge = {"into": "orders", "whenMatched": [{"$set": {"qty": "$$new.qty"}}]}
+    await orders.aggregate([{"$set": {"qty": "$$new"}}, {"$merge": merge}], let={"new": 7})
+    assert await orders.find_one({}) == {"_id": 1, "qty": 7}
+
+
+def test_the_element_of_a_filter_hides_no_variable_in_its_limit(variables: Variables) -> None:
+    spec = {"input": "$a", "as": "x", "cond": "$$x", "limit": "$$x"}
+    assert variables.in_projection({"a": {"$filter": spec}}) == {"a": {"$filter": spec | {"limit": literal(3)}}}
