@@ -79,8 +79,12 @@ def wait_s(attempt: int, error: RaftdocError, random: Random) -> float:
     if isinstance(error, Unreachable | Lost) and attempt == 0:
         # Another node is available at once.
         return 0.0
-    ceiling = doubled(BACKOFF_S_MIN, attempt, bound=BACKOFF_S_MAX)
-    return random.uniform(0, ceiling)
+    return backoff_s(attempt, random)
+
+
+def backoff_s(attempt: int, random: Random) -> float:
+    """Return how long to wait after the attempt, from 0, that a node has refused."""
+    return random.uniform(0, doubled(BACKOFF_S_MIN, attempt, bound=BACKOFF_S_MAX))
 
 
 def final_error(

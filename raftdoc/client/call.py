@@ -63,6 +63,8 @@ class Call(NamedTuple):
     """Gives the body piece by piece, in the place of `body`."""
     make_body: Callable[[], bytes] | None = None
     """Makes the body for each attempt, in the place of `body`: some of it may have been given up since the last one."""
+    is_bulk: bool = False
+    """Each line of the body has a result of its own, and the call is repeated until all are decided."""
 
     @property
     def needs(self) -> tuple[str | None, ...]:
@@ -225,6 +227,7 @@ def make_call(
     source: Source | None = None,
     make_body: Callable[[], bytes] | None = None,
     node: str | None = None,
+    is_bulk: bool = False,
 ) -> Call:
     """Return a call. `is_read` is True for a POST that changes nothing; `key` is the idempotency key of a write.
 
@@ -250,7 +253,9 @@ def make_call(
             fields += "Idempotency-Scope: request\r\n"
     key = None if is_read else key
     is_safe = is_read or key is not None or is_repeatable
-    return Call(method, path, database, body, fields, is_safe, not is_read, key, options, node, b"", source, make_body)
+    return Call(
+        method, path, database, body, fields, is_safe, not is_read, key, options, node, b"", source, make_body, is_bulk
+    )
 
 
 async def packed(call: Call) -> Call:

@@ -61,6 +61,7 @@ Filter: TypeAlias = Mapping[str, Any]
 PAGE_VIOLATIONS: Final = 1000
 WRITING_STAGES: Final = frozenset({"$out", "$merge"})
 """A pipeline with one of them is sent as a write. The client does not load `query.aggregate`, which has the same."""
+BULK: Final[dict[str, Any]] = {"media": NDJSON, "accept": NDJSON, "is_bulk": True}
 
 
 class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
@@ -184,7 +185,7 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
             raise InvalidUse("insert_many needs at least one document")
         name = "docs" + query_of({"atomic": True if atomic else None})
         answer = await self._post_or_repeat(
-            (name, b"\n".join(lines)), lambda: (name, self._lines(documents)), media=NDJSON, accept=NDJSON, key=key
+            (name, b"\n".join(lines)), lambda: (name, self._lines(documents)), key=key, **BULK
         )
         results = results_of(answer, len(lines), self._read)
         failed = sum(result.error is not None for result in results)
@@ -347,7 +348,7 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
             flags = {"ordered": False if is_free else None, "atomic": atomic or None}
             query = query_of({**flags, "past_missing": (goes_past_missing and not is_free) or None})
             form = f"bulk{query}", self._lines({line.kind: line.members} for line in lines)
-            details: dict[str, Any] = {"media": NDJSON, "accept": NDJSON, "key": _key_of_request(call_key, number)}
+            details: dict[str, Any] = {**BULK, "key": _key_of_request(call_key, number)}
             if len(lines) == len(given):
                 return await self._post_or_repeat(form, first_form, **details)
             return await self._post(*form, self._options_of_part(number, deadline_s), **details)

@@ -13,7 +13,8 @@ from random import Random
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftdoc.client.answers import problem_of
-from raftdoc.client.backoff import RetryBudget, final_error, is_move, may_repeat, wait_s
+from raftdoc.client.backoff import RetryBudget, backoff_s, final_error, is_move, may_repeat, wait_s
+from raftdoc.client.bulk_attempts import BulkAttempts
 from raftdoc.client.call import Answer, Call
 from raftdoc.client.connection import Head
 from raftdoc.client.errors import DeadlineExceeded, InvalidAnswer, RaftdocError, TimedOut, Unreachable, Untrusted
@@ -81,9 +82,26 @@ class Retrier:
         self.budget.on_call()
         journey = Journey(self, call, deadline_s, _read, _forget)
         answer = await journey.go()
+        if call.is_bulk and call.is_safe and answer.status == HTTPStatus.MULTI_STATUS:
+            answer = await self._finish_bulk(journey, answer, call.body.count(b"\n") + 1, deadline_s)
         if journey.has_lost_attempt:
             return answer._replace(has_lost_attempt=True)
         return answer
+
+    async def _finish_bulk(self, journey: Journey[Answer], first: Answer, line_count: int, deadline_s: float) -> Answer:
+        """Send a bulk again while some of its lines are refused for now. Return one answer for all attempts."""
+        attempts, retry_count = BulkAttempts(first, line_count), 0
+        while attempts.may_go_on():
+            delay_s = backoff_s(retry_count, self.random)
+            if self.loop.time() + delay_s + ATTEMPT_S_MIN >= deadline_s or not self.budget.take():
+                break
+            await asyncio.sleep(delay_s)
+            retry_count += 1
+            try:
+                attempts.take(await journey.go())
+            except RaftdocError as error:
+                attempts.end(error)
+        return attempts.joined() if retry_count else first
 
     async def stream(
         self,
