@@ -6,11 +6,12 @@ import argparse
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_group, complain, table, whole_number
-from raftdoc.cli.connection import add_action, control_of, refusal
+from raftdoc.cli.connection import add_action, control_of, refusal, urls_of
 from raftdoc.client.errors import RaftdocError, error_of_problem
 
 DESCRIPTION = """\
@@ -22,6 +23,7 @@ DESCRIPTION = """\
   raftdoc diagnostics indexes                list all indexes, with their sizes and their use
 
 Any node tells of all. The same is at /v1/diagnostics, and on the admin page at /ui/.
+Of several addresses, the first one counts whose node reaches a majority.
 """
 HEALTH = """\
 Exit code 0: nothing serious. 1: something is wrong; the output says what helps.
@@ -87,13 +89,20 @@ def _ask(
     path: str,
     method: str = "GET",
     body: dict[str, Any] | None = None,
+    about: str | None = None,
     **query: str | None,
 ) -> Any:
-    """Return the answer of a node; None: it has no body.
+    """Return the answer of a node; None: it has no body. `about`: the only node that the request concerns.
 
     Raises:
         RaftdocError: the node refuses.
     """
+    from raftdoc.client.control import NodeFailed
+
+    if len(urls_of(arguments)) > 1:
+        # If the nodes refuse this, their answer to the request itself says more.
+        with suppress(NodeFailed):
+            control_of(arguments).best_view(about or query.get("node"))
     given = urlencode({name: value for name, value in query.items() if value is not None})
     answer = control_of(arguments).ask(method, f"{ROOT}/{path}{'?' if given else ''}{given}", body)
     if answer.status >= BAD_STATUS:
@@ -111,7 +120,7 @@ def _health(arguments: argparse.Namespace) -> int:
     try:
         health = _ask(arguments, "health")
     except RaftdocError as error:
-        if error.code != "no_leader" or arguments.secret_file:
+        if error.code not in ("no_leader", "deadline_exceeded") or arguments.secret_file:
             raise
         complain(refusal(arguments, error), "to ask this node, add --secret-file with the secret of the cluster")
         return EXIT_BAD_NEWS
@@ -137,7 +146,8 @@ def _requests(arguments: argparse.Namespace) -> int:
 
 
 def _cancel(arguments: argparse.Namespace) -> int:
-    _ask(arguments, f"requests/{quote(arguments.request, safe='')}", "DELETE")
+    node = arguments.request.rpartition("-")[0]
+    _ask(arguments, f"requests/{quote(arguments.request, safe='')}", "DELETE", about=node)
     print(f"{arguments.request} is cancelled")
     return 0
 

@@ -11,7 +11,8 @@ from raftdoc.cli.connection import add_connection, add_secret, control_of
 
 DESCRIPTION = """\
 Asks one node for its view of the cluster (GET /v1/cluster). LOAD is how much of a processor core a node takes for its
-replicas, and a group on the node that leads it: an estimate, and a mean over about 30 s.
+replicas, and a group on the node that leads it: an estimate, and a mean over about 30 s. Of several addresses, the
+first one counts whose node reaches a majority.
 
 Exit code 0: every group has a leader. 1: a group has no leader. 69: no node answers. 77: the cluster is locked, and you
 are not logged in.
@@ -31,7 +32,7 @@ def add_parser(commands: Subparsers) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    cluster = control_of(arguments).first_answer("/v1/cluster").json()
+    cluster = control_of(arguments).best_view()
     print(json.dumps(cluster, indent=2) if arguments.json else describe(cluster))
     return 0 if all(group.get("leader") for group in cluster["groups"]) else EXIT_BAD_NEWS
 
@@ -61,8 +62,19 @@ def describe(cluster: dict[str, Any]) -> str:
             table(("GROUP", "DATABASE", "BYTES", "LOAD", "LEADER", "TERM", "COMMITTED", "APPLIED"), groups),
             *_busy(cluster["groups"]),
             *_old(cluster["groups"]),
+            *_cut_off(cluster),
         ]
     )
+
+
+def _cut_off(cluster: dict[str, Any]) -> list[str]:
+    """Return a line if the nodes that seem dead are enough to work without the one that answers."""
+    gone_count = sum(not member["alive"] for member in cluster["members"])
+    return [
+        "\nthe node that answered reaches no majority. The others may work without it: ask one of them"
+        for group in cluster["groups"]
+        if not group["id"] and not group["leader"] and 2 * gone_count > len(cluster["members"])
+    ]
 
 
 def _old(groups: list[dict[str, Any]]) -> list[str]:

@@ -21,6 +21,8 @@ from raftdoc.client.options import ClientOptions
 from raftdoc.client.trust import Trust, untrusted
 
 CALL_TIMEOUT_S = 10.0
+READ_TIMEOUT_S = 12.0
+"""Above the default deadline of a node: one that waits for a leader says so only then, and would seem dead."""
 AUTHORIZATION = "Authorization"
 READS = ("GET", "HEAD")
 
@@ -153,7 +155,7 @@ class Control:
     def __init__(self, urls: Sequence[str], options: ClientOptions) -> None:
         self.urls = tuple(urls)
         self._helpful_url: str | None = None
-        """Where `ask` got its last answer."""
+        """Where `ask` or `best_view` got its last answer."""
         self._authorization = options.credentials.authorization
         self._trust = Trust(options)
         warn_of_listeners(options.credentials, parse_nodes(urls))
@@ -194,10 +196,11 @@ class Control:
         """
         failure: NodeUnreachable | None = None
         refusal: Answer | None = None
+        timeout_s = READ_TIMEOUT_S if method in READS else CALL_TIMEOUT_S
         data = None if body is None else json.dumps(body).encode()
         for url in self._in_turn():
             try:
-                answer = self.call(method, url + path, data, content_type="application/json")
+                answer = self.call(method, url + path, data, timeout_s=timeout_s, content_type="application/json")
             except NodeUnreachable as error:
                 if is_dry:
                     error.is_in_doubt = False
@@ -242,15 +245,52 @@ class Control:
         failure: NodeUnreachable | None = None
         for url in self._in_turn():
             try:
-                answer = self.call("GET", url + path)
+                return self._get(url + path)
             except NodeUnreachable as error:
                 failure = error
-            else:
-                if answer.status == http.HTTPStatus.OK:
-                    return answer
-                failure = NodeFailed(url + path, answer)
         assert failure is not None, "parse_nodes takes no empty list"
         raise failure
+
+    def best_view(self, about: str | None = None) -> dict[str, Any]:
+        """Return the body of `GET /v1/cluster` from the first node that reaches a majority, else the widest one.
+
+        A node that is cut off answers too, and takes all others for dead. `ask` then begins with the chosen node.
+        `about`: a node that it should reach above all.
+
+        Raises:
+            NodeUnreachable: no node gave a view; `NodeFailed` if one of them runs.
+            LoginRequired, AccessDenied, Unavailable: a node does not do this for the user.
+        """
+        views: dict[str, dict[str, Any]] = {}
+        failures: list[NodeUnreachable] = []
+        for url in self._in_turn():
+            try:
+                view = views[url] = self._get(f"{url}/v1/cluster").json()
+            except NodeUnreachable as error:
+                failures.append(error)
+            except RaftdocError:
+                if not views:
+                    raise
+            else:
+                if all(_reach(view, about)):
+                    break
+        if not views:
+            raise next((each for each in failures if isinstance(each, NodeFailed)), failures[-1])
+        self._helpful_url = max(views, key=lambda url: _reach(views[url], about))
+        return views[self._helpful_url]
+
+    def _get(self, url: str) -> Answer:
+        answer = self.call("GET", url, timeout_s=READ_TIMEOUT_S)
+        if answer.status != http.HTTPStatus.OK:
+            raise NodeFailed(url, answer)
+        return answer
+
+
+def _reach(cluster: dict[str, Any], about: str | None) -> tuple[bool, bool, bool, int]:
+    """Return whether a view has the node `about`, a leader of the catalog and a majority, and how many nodes."""
+    alive = [member["id"] for member in cluster["members"] if member["alive"]]
+    is_led = any(group.get("leader") for group in cluster["groups"] if not group["id"])
+    return about is None or about in alive, is_led, 2 * len(alive) > len(cluster["members"]), len(alive)
 
 
 def member_urls(cluster: dict[str, Any], asked: Sequence[str]) -> list[str]:
