@@ -12,8 +12,9 @@ import pytest
 import pytest_asyncio
 from world import World
 
-from raftdoc.database.updates.plan import Plan, Wanted
-from raftdoc.database.updates.task import Changed
+from raftdoc.database.updates.plan import Found, Plan, Wanted
+from raftdoc.database.updates.search import Search
+from raftdoc.database.updates.task import CHUNK_RESULT_BYTES, Changed
 from raftdoc.errors import TooLarge
 from raftdoc.limits import MIB
 
@@ -85,3 +86,33 @@ async def test_large_documents_that_an_index_has_found_are_not_read_again_for_ea
     assert (changed.matched, changed.modified) == (len(ids), len(ids))
     # The document that does not fit into a chunk is read again for the next one.
     assert len(judged) <= 2 * len(ids)
+
+
+async def test_documents_that_another_update_has_made_large_are_read_again_a_few_at_a_time(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held_bytes: list[int] = []
+    steps = Search.steps
+
+    async def overtaken(search: Search, found: list[Found], bytes_max: int) -> Any:
+        held_bytes.append(sum(each.size for each in found))
+        if len(held_bytes) == 1:
+            await change(world, {"$set": {"text": "x" * 60_000}}, atomic=True)
+            await change(world, {"$set": {"n": -1}}, filter={"_id": {"$lt": 40}})
+        return await steps(search, found, bytes_max)
+
+    monkeypatch.setattr(Search, "steps", overtaken)
+    for is_retry in (False, True):
+        changed = await change(world, {"$inc": {"n": 1}}, key="once", filter={"n": {"$gte": 0}})
+        assert (changed.matched, changed.modified, changed.replayed) == (60, 60, is_retry)
+    assert max(held_bytes) < CHUNK_RESULT_BYTES + 70_000
+    assert (await change(world, {"$set": {"n": 1}}, filter={"n": 1})).matched == 60
+
+
+@pytest.mark.parametrize("multi", [False, True])
+async def test_a_command_with_the_new_document_does_not_have_the_update_as_well(world: World, multi: bool) -> None:
+    for letter in "ab":
+        update: Any = {"$set": {"text": letter * 9 * MIB}}
+        wanted = Wanted(filter={"_id": {"$lt": 1}}, update=update, multi=multi, bytes_max=16 * MIB)
+        changed = await world.database("n1").change_documents(world.request(timeout_ms=120_000), "shop", "c", wanted)
+        assert changed.modified == 1

@@ -159,9 +159,13 @@ class Search:
             self._last = database_machine(replica).last_id_key(self._collection)
         return after >= self._last
 
-    async def again(self, keys: Sequence[bytes]) -> list[Found]:
-        """Return the current versions of the documents with these id keys that still match."""
-        return await self._judge_all(self._stored(await self._barrier(), keys))
+    async def again(self, keys: list[bytes], bytes_max: int) -> tuple[list[Found], list[bytes]]:
+        """Return the current versions of the documents with these id keys that still match, and the unread keys.
+
+        It stops reading after `bytes_max`: other writes may have made the documents far larger than they were.
+        """
+        documents, unread = self._first_stored(await self._barrier(), keys, bytes_max)
+        return await self._judge_all(documents), unread
 
     async def steps(self, found: Sequence[Found], bytes_max: int) -> list[Step | RaftdocError]:
         """Return the step for each of these documents, or the error that prevents it.
@@ -263,6 +267,20 @@ class Search:
                     break
             return documents, None if last is None or last == keys[-1] else last
         return machine.list_documents(self._collection, after=after, limit=SLICE_DOCUMENTS, bytes_max=SLICE_BYTES)
+
+    def _first_stored(
+        self, replica: Replica, keys: list[bytes], bytes_max: int
+    ) -> tuple[list[StoredDocument], list[bytes]]:
+        """Return documents until they have `bytes_max`, and the keys behind them."""
+        machine = database_machine(replica)
+        documents, byte_count = [], 0
+        for count, key in enumerate(keys, 1):
+            if (stored := machine.get(self._collection, key)) is not None:
+                documents.append(stored)
+                byte_count += len(stored.body)
+            if byte_count >= bytes_max:
+                return documents, keys[count:]
+        return documents, []
 
     def _stored(self, replica: Replica, keys: Sequence[bytes]) -> list[StoredDocument]:
         machine = database_machine(replica)

@@ -44,9 +44,11 @@ from raftdoc.statemachine.update_steps import (
     MISSED,
     STEPS_MAX,
     Aim,
+    EncodedChange,
     Flag,
     Mode,
     Step,
+    StepKind,
     decode_results,
     reason_of,
 )
@@ -201,7 +203,7 @@ class UpdateTask:
         if wanted.upsert:
             document = check_id(decode_key(step[1])[0])
         modification = Modification(
-            self._collection, document, step, self._plan.changes(), wanted.answer, wanted.bytes_max, aim
+            self._collection, document, step, self._changes_of([step]), wanted.answer, wanted.bytes_max, aim
         )
         outcome = await self._long_changes.modify(self._request, self._database, modification)
         return await change_of_one(self._queries, outcome, self._plan)
@@ -275,19 +277,22 @@ class UpdateTask:
 
     async def _change_chunk(self, before: Resume, left: list[bytes]) -> tuple[Resume, list[bytes]]:
         """Do one chunk; return how far the whole is, and which documents have to be looked at again."""
+        unread: list[bytes] = []
         try:
             if left:
-                found, after, is_last = await self._search.again(left), before.after, before.is_last
+                found, unread = await self._search.again(left, CHUNK_RESULT_BYTES)
+                after, is_last = before.after, before.is_last
             else:
                 found, after = await self._batch(before.after)
                 is_last = after is None
             steps, kept, refused = await self._steps(found)
+            steps += map(_postponed, unread)
         except RaftdocError as error:
             await self._check_decided(error)
             steps, kept, refused, after, is_last = [], [], [], None, True
         key = self._next_key()
         self._found = {each.key: each for each in kept}
-        resume = self._resume(after, [each.key for each in kept], refused, is_last=is_last)
+        resume = self._resume(after, [step[1] for step in steps], refused, is_last=is_last)
         if not steps and key is None:
             self._refuse(refused)
             return resume, []
@@ -304,7 +309,7 @@ class UpdateTask:
         command = commands.write_many(
             self._collection,
             [update_steps.at_level(level, step) for step in steps],
-            self._plan.changes(),
+            self._changes_of(steps),
             mode=mode,
             resume=resume.encode(level),
             bytes_max=self._plan.wanted.bytes_max,
@@ -342,8 +347,7 @@ class UpdateTask:
         """Return the steps of a chunk, the documents they are of, and those that were refused here."""
         steps, kept, refused = [], [], []
         made = await self._search.steps(found, CHUNK_RESULT_BYTES)
-        # The other documents are recorded as missed, so the next chunk takes them, also in a retry.
-        made += [update_steps.replace(each.key, b"", expected=NO_REVISION) for each in found[len(made) :]]
+        made += [_postponed(each.key) for each in found[len(made) :]]
         for each, step in zip(found, made, strict=True):
             if isinstance(step, RaftdocError):
                 refused.append(RefusedUpdate(check_id(each.document["_id"]), step))
@@ -544,6 +548,11 @@ class UpdateTask:
         (step,) = await self._search.steps([found], COMMAND_BYTES_MAX)
         return _checked(step)
 
+    def _changes_of(self, steps: Sequence[Step]) -> list[EncodedChange]:
+        """Return the changes that these steps need. A large new document and its update do not fit into one command."""
+        has_results_only = all(step[0] in (StepKind.REPLACE, StepKind.UPDATED) for step in steps)
+        return [] if has_results_only else self._plan.changes()
+
     def _next_key(self) -> Idempotency | None:
         key = chunk_key(self._request.idempotency, self._number)
         self._number += 1
@@ -622,6 +631,11 @@ def tell_changed(error: RaftdocError, key: Idempotency | None) -> None:
 
 def _is_no_collection(error: RaftdocError) -> bool:
     return isinstance(error, NotFound) and error.what == "collection"
+
+
+def _postponed(key: bytes) -> Step:
+    """Return a step that apply records as missed. So the next chunk takes this document, also in a retry."""
+    return update_steps.replace(key, b"", expected=NO_REVISION)
 
 
 def _checked(step: Step | RaftdocError) -> Step:
