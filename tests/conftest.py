@@ -99,6 +99,7 @@ def raftdoc_cluster() -> Iterator[LocalCluster]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--long", action="store_true", help="run the long tests too, as before a release")
+    parser.addoption("--loop-seeds", type=int, default=1, help="run each test in tests/database with so many timings")
     parser.addoption(
         "--update-scenarios", action="store_true", help="write the transcripts of tests/raft/scenarios anew"
     )

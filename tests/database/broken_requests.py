@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import product
 from pathlib import Path
-from random import Random
 from typing import Any, Literal, NamedTuple
 
 import orjson
 import pytest
 from aiohttp import encode_basic_auth
-from loop_clock import LoopClock, VirtualWorld, let_pass
+from virtual_time import SteadyLoop, let_pass
+from world import World
 
 from raftdoc.api.connection import Connection
 from raftdoc.api.server import HttpServer, HttpSettings
@@ -26,7 +26,6 @@ from raftdoc.database.calls.caller import Caller
 from raftdoc.database.router import Router
 from raftdoc.errors import DeadlineExceeded, RaftdocError, Unavailable
 from raftdoc.node.node import Node
-from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.telemetry.metrics import Registry
 from tests.api.wire import Answer, Wire
 
@@ -143,7 +142,7 @@ class Pipe(asyncio.Transport):
 
 
 class Client:
-    def __init__(self, world: VirtualWorld, node: str) -> None:
+    def __init__(self, world: World, node: str) -> None:
         self.world, self.node = world, node
         # Nothing takes backups here, so the folder is never used.
         settings = HttpSettings(backup_folder=Path("/backups"))
@@ -205,7 +204,7 @@ class Client:
 
 
 async def _trial(case: Case, layout: Layout, breaker: Breaker) -> Trial:
-    async with VirtualWorld(max(layout.nodes, case.nodes_min), leases=False, clock=LoopClock()) as world:
+    async with World(max(layout.nodes, case.nodes_min), leases=False) as world:
         _, shop = await world.database("n1").create_database(world.request(), "shop", {"parts": layout.parts})
         # A node without a replica has to call its peers.
         client = Client(world, next((id for id in world.ids if id not in shop.replicas), "n1"))
@@ -226,7 +225,7 @@ async def _trial(case: Case, layout: Layout, breaker: Breaker) -> Trial:
 
 
 def trial(case: Case, layout: Layout, fault: Fault = "once", step: int = 0) -> Trial:
-    with asyncio.Runner(loop_factory=lambda: VirtualLoop(Random(1), is_shuffling=False)) as runner:
+    with asyncio.Runner(loop_factory=lambda: SteadyLoop(0)) as runner:
         return runner.run(_trial(case, layout, Breaker(fault, step)))
 
 

@@ -8,41 +8,38 @@ from typing import Any
 
 import orjson
 import pytest
-from loop_clock import LoopClock, VirtualWorld, run_virtually
+from world import World
 
 from raftdoc.database.indexes.build_pace import HASTE_MAX, haste
 from raftdoc.limits import INDEX_STEP_BYTES_MAX, KIB
 from raftdoc.statemachine import index_commands
 
 
-def test_a_build_ends_beside_inserts_that_are_faster_than_its_usual_pace() -> None:
-    async def build() -> None:
-        async with VirtualWorld(1, clock=LoopClock()) as world:
-            await world.create()
-            database, ids = world.database("n1"), count()
+async def test_a_build_ends_beside_inserts_that_are_faster_than_its_usual_pace() -> None:
+    async with World(1) as world:
+        await world.create()
+        database, ids = world.database("n1"), count()
 
-            async def insert(document_count: int) -> None:
-                items = [(id, orjson.dumps({"_id": id, "tags": [*range(30)]})) for id in islice(ids, document_count)]
-                await database.create_documents(world.request(), "shop", "c", items, atomic=False)
+        async def insert(document_count: int) -> None:
+            items = [(id, orjson.dumps({"_id": id, "tags": [*range(30)]})) for id in islice(ids, document_count)]
+            await database.create_documents(world.request(), "shop", "c", items, atomic=False)
 
-            await insert(2000)
-            _, index = await database.create_index(world.request(), "shop", "c", {"fields": {"tags": 1}})
-            for _ in range(1500):
-                await insert(5)
-                await asyncio.sleep(0.005)
-                if (state := (await database.operation(world.request(), index.operation)).state) != "running":
-                    break
-            assert state == "done"
-
-    run_virtually(build())
+        await insert(2000)
+        _, index = await database.create_index(world.request(), "shop", "c", {"fields": {"tags": 1}})
+        for _ in range(1500):
+            await insert(5)
+            await asyncio.sleep(0.005)
+            if (state := (await database.operation(world.request(), index.operation)).state) != "running":
+                break
+        assert state == "done"
 
 
 @pytest.mark.parametrize(("added", "factor"), [(-50_000, 1), (0, 1), (60_000, 1), (1_000_000, HASTE_MAX)])
-def test_steps_grow_only_when_the_build_falls_behind_and_within_a_bound(added: int, factor: int) -> None:
+async def test_steps_grow_only_when_the_build_falls_behind_and_within_a_bound(added: int, factor: int) -> None:
     assert haste(built=100_000, added=added) == factor
 
 
-def test_haste_does_not_raise_the_bytes_of_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_haste_does_not_raise_the_bytes_of_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only these bytes bound the index entries that one step makes of arrays."""
     apply_step, step_documents = index_commands._build, list[int]()
 
@@ -52,7 +49,7 @@ def test_haste_does_not_raise_the_bytes_of_a_step(monkeypatch: pytest.MonkeyPatc
         step_documents.append(index.documents_done - before)
 
     async def build() -> None:
-        async with VirtualWorld(1, clock=LoopClock()) as world:
+        async with World(1) as world:
             await world.create()
             database, ids = world.database("n1"), count()
 
@@ -68,5 +65,5 @@ def test_haste_does_not_raise_the_bytes_of_a_step(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr("raftdoc.database.indexes.driver.haste", lambda **_: HASTE_MAX)
     monkeypatch.setattr(index_commands, "_build", count_step)
-    run_virtually(build())
+    await build()
     assert max(step_documents) * 8 * KIB <= INDEX_STEP_BYTES_MAX

@@ -60,6 +60,8 @@ from raftdoc.limits import (
 from raftdoc.node.clock import SystemClock
 from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, Outcome, StoredDocument
 
+pytestmark = pytest.mark.real_time
+
 GROUP = GroupId(7)
 
 # Results ------------------------------------------------------------------------------------------

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -60,7 +59,7 @@ def is_led(node: Node, group: GroupId) -> bool:
 
 
 async def put_many(world: World, database: str, count: int, on: str = "n1") -> None:
-    now = {"$date": {"$numberLong": str(time.time_ns() // 1_000_000)}}
+    now = {"$date": {"$numberLong": str(world.node(on).clock.wall_ms())}}
     items = [(f"d{number}", orjson.dumps({"_id": f"d{number}", "t": now})) for number in range(count)]
     await world.database(on).create_documents(world.request(), database, C, items, atomic=False)
 

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
-from random import Random
 
 import pytest
-from loop_clock import LoopClock, VirtualWorld
+from virtual_time import SteadyLoop
 from world import World
 
 from raftdoc.database.cuts.holds import Holds
 from raftdoc.database.requests import Request
 from raftdoc.errors import DeadlineExceeded, NoLeader
-from raftdoc.simulation.nodes.event_loop import VirtualLoop
 
 
 def test_steady_readers_get_cuts_again_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,7 +35,7 @@ def test_steady_readers_get_cuts_again_after_an_outage(monkeypatch: pytest.Monke
 
     async def read() -> list[bool]:
         nonlocal is_broken
-        async with VirtualWorld(1, clock=LoopClock()) as world:
+        async with World(1) as world:
             await world.database("n1").create_database(world.request(), "bank", {"parts": 2})
             for number, arrival in enumerate(arrivals):
                 arrival.set()
@@ -47,7 +45,7 @@ def test_steady_readers_get_cuts_again_after_an_outage(monkeypatch: pytest.Monke
             return await asyncio.gather(*readers)
 
     monkeypatch.setattr(Holds, "hold", slow)
-    with closing(VirtualLoop(Random(1), is_shuffling=False)) as loop:
+    with closing(SteadyLoop(0)) as loop:
         answers = loop.run_until_complete(read())
     assert not loop.errors
     assert not answers[0]

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from loop_clock import LoopClock, VirtualWorld, let_pass, run_virtually
+from virtual_time import let_pass
+from world import World
 
 from raftdoc.database.feeds.batches import Told
 from raftdoc.database.feeds.feeds import Since
@@ -21,11 +22,11 @@ def _patience_is_short(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftdoc.database.feeds.feeds.SILENT_MS_MAX", 500)
 
 
-async def follow(world: VirtualWorld, node: str, since: Since) -> Told:
+async def follow(world: World, node: str, since: Since) -> Told:
     return await world.database(node).follow(world.request(timeout_ms=500), "shop", SCOPE, since, wait_ms=0)
 
 
-async def begin(world: VirtualWorld, options: dict[str, object]) -> tuple[NodeId, NodeId, bytes]:
+async def begin(world: World, options: dict[str, object]) -> tuple[NodeId, NodeId, bytes]:
     """Store a document. Return the leader and a follower of its group, and a token behind it."""
     database = world.database("n1")
     await database.create_database(world.request(), "shop", options)
@@ -38,7 +39,7 @@ async def begin(world: VirtualWorld, options: dict[str, object]) -> tuple[NodeId
     return leader, max(set(world.ids) - {leader}), encode_token(told.life, SCOPE.name, told.batch.reached)
 
 
-async def delete(world: VirtualWorld, node: str) -> None:
+async def delete(world: World, node: str) -> None:
     await world.database(node).delete_document(world.request(), "shop", "orders", "a", if_match=None)
     await let_pass(LONG_S)
 
@@ -46,82 +47,67 @@ async def delete(world: VirtualWorld, node: str) -> None:
 @pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])
 @pytest.mark.parametrize("reads", ["lease", "readindex"])
 @pytest.mark.parametrize("fault", ["log", "engine", "link"])
-def test_other_replicas_tell_what_this_one_lacks(options: dict[str, object], reads: str, fault: str) -> None:
-    async def test() -> None:
-        async with VirtualWorld(clock=LoopClock(), leases=reads == "lease") as world:
-            leader, behind, token = await begin(world, options)
-            world.processes[behind].persister.is_stuck = fault == "log"
-            world.members[behind].engine.busy_writes = 10**9 if fault == "engine" else 0
-            if fault == "link":
-                world.hub.cut(leader, behind)
-            try:
-                await delete(world, leader)
-                told = await follow(world, behind, token)
-            finally:
-                world.processes[behind].persister.flow()
-                world.members[behind].engine.busy_writes = 0
-            assert ([event.operation for event in told.batch.events], told.missing) == (["delete"], ())
-
-    run_virtually(test())
-
-
-def test_a_node_that_nobody_has_heard_since_its_start_does_not_say_that_nothing_changes() -> None:
-    async def test() -> None:
-        async with VirtualWorld(clock=LoopClock()) as world:
-            leader, mute, token = await begin(world, {})
-            await world.stop(mute)
-            await delete(world, leader)
-            for id in world.processes:
-                world.hub.cut_one_way(mute, id)
-            await world.start(mute)
-            await let_pass(LONG_S)
-            with pytest.raises(DeadlineExceeded, match="ask another"):
-                await follow(world, mute, token)
-
-    run_virtually(test())
-
-
-def test_feeds_go_on_after_leases_were_switched_off_node_by_node() -> None:
-    async def test() -> None:
-        async with VirtualWorld(clock=LoopClock()) as world:
-            leader, _, token = await begin(world, {})
-            world._leases = False
-            for id in sorted(world.ids, key=lambda id: id == leader):
-                await world.stop(id)
-                await world.start(id)
-                await let_pass(LONG_S)
-            await let_pass(LONG_S)
-            await world.stop(leader)
-            await let_pass(LONG_S)
-            for id in world.processes:
-                assert not (await follow(world, id, token)).batch.events
-
-    run_virtually(test())
-
-
-def test_a_part_whose_leader_does_not_hear_this_node_is_not_said_to_have_none() -> None:
-    async def test() -> None:
-        async with VirtualWorld(clock=LoopClock(), leases=False) as world:
-            leader, mute, token = await begin(world, {"parts": 2})
-            for id in world.ids:
-                world.hub.cut_one_way(mute, id)
-            await let_pass(LONG_S)
-            await delete(world, leader)
-            with pytest.raises(Unavailable, match="stays behind"):
-                await follow(world, mute, token)
-
-    run_virtually(test())
-
-
-def test_a_node_at_level_1_that_has_lost_the_leader_does_not_deny_its_replica() -> None:
-    async def test() -> None:
-        async with VirtualWorld(clock=LoopClock(), old=["n3"]) as world:
-            await world.create()
-            leader = await world.leader()
-            behind = min(set(world.ids) - {leader})
+async def test_other_replicas_tell_what_this_one_lacks(options: dict[str, object], reads: str, fault: str) -> None:
+    async with World(leases=reads == "lease") as world:
+        leader, behind, token = await begin(world, options)
+        world.processes[behind].persister.is_stuck = fault == "log"
+        world.members[behind].engine.busy_writes = 10**9 if fault == "engine" else 0
+        if fault == "link":
             world.hub.cut(leader, behind)
-            await let_pass(LONG_S)
-            with pytest.raises(DeadlineExceeded, match="leader"):
-                await follow(world, behind, "now")
+        try:
+            await delete(world, leader)
+            told = await follow(world, behind, token)
+        finally:
+            world.processes[behind].persister.flow()
+            world.members[behind].engine.busy_writes = 0
+        assert ([event.operation for event in told.batch.events], told.missing) == (["delete"], ())
 
-    run_virtually(test())
+
+async def test_a_node_that_nobody_has_heard_since_its_start_does_not_say_that_nothing_changes() -> None:
+    async with World() as world:
+        leader, mute, token = await begin(world, {})
+        await world.stop(mute)
+        await delete(world, leader)
+        for id in world.processes:
+            world.hub.cut_one_way(mute, id)
+        await world.start(mute)
+        await let_pass(LONG_S)
+        with pytest.raises(DeadlineExceeded, match="ask another"):
+            await follow(world, mute, token)
+
+
+async def test_feeds_go_on_after_leases_were_switched_off_node_by_node() -> None:
+    async with World() as world:
+        leader, _, token = await begin(world, {})
+        world._leases = False
+        for id in sorted(world.ids, key=lambda id: id == leader):
+            await world.stop(id)
+            await world.start(id)
+            await let_pass(LONG_S)
+        await let_pass(LONG_S)
+        await world.stop(leader)
+        await let_pass(LONG_S)
+        for id in world.processes:
+            assert not (await follow(world, id, token)).batch.events
+
+
+async def test_a_part_whose_leader_does_not_hear_this_node_is_not_said_to_have_none() -> None:
+    async with World(leases=False) as world:
+        leader, mute, token = await begin(world, {"parts": 2})
+        for id in world.ids:
+            world.hub.cut_one_way(mute, id)
+        await let_pass(LONG_S)
+        await delete(world, leader)
+        with pytest.raises(Unavailable, match="stays behind"):
+            await follow(world, mute, token)
+
+
+async def test_a_node_at_level_1_that_has_lost_the_leader_does_not_deny_its_replica() -> None:
+    async with World(old=["n3"]) as world:
+        await world.create()
+        leader = await world.leader()
+        behind = min(set(world.ids) - {leader})
+        world.hub.cut(leader, behind)
+        await let_pass(LONG_S)
+        with pytest.raises(DeadlineExceeded, match="leader"):
+            await follow(world, behind, "now")

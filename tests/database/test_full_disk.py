@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from loop_clock import LoopClock, VirtualWorld, let_pass, run_virtually
+from virtual_time import let_pass
 from world import World
 
 from raftdoc.access.caller import Identity
@@ -125,44 +125,41 @@ async def test_writes_that_are_refused_together_have_outcomes_of_their_own() -> 
         assert [error.outcome for error in errors if isinstance(error, DiskFull)] == ["not_applied", "applied"]
 
 
-def test_a_full_node_that_was_elected_again_hands_over_when_a_quorum_has_room() -> None:
-    async def test() -> None:
-        async with VirtualWorld(clock=LoopClock()) as world:
-            # Full followers could not take a late entry of the founding.
-            await let_pass(2)
-            cores = {id: world.node(id).replicas[CATALOG_GROUP].core for id in world.ids}
-            full, other, last = sorted(world.ids, key=lambda id: cores[id].leader != id)
-            had, term = world.members[other].files.capacity_bytes, cores[full].term
-            await world.until("all have the whole log", lambda: len({core.last_index for core in cores.values()}) == 1)
-            for id in (other, last):
-                await fill(world, id)
-                # So it refuses to take over, and does not campaign: the leader steps down, and is elected again.
-                world.node(id).is_draining = True
-            await fill(world, full)
-            await world.until("it leads again", lambda: cores[full].leader == full and cores[full].term > term)
-            for id in (other, last):
-                world.node(id).is_draining = False
+async def test_a_full_node_that_was_elected_again_hands_over_when_a_quorum_has_room() -> None:
+    async with World() as world:
+        # Full followers could not take a late entry of the founding.
+        await let_pass(2)
+        cores = {id: world.node(id).replicas[CATALOG_GROUP].core for id in world.ids}
+        full, other, last = sorted(world.ids, key=lambda id: cores[id].leader != id)
+        had, term = world.members[other].files.capacity_bytes, cores[full].term
+        await world.until("all have the whole log", lambda: len({core.last_index for core in cores.values()}) == 1)
+        for id in (other, last):
+            await fill(world, id)
+            # So it refuses to take over, and does not campaign: the leader steps down, and is elected again.
+            world.node(id).is_draining = True
+        await fill(world, full)
+        await world.until("it leads again", lambda: cores[full].leader == full and cores[full].term > term)
+        for id in (other, last):
+            world.node(id).is_draining = False
 
-            def has_handed_over() -> bool:
-                for id in (last, other):
-                    world.node(id).tell_loads([full])
-                return cores[other].leader in (other, last)
+        def has_handed_over() -> bool:
+            for id in (last, other):
+                world.node(id).tell_loads([full])
+            return cores[other].leader in (other, last)
 
-            told, loads = world.node(full).staleness, world.node(full).loads
-            await world.until(
-                "it has caught up", lambda: told.applied_index(other, CATALOG_GROUP) == cores[full].last_index
-            )
-            await world.until("it is known to be full", lambda: has_handed_over() or not loads.free_bytes(other))
-            world.members[other].files.capacity_bytes = had
-            await world.until("it is known to have room", lambda: has_handed_over() or loads.free_bytes(other))
-            # A leader with room would take the write into its log, and nobody else could.
-            with pytest.raises(DiskFull):
-                await world.database(full).create_database(world.request(timeout_ms=1000), "shop", {})
+        told, loads = world.node(full).staleness, world.node(full).loads
+        await world.until(
+            "it has caught up", lambda: told.applied_index(other, CATALOG_GROUP) == cores[full].last_index
+        )
+        await world.until("it is known to be full", lambda: has_handed_over() or not loads.free_bytes(other))
+        world.members[other].files.capacity_bytes = had
+        await world.until("it is known to have room", lambda: has_handed_over() or loads.free_bytes(other))
+        # A leader with room would take the write into its log, and nobody else could.
+        with pytest.raises(DiskFull):
+            await world.database(full).create_database(world.request(timeout_ms=1000), "shop", {})
 
-            world.members[last].files.capacity_bytes = had
-            await world.until("a node with room leads", has_handed_over, timeout_s=5)
-
-    run_virtually(test())
+        world.members[last].files.capacity_bytes = had
+        await world.until("a node with room leads", has_handed_over, timeout_s=5)
 
 
 @pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["whole", "parts"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import suppress
 from typing import Any
 
@@ -191,7 +190,7 @@ async def test_documents_expire_on_every_node() -> None:
     async with World() as world:
         await world.create()
         await make_index(world, fields={"t": 1}, expire_after_s=1)
-        now_ms = time.time_ns() // 1_000_000
+        now_ms = world.node("n1").clock.wall_ms()
         for number in range(100):
             await put(world, f"old{number}", {"t": {"$date": {"$numberLong": str(now_ms - 2000 - number)}}})
         await put(world, "new", {"t": {"$date": {"$numberLong": str(now_ms + 3_600_000)}}})

@@ -37,6 +37,8 @@ from raftdoc.statemachine import changes
 from raftdoc.statemachine.transaction_commands import CheckKind
 from raftdoc.statemachine.update_steps import Answer
 
+pytestmark = pytest.mark.real_time
+
 LARGE = {"_id": "a", "of": "bob", "text": "x" * LARGE_DOCUMENT_BYTES}
 TEXT = orjson.dumps(LARGE)
 OF_BOB = Scope(Subject("c", {"of": "bob"}))

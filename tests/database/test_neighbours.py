@@ -7,11 +7,14 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import orjson
+import pytest
 import pytest_asyncio
 from world import World
 
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
+
+pytestmark = pytest.mark.real_time
 
 ELEMENTS = 20_000
 INDEXES = 16

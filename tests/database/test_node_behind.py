@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 import pytest
+from virtual_time import let_pass
 from world import World
 
 from raftdoc.database.access.accounts import UserChange
@@ -20,6 +21,8 @@ def _disks_are_looked_at_in_every_tick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def fill_n3(world: World) -> None:
+    # The founding has late entries. Without one of them, the node would refuse a change before it has begun it.
+    await let_pass(2)
     await world.database("n3").databases(world.request())
     world.members[NodeId("n3")].files.capacity_bytes = 0
     await world.until("it is known to be full", lambda: world.node("n3").health.is_disk_full)

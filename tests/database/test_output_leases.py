@@ -9,8 +9,6 @@ from typing import Any
 import orjson
 import pytest
 import pytest_asyncio
-from loop_clock import LoopClock, run_virtually
-from test_build_pace import VirtualWorld
 from world import LateClock, World
 from writing_outputs import Shaky, Stalled, write
 
@@ -63,43 +61,37 @@ async def test_outs_at_the_same_time_leave_one_result(world: World, results: tup
     assert await report(world) in map(result, results)
 
 
-def test_many_outs_that_come_at_once_all_get_their_turn() -> None:
-    async def run() -> None:
-        async with VirtualWorld(1, clock=LoopClock()) as world:
-            await world.create("shop")
-            database = world.database("n1")
+async def test_many_outs_that_come_at_once_all_get_their_turn() -> None:
+    async with World(1) as world:
+        await world.create("shop")
+        database = world.database("n1")
 
-            async def be_slow() -> None:
-                end_ns = database.now_ns() + 20 * NS_PER_MS
-                await world.until("the step has taken its virtual time", lambda: database.now_ns() >= end_ns)
+        async def be_slow() -> None:
+            end_ns = database.now_ns() + 20 * NS_PER_MS
+            await world.until("the step has taken its virtual time", lambda: database.now_ns() >= end_ns)
 
-            outs = [write(world, OUT, result("a"), store=Stalled(database, 0, be_slow)) for _ in range(40)]
-            assert await asyncio.gather(*outs, return_exceptions=True) == [Written()] * 40
-
-    run_virtually(run())
+        outs = [write(world, OUT, result("a"), store=Stalled(database, 0, be_slow)) for _ in range(40)]
+        assert await asyncio.gather(*outs, return_exceptions=True) == [Written()] * 40
 
 
-def test_a_pipeline_that_reads_its_target_keeps_the_lease_while_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_pipeline_that_reads_its_target_keeps_the_lease_while_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     set_lease(monkeypatch, 200)
     _, output = split_output([OUT], "shop", "report")
     assert output is not None
 
-    async def run() -> None:
-        async with VirtualWorld(1, clock=LoopClock()) as world:
-            await world.create("shop")
-            await write(world, OUT, [{"_id": "a", "n": 0}])
-            database = world.database("n1")
+    async with World(1) as world:
+        await world.create("shop")
+        await write(world, OUT, [{"_id": "a", "n": 0}])
+        database = world.database("n1")
 
-            async def add() -> list[bytes]:
-                (old,), end_ns = await report(world), database.now_ns() + 1000 * NS_PER_MS
-                await world.until("the pipeline has taken its virtual time", lambda: database.now_ns() >= end_ns)
-                return [orjson.dumps(old | {"n": old["n"] + 1})]
+        async def add() -> list[bytes]:
+            (old,), end_ns = await report(world), database.now_ns() + 1000 * NS_PER_MS
+            await world.until("the pipeline has taken its virtual time", lambda: database.now_ns() >= end_ns)
+            return [orjson.dumps(old | {"n": old["n"] + 1})]
 
-            requests = [world.request(timeout_ms=LONG_MS) for _ in range(2)]
-            await asyncio.gather(*[database.outputs.write(r, output, add, new_id=str, bytes_max=MIB) for r in requests])
-            assert await report(world) == [{"_id": "a", "n": 2}]
-
-    run_virtually(run())
+        requests = [world.request(timeout_ms=LONG_MS) for _ in range(2)]
+        await asyncio.gather(*[database.outputs.write(r, output, add, new_id=str, bytes_max=MIB) for r in requests])
+        assert await report(world) == [{"_id": "a", "n": 2}]
 
 
 async def test_an_out_keeps_its_place_when_the_leader_dies(monkeypatch: pytest.MonkeyPatch) -> None:

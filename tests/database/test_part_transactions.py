@@ -13,7 +13,7 @@ from typing import Any, cast
 import orjson
 import pytest
 import pytest_asyncio
-from world import World
+from world import SteadyClock, World
 
 from raftdoc.access.caller import Caller, Identity
 from raftdoc.access.grants import Grant, Verb
@@ -42,7 +42,6 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import MIB, TRANSACTION_MS
-from raftdoc.node.clock import SystemClock
 from raftdoc.node.proposals import Hold
 from raftdoc.query.reads.answers import aggregate_work, find_work
 from raftdoc.query.reads.asked import Asked
@@ -768,7 +767,7 @@ async def test_a_query_is_checked_where_its_documents_are_also_by_a_node_that_do
     await world.database("n3").commit_transaction(world.request(), "bank", await read(), writes, bytes_max=MIB)
 
 
-class MovedClock(SystemClock):
+class MovedClock(SteadyClock):
     ahead_ms = 0
 
     def wall_ms(self) -> int:

@@ -88,6 +88,7 @@ async def test_pipeline_reads_other_collections_of_the_same_database(world: Worl
     assert found["d"] == [{"_id": "x", "n": 3}]
 
 
+@pytest.mark.real_time
 async def test_what_a_pipeline_held_is_freed_in_a_thread_however_it_ends(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -187,6 +188,7 @@ async def test_deadline_ends_a_query(world: World) -> None:
         await run(world, endless(trace, "a"), max_time_ms=20)
 
 
+@pytest.mark.real_time
 async def test_long_queries_take_turns_and_others_are_served_between(world: World) -> None:
     trace: list[str] = []
     scans = [asyncio.ensure_future(run(world, endless(trace, name))) for name in "abc"]

@@ -6,7 +6,6 @@ import asyncio
 from collections import Counter
 
 import pytest
-from loop_clock import LoopClock, VirtualWorld, run_virtually
 from world import World
 
 from raftdoc.database.members import conductor, rebalancing
@@ -103,24 +102,19 @@ async def test_no_leadership_is_evened_out_while_a_node_hangs(monkeypatch: pytes
         assert len(set(rounds)) == 1
 
 
-def test_a_leadership_that_was_handed_over_by_hand_stays_until_a_pass_is_asked_for(
+async def test_a_leadership_that_was_handed_over_by_hand_stays_until_a_pass_is_asked_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     views: list[View] = []
     monkeypatch.setattr(rebalancing, "LOOK_INTERVAL_NS", 0)
     found = rebalancing.leaderships
     monkeypatch.setattr(rebalancing, "leaderships", lambda view: views.append(view) or found(view))
-
-    async def test() -> None:
-        async with VirtualWorld(clock=LoopClock()) as world:
-            await lopsided(world)
-            await world.until("it was looked at often", lambda: led_by(views, "n1") > 2 * rebalancing.LOOKS_MIN, 20)
-            assert leads(world) == {"n1": 6}
-            assert (await world.database("n2").rebalance(world.request(), dry_run=False)).operation
-            await world.until("each leads two", lambda: sorted(leads(world).values()) == [2, 2, 2], 20)
-
-    # In real time, a pause of the process would cause elections.
-    run_virtually(test())
+    async with World() as world:
+        await lopsided(world)
+        await world.until("it was looked at often", lambda: led_by(views, "n1") > 2 * rebalancing.LOOKS_MIN, 20)
+        assert leads(world) == {"n1": 6}
+        assert (await world.database("n2").rebalance(world.request(), dry_run=False)).operation
+        await world.until("each leads two", lambda: sorted(leads(world).values()) == [2, 2, 2], 20)
 
 
 def led_by(views: list[View], node: str) -> int:

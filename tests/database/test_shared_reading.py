@@ -13,6 +13,8 @@ from raftdoc.errors import DeadlineExceeded, NoLeader
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_S
 
+pytestmark = pytest.mark.real_time
+
 PART = GroupId(2)
 
 

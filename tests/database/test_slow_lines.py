@@ -10,13 +10,12 @@ from random import Random
 from typing import Any
 
 import pytest
-from loop_clock import LoopClock
+from virtual_time import SteadyLoop
 from world import World
 
 from raftdoc.ids import NodeId
 from raftdoc.limits import KIB, MIB
 from raftdoc.node.outbox import BULKY
-from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.transport.memory import MemoryHub, MemoryTransport
 from raftdoc.wire.codec import Item, encode_messages
 from raftdoc.wire.messages import SnapshotChunk
@@ -51,7 +50,7 @@ class SlowWorld(World):
     hub: SlowHub
 
     def __init__(self, log_bytes_max: int = 4 * MIB) -> None:
-        super().__init__(flush_bytes=256 * KIB, log_bytes_max=log_bytes_max, clock=LoopClock())
+        super().__init__(flush_bytes=256 * KIB, log_bytes_max=log_bytes_max)
         self.hub = SlowHub()
 
     async def until(self, what: str, condition: Callable[[], object], timeout_s: float = 300) -> None:
@@ -74,7 +73,7 @@ class SlowWorld(World):
 
 
 def run(work: Coroutine[Any, Any, None]) -> None:
-    loop = VirtualLoop(Random(1), is_shuffling=False)
+    loop = SteadyLoop(0)
     try:
         loop.run_until_complete(work)
     finally:

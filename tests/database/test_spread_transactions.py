@@ -34,6 +34,8 @@ from tests.long import sampled
 from .spread_faults import FAULTS, Fault, first_found
 from .spread_world import HOME, A, B, World
 
+pytestmark = pytest.mark.real_time
+
 SEEDS_OF_A_FAULT = range(40)
 PATIENCE_NS = 60 * NS_PER_S
 """Nothing here waits for it: the machine may be busy."""

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from world import World
+from world import SteadyClock, World
 
 from raftdoc.errors import NotHosted, NotLeader
 from raftdoc.ids import CATALOG_GROUP, Index, NodeId
 from raftdoc.limits import NS_PER_MS
-from raftdoc.node.clock import SystemClock
 from raftdoc.node.node import Node
 from raftdoc.node.proposals import Proposal
 from raftdoc.node.replica import Replica
@@ -21,7 +20,7 @@ STEP_NS = 3 * NS_PER_MS
 NEVER_NS = 1 << 62
 
 
-class HurriedClock(SystemClock):
+class HurriedClock(SteadyClock):
     """Every look at it costs more than a slice of apply may take."""
 
     def __init__(self) -> None:

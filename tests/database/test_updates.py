@@ -10,7 +10,7 @@ from typing import Any
 import orjson
 import pytest
 import pytest_asyncio
-from world import World
+from world import LateClock, World
 
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.updates.plan import Plan, Wanted
@@ -30,7 +30,6 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB, NS_PER_S
-from raftdoc.node.clock import SystemClock
 from raftdoc.query.reads.answers import count_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_count
@@ -313,6 +312,7 @@ async def test_update_that_is_done_here_is_guarded_by_the_revision(world: World)
 
 @pytest.mark.parametrize("atomic", [True, False])
 @pytest.mark.parametrize("part", ["update", "filter"])
+@pytest.mark.real_time
 async def test_the_loop_has_its_turn_between_documents_that_take_long(world: World, part: str, atomic: bool) -> None:
     looping = {"$size": {"$map": {"input": {"$range": ["$z", 20_000]}, "in": "$z"}}}
     await fill(world, 20, z=0)
@@ -611,15 +611,6 @@ async def test_workers_that_take_jobs_cost_a_few_commands_each_however_many_they
     assert await spent() - start - one < 4 * worker_count * one
 
 
-class SetClock(SystemClock):
-    """Its days go by when a test says so."""
-
-    days = 0
-
-    def wall_ms(self) -> int:
-        return super().wall_ms() + self.days * 24 * 3600 * 1000
-
-
 async def test_no_key_is_forgotten_because_the_leaders_clock_was_set_wrong_for_a_moment(world: World) -> None:
     await fill(world, 1)
     wanted: Any = {"filter": {}, "update": {"$inc": {"n": 1}}, "multi": False}
@@ -627,7 +618,7 @@ async def test_no_key_is_forgotten_because_the_leaders_clock_was_set_wrong_for_a
     replicas = {id: process.directory.replica("shop") for id, process in world.processes.items()}
     leader = world.node(next(id for id, replica in replicas.items() if replica is not None and replica.is_leader))
     await world.until("it knows the other clocks", lambda: leader.staleness.wall_skew_ms(0, 0))
-    leader.clock = clock = SetClock()
+    leader.clock = clock = LateClock()
     clock.days = 30
     await patch(world, ChangeKind.MERGE_PATCH, {"x": 1})
     clock.days = 0
@@ -645,7 +636,7 @@ async def test_a_follower_whose_clock_is_ahead_tells_a_key_although_it_knows_onl
         leader = await world.leader()
         follower = next(id for id in world.ids if id != leader)
         await world.until("it knows the other clock", lambda: world.node(follower).staleness._wall_ahead_ms)
-        world.node(follower).clock = clock = SetClock()
+        world.node(follower).clock = clock = LateClock()
         clock.days = 2
         assert (await world.database(follower).request_outcome(world.request(), "shop", "k")).outcome.is_ok
 
@@ -684,7 +675,7 @@ async def test_a_query_goes_by_the_time_that_most_nodes_have(world: World, monke
     """As what is written does: a pipeline can write what it returns."""
     await fill(world, 1)
     await world.stop(NodeId("n1"))
-    clock = SetClock()
+    clock = LateClock()
     monkeypatch.setattr(world, "_clock", clock)
     node = (await world.start(NodeId("n1"))).node
     await world.until("it knows the other clocks", lambda: node.staleness.wall_skew_ms(0, 0))

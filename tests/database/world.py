@@ -1,17 +1,19 @@
 """Several whole nodes in one process, over the memory engine, log files in memory and a network that can be cut.
 
-Everything above the seams is the real code: node, cluster, database. Time is nearly the real one, with short timeouts.
+Everything above the seams is the real code: node, cluster, database. Time is that of the running loop, virtual or
+real, with short timeouts.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from itertools import combinations, repeat
 from pathlib import Path
 from random import Random
+
+from virtual_time import SteadyLoop, WorkClock
 
 from raftdoc.cluster.factory import RaftTuning
 from raftdoc.cluster.releases import Release
@@ -54,7 +56,8 @@ class SteadyClock:
     """
 
     def __init__(self) -> None:
-        self._system = SystemClock()
+        loop = asyncio.get_running_loop()
+        self._system: Clock = WorkClock(loop) if isinstance(loop, SteadyLoop) else SystemClock()
         self._seen_ns = self._ns = self._system.now_ns()
         self._wall_ns = self._system.wall_ms() * NS_PER_MS - self._ns
 
@@ -72,7 +75,7 @@ class SteadyClock:
         return (self._wall_ns + self._ns) // NS_PER_MS
 
 
-class LateClock(SystemClock):
+class LateClock(SteadyClock):
     """Its days go by when a test says so."""
 
     days = 0
@@ -271,9 +274,10 @@ class World:
         return Request(self._clock.now_ns() + timeout_ms * NS_PER_MS, idempotency=idempotency)
 
     async def until(self, what: str, condition: Callable[[], object], timeout_s: float = DEADLINE_S) -> None:
-        deadline = time.monotonic() + timeout_s
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
         while not condition():
-            assert time.monotonic() < deadline, f"not within {timeout_s} s: {what}"
+            assert loop.time() < deadline, f"not within {timeout_s} s: {what}"
             _rest_while_idle()
             await asyncio.sleep(0)
 
@@ -284,7 +288,9 @@ def _rest_while_idle() -> None:
     A task that looks at a condition in every turn keeps the loop from resting, and would take a whole processor.
     """
     loop = asyncio.get_running_loop()
-    if isinstance(loop, asyncio.SelectorEventLoop) and loop._scheduled and not loop._ready:
+    if isinstance(loop, SteadyLoop):
+        loop.rest()
+    elif isinstance(loop, asyncio.SelectorEventLoop) and loop._scheduled and not loop._ready:
         # This takes no event away: the selector reports it again until the loop has handled it.
         loop._selector.select(min(loop._scheduled[0].when() - loop.time(), REST_S_MAX))
 
