@@ -20,6 +20,7 @@ from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId, Term
 from raftdoc.node.replica import Replica
 from raftdoc.statemachine import commands
 from raftdoc.storage.keyspace import group_range
+from raftdoc.wire.messages import GroupCall
 
 DB, COLLECTION = "shop", "orders"
 N3 = NodeId("n3")
@@ -194,6 +195,28 @@ async def test_a_group_without_a_quorum_keeps_no_other_from_moving() -> None:
         await world.until(
             "the other group has moved", lambda: leaving not in catalog.catalog.databases[DB].replicas, timeout_s=20
         )
+
+
+@pytest.mark.parametrize("fault", ["dead", "slow"])
+async def test_a_node_joins_while_no_host_of_a_moving_group_answers(
+    fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """To ask three such hosts takes longer than a sign of life counts."""
+    async with World(count=7) as world:
+        for name in ("first", DB):
+            await world.database("n1").create_database(world.request(), name, {})
+        await world.until("both are led", lambda: leader_count(world) == 2)
+        catalog = world.processes[NodeId("n1")].directory.catalog
+        lost = catalog.groups[catalog.databases[DB].group]
+        for node in lost.replicas:
+            if fault == "dead":
+                await world.kill(node)
+            else:
+                monkeypatch.setitem(world.node(node)._services, GroupCall, lambda *_: None)
+        command = commands.place_group(lost.group, lost.generation, [NodeId("n1"), *lost.replicas[1:]])
+        await world.router("n1").write(CATALOG_GROUP, command, world.request().deadline_ns, has_key=True)
+        await world.join("n8")
+        assert world.state_of("n8") == "member"
 
 
 async def test_an_update_misses_no_document_because_its_replica_leaves(monkeypatch: pytest.MonkeyPatch) -> None:

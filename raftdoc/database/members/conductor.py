@@ -111,10 +111,11 @@ class Conductor:
             await asyncio.sleep(BUSY_INTERVAL_S if self._is_busy else IDLE_INTERVAL_S)
 
     async def _round(self) -> None:
-        self._look_for_life()
         moving = [record for record in self._directory.catalog.groups.values() if record.wanted]
         states = dict(zip([record.group for record in moving], await self._look(moving), strict=True))
         known = {group: state.voters for group, state in states.items() if state is not None}
+        # Only now: the wait for silent hosts can outlast a sign of life, and then every node would count as dead.
+        self._look_for_life()
         view = self._views.view(settled=known, is_alive=self._is_alive, left=self._left(), chosen=self._chosen())
         view = view._replace(nodes={id: self._note_room(node) for id, node in view.nodes.items()})
         await self._conduct_catalog(view)
@@ -316,8 +317,10 @@ class Conductor:
         return list(await asyncio.gather(*(self._look_at(record) for record in records)))
 
     async def _look_at(self, record: GroupRecord) -> GroupState | None:
+        # Each dead host would hold up every step of all other groups.
+        hosts = filter(self._node.answers, record.replicas)
         try:
-            return _state(await self._calls.look(record.group, record.replicas))
+            return _state(await self._calls.look(record.group, hosts))
         except NoLeader as error:
             log.debug("cannot reach the group now group=%d reason=%s", record.group, error)
             return None
