@@ -48,10 +48,13 @@ class BulkAttempts:
         lines = map(_Line, results, filter(None, answer.body.splitlines()))
         # A later attempt may not come as far as an earlier one. Of two lines that say as much, the later one counts.
         self._lines = [max(filter(None, both), key=_certainty) for both in zip_longest(lines, self._lines)]
+        self._drop_untried(len(results))
         self._last = answer
         problems = [result.error for result in results if result.error is not None and is_undecided(result)]
         self._is_in_doubt |= any(problem.get("outcome") != "not_applied" for problem in problems)
-        self._is_ended = not problems or not all(map(_is_passing, problems))
+        # At level 1, the cluster remembers `over_budget` for lines that did not fit into their command.
+        is_remembered = answer.fields.get("Idempotency-Replayed") == "true"
+        self._is_ended = is_remembered or not problems or not all(map(_is_passing, problems))
         if cancellation := next(filter(_is_cancellation, problems), None):
             self._cancel(cancellation)
 
@@ -67,6 +70,16 @@ class BulkAttempts:
         body = b"\n".join([line.text for line in self._lines])
         status = 207 if any(line.result.error is not None for line in self._lines) else 200
         return self._last._replace(status=status, body=body, has_lost_attempt=self._is_in_doubt)
+
+    def _drop_untried(self, count: int) -> None:
+        """Keep only `count` lines if the last of them stops an ordered bulk in every attempt.
+
+        An earlier attempt has given its error to all lines of a command, also to those behind that one.
+        """
+        last, *behind = [line.result for line in self._lines[count - 1 :]]
+        is_refused = last.error is not None and last.error.get("outcome") == "not_applied" and not is_undecided(last)
+        if is_refused and all(map(is_undecided, behind)):
+            del self._lines[count:]
 
     def _cancel(self, problem: Mapping[str, Any]) -> None:
         """Show a cancellation in the lines that are left, so that the caller does not send the rest of its call."""

@@ -12,7 +12,7 @@ import pytest
 from raftdoc.client.backoff import BUDGET_MAX
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import BulkWriteError
-from raftdoc.client.operations import InsertOne, Operation, UpdateMany
+from raftdoc.client.operations import InsertOne, Operation, UpdateMany, UpdateOne
 from raftdoc.client.options import CallOptions, ClientOptions
 from tests.client.scripted import Received, ScriptedServer, answer, problem, running
 
@@ -26,6 +26,8 @@ BUSY = failed(503, "overloaded", retryable=True)
 LOST = failed(503, "outcome_unknown", retryable=True, outcome="unknown")
 LATE = failed(504, "deadline_exceeded", retryable=True)
 TAKEN = failed(409, "duplicate_key")
+MISSING = failed(404, "document_not_found")
+FORGOTTEN = failed(422, "key_expired", outcome="unknown")
 CANCELLED = failed(409, "cancelled")
 THREE = [InsertOne({})] * 3
 
@@ -75,6 +77,9 @@ async def test_the_same_request_does_the_lines_that_were_refused_for_now(method:
         ([lines(DONE, BUSY, BUSY), lines(LATE, DONE, LATE)], "done done not_applied"),
         ([lines(DONE, BUSY), lines(DONE, TAKEN)], "done not_applied"),
         ([lines(DONE, LOST), lines(DONE, TAKEN)], "done not_applied"),
+        ([lines(DONE, LOST, LOST), lines(DONE, TAKEN)], "done not_applied"),
+        ([lines(DONE, LOST, LOST), lines(DONE, FORGOTTEN)], "done unknown unknown"),
+        ([lines(DONE, DONE, LOST), lines(DONE, TAKEN)], "done done unknown"),
         ([lines(DONE, LOST), lines(DONE, LATE)], "done unknown unknown"),
         ([lines(TAKEN, LOST, DONE), lines(LATE, LATE, LATE)], "not_applied unknown done"),
         ([lines(TAKEN, BUSY, TAKEN), lines(BUSY, DONE, DONE)], "not_applied done done"),
@@ -95,6 +100,23 @@ async def test_the_results_of_a_bulk_follow_from_all_its_attempts(answers: list[
     server = answering(*answers)
     assert await outcomes_at(server) == outcomes
     assert len(server.received) == len(answers)
+
+
+@pytest.mark.parametrize("refusal", [BUSY, LOST])
+async def test_an_ordered_bulk_goes_on_behind_a_document_that_its_retry_misses(refusal: dict[str, Any]) -> None:
+    server = answering(lines(DONE, refusal, refusal), lines(DONE, MISSING), lines(DONE))
+    operations: list[Operation] = [InsertOne({}), UpdateOne({"_id": 7}, {"$inc": {"n": 1}}), InsertOne({})]
+    async with running(server) as urls, AsyncClient(urls) as client:
+        result = await client["d"]["c"].bulk_write(operations)
+    assert (result.inserted_count, result.matched_count) == (2, 0)
+    assert [len(each.body.splitlines()) for each in server.received] == [3, 3, 1]
+
+
+async def test_a_bulk_is_not_repeated_once_its_refusals_come_from_memory() -> None:
+    first = lines(DONE, failed(503, "over_budget", retryable=True))
+    server = answering(first, first.replace(b"\r\n", b"\r\nIdempotency-Replayed: true\r\n", 1))
+    assert await outcomes_at(server) == "done not_applied"
+    assert len(server.received) == 2
 
 
 async def test_a_bulk_without_a_key_is_sent_once() -> None:
