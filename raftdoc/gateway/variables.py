@@ -17,8 +17,9 @@ from raftdoc.errors import escaped
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.failures import CommandRefused
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.compile import check_bindable
+from raftdoc.query.expressions.compile import check_outer
 from raftdoc.query.expressions.expression import compile_in, evaluate, new_scope
+from raftdoc.query.values.regex import PATTERN
 
 READS_FIELD: Final = 4890500
 """The dialect's number for a variable that needs a document."""
@@ -44,7 +45,7 @@ class Variables:
             if scope.size.reads_root:
                 detail = f"the variable {name} of let cannot read a field: put a text that begins with $ into $literal"
                 raise CommandRefused(detail, READS_FIELD)
-            self._values[check_bindable(name, place)] = evaluate(expression, {}, context)
+            self._values[check_outer(name, place)] = evaluate(expression, {}, context)
 
     def in_filter(self, filter: Any) -> Any:
         """Return a filter without references to the variables."""
@@ -111,7 +112,7 @@ def _in_expression(spec: Any, values: Mapping[str, Any]) -> Any:
 
 def _in_operator(name: str, argument: Any, values: Mapping[str, Any]) -> Any:
     """Return the argument of an operator; what it binds is its own."""
-    if name in ("$literal", "$const", "$elemMatch"):
+    if name in ("$literal", "$const", "$elemMatch", PATTERN):
         return argument
     if not isinstance(argument, dict):
         return _in_expression(argument, values)

@@ -84,6 +84,11 @@ class Pipeline:
         return bool(self.stages) and isinstance(self.stages[0], plain.Documents)
 
     @property
+    def is_constant_source(self) -> bool:
+        """Whether it begins with documents of its own that are the same in each run."""
+        return any(isinstance(stage, plain.Documents) and stage.expression.is_constant for stage in self.stages[:1])
+
+    @property
     def is_short(self) -> bool:
         """Whether only the stages look into the documents. A longer pipeline does so too, to pause at large ones."""
         return len(self.stages) <= _SHORT

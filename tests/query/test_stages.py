@@ -379,3 +379,27 @@ def test_sort_by_the_id_alone_compares_arrays_as_a_whole() -> None:
     for direction in (1, -1):
         groups = run([{"$group": {"_id": ["$year", "$month"]}}, {"$sort": {"_id": direction}}], items)
         assert [group["_id"] for group in groups] == months[::direction]
+
+
+def join_with_own(documents, **members):
+    return {
+        "$lookup": {"localField": "a", "foreignField": "k", "pipeline": [{"$documents": documents}], "as": "j"}
+        | members
+    }
+
+
+def test_the_own_documents_of_a_join_by_fields_see_its_variables() -> None:
+    join = join_with_own([{"k": "$$x"}, {"k": -1}], let={"x": "$a"})
+    joined = [item | {"j": [{"k": item["a"]}]} for item in ITEMS]
+    outer = {"$lookup": {"let": {"x": 1}, "pipeline": [{"$documents": ITEMS}, join], "as": "all"}}
+    assert run([outer], [{}]) == [{"all": joined}]
+    assert run([join]) == joined
+
+
+def test_the_own_documents_of_a_join_by_fields_draw_for_each_document() -> None:
+    first, second = run([join_with_own([{"k": 1, "r": {"$rand": {}}}])], [{"a": 1}] * 2)
+    assert first != second
+
+
+def test_a_join_cannot_define_current() -> None:
+    assert refusal_of([join_with_own([], let={"CURRENT": {}})]) == ("/pipeline/0/$lookup/let/CURRENT", 9)

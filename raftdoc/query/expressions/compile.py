@@ -199,6 +199,17 @@ def check_bindable(name: Value, pointer: str) -> str:
     return name
 
 
+def check_outer(name: Value, pointer: str) -> str:
+    """Return the name that the `let` of a stage or a command gives to a variable.
+
+    Raises:
+        InvalidQuery: it is not a valid name, or it is CURRENT: the field paths of stages would ignore that.
+    """
+    if name == "CURRENT":
+        raise fault("let cannot define CURRENT: choose another name, or use $let", pointer, FAILED_TO_PARSE)
+    return check_bindable(name, pointer)
+
+
 def _is_plain(value: Value) -> bool:
     """Return whether a value is a plain constant, as most elements of a long array are."""
     return not isinstance(value, dict | list | str) or (isinstance(value, str) and value[:1] != "$")

@@ -15,7 +15,7 @@ from raftdoc.document.path import MISSING, is_object, parse_path, values_at
 from raftdoc.errors import escaped, shown
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, INVALID_NAMESPACE, TYPE_MISMATCH
 from raftdoc.query.context import Context, Finder
-from raftdoc.query.expressions.compile import check_bindable
+from raftdoc.query.expressions.compile import check_outer
 from raftdoc.query.expressions.expression import evaluate
 from raftdoc.query.expressions.parsed import Expression
 from raftdoc.query.expressions.scope import Value, fault
@@ -76,6 +76,12 @@ def local_values(document: Document, path: Path) -> list[Value]:
     return values or [None]
 
 
+def _with_any(documents: Iterable[Document | None], path: Path, values: list[Value]) -> Items:
+    """Return the documents that have one of the values at a path, and the pauses."""
+    keys = set(map(identity_key, values))
+    return (document for document in documents if document is None or keys & foreign_keys(document, path))
+
+
 @dataclass(frozen=True, slots=True)
 class Lookup:
     target: Path
@@ -132,18 +138,23 @@ class _Source:
         if stage.pipeline is not None and stage.fields is None and not stage.let and not stage.draws:
             yield from self._fixed(stage.pipeline)
             return
-        source: Iterable[Document | None] = ()
-        if stage.fields is not None:
-            source = yield from self._equal(document, *stage.fields)
         if stage.pipeline is None:
+            assert stage.fields is not None
+            source = yield from self._equal(document, *stage.fields)
             yield from source
             return
         values = {name: evaluate(expression, document, self.context) for name, expression in stage.let}
         context = self.context.with_variables(values)
         if stage.fields is None:
             yield from run_over(stage.collection, stage.pipeline, context)
+            return
+        local, foreign = stage.fields
+        if stage.own is not None and (stage.let or stage.draws) and not stage.own.is_constant_source:
+            # `$documents` may make other documents each time, so no table can keep them.
+            source = _with_any(stage.own.run((), context), foreign, local_values(document, local))
         else:
-            yield from stage.pipeline.run(source, context)
+            source = yield from self._equal(document, local, foreign)
+        yield from stage.pipeline.run(source, context)
 
     def _equal(
         self, document: Document, local: Path, foreign: Path
@@ -155,8 +166,7 @@ class _Source:
             found = None if self.finder is None else self.finder.equal(foreign, values, self.context)
             if found is not None:
                 # What a stage has computed may look like a pattern, which means something else in a filter.
-                keys = set(map(identity_key, values))
-                return (other for other in found if other is None or keys & foreign_keys(other, foreign))
+                return _with_any(found, foreign, values)
             yield from self._fill(foreign)
         return self._in_table(values)
 
@@ -335,7 +345,7 @@ def _let(spec: dict[str, Value], pointer: str, setting: Setting) -> tuple[tuple[
     made = []
     for name, value in variables.items():
         at = f"{below}/{escaped(name)}"
-        made.append((check_bindable(name, at), setting.expression(value, at)))
+        made.append((check_outer(name, at), setting.expression(value, at)))
     return tuple(made)
 
 

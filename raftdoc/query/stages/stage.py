@@ -48,6 +48,11 @@ class Runnable(Protocol):
         ...
 
     @property
+    def is_constant_source(self) -> bool:
+        """Whether it begins with documents of its own that are the same in each run."""
+        ...
+
+    @property
     def filter(self) -> Filter | None:
         """The filter with which it begins, if it does."""
         ...
