@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import count
 from typing import Any
@@ -125,6 +125,10 @@ async def test_documents_without_an_id_are_merged_once_although_the_source_has_c
         ([{"$match": {"n": 0}}, {"$set": {"n": 1}}, {"$unset": ["a", "b"]}, {"$merge": "orders"}], False),
         ([{"$unset": ["a", "_id"]}, {"$merge": "orders"}], True),
         ([{"$set": {"_id": "$n"}}, {"$merge": "orders"}], True),
+        ([{"$set": {"_id.day": "$n"}}, {"$merge": "orders"}], True),
+        ([{"$unset": "_id.day"}, {"$merge": "orders"}], True),
+        ([{"$project": {"_id.month": 1}}, {"$merge": "orders"}], True),
+        ([{"$match": {"_id": {"$gt": 1}, "_id.day": 1}}, {"$set": {"_idle": 1}}, {"$merge": "orders"}], False),
         ([{"$group": {"_id": "$n"}}, {"$merge": "orders"}], True),
         ([{"$merge": {"into": "orders", "on": "n"}}], True),
     ],
@@ -702,3 +706,29 @@ async def test_a_replacement_by_merge_begins_with_its_id(world: World) -> None:
     stored = await get(world.database("n1"), world.request(), "shop", "stock", 7)
     assert stored is not None
     assert stored.body == b'{"_id":7,"n":1,"m":2}'
+
+
+async def test_a_merge_that_changes_a_part_of_the_ids_does_not_go_on_with_its_own_results(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGED_AT_ONCE", 2)
+    await write(world, {"$out": "report"}, [{"_id": {"shop": shop, "year": 1}} for shop in range(8)])
+    stages = [{"$set": {"_id.year": {"$add": ["$_id.year", 1]}}}, {"$merge": "report"}]
+    _, output = split_output(stages, "shop", "report")
+    assert output is not None
+
+    async def ids() -> list[Any]:
+        found, _ = await find(world.database("n1"), world.request(), "shop", "report", {})
+        return [document["_id"] for document in found]
+
+    async def copy(store: Any) -> None:
+        outputs, request = Outputs(store), world.request(key="k")
+        if await outputs.earlier(request, output, bytes_max=MIB) is None:
+            texts = [orjson.dumps({"_id": id | {"year": id["year"] + 1}}) for id in await ids()]
+            await outputs.write(request, output, returning(texts), new_id=lambda _: "", bytes_max=MIB)
+
+    with pytest.raises(DeadlineExceeded):
+        await copy(Shaky(world.database("n1"), 2, lose))
+    with suppress(OutcomeUnknown):
+        await copy(world.database("n1"))
+    assert {id["year"] for id in await ids()} == {1, 2}

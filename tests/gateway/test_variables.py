@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from raftdoc.database.outputs.asked import split_output
 from raftdoc.errors import RaftdocError
 from raftdoc.gateway.variables import Variables
 from raftdoc.query.context import EPOCH, Context
@@ -117,3 +118,16 @@ async def test_the_new_document_of_a_merge_hides_a_variable_of_its_name(orders: 
 def test_the_element_of_a_filter_hides_no_variable_in_its_limit(variables: Variables) -> None:
     spec = {"input": "$a", "as": "x", "cond": "$$x", "limit": "$$x"}
     assert variables.in_projection({"a": {"$filter": spec}}) == {"a": {"$filter": spec | {"limit": literal(3)}}}
+
+
+def test_neither_a_command_nor_a_merge_can_define_current() -> None:
+    with pytest.raises(RaftdocError, match="cannot define CURRENT"):
+        Variables({"CURRENT": {}}, Context(now=EPOCH))
+    with pytest.raises(RaftdocError, match="cannot define CURRENT"):
+        split_output([{"$merge": {"into": "c", "let": {"CURRENT": {}}, "whenMatched": []}}], "shop")
+
+
+def test_a_pattern_does_not_refer_to_them(variables: Variables) -> None:
+    pattern = {"$regularExpression": {"pattern": "$$x.|a", "options": ""}}
+    projection = {"a": {"$regexMatch": {"input": "$a", "regex": pattern}}}
+    assert variables.in_projection(projection) == projection

@@ -11,7 +11,7 @@ from raftdoc.document.path import Path, parse_path
 from raftdoc.errors import InvalidName, InvalidQuery, escaped, shown, unknown_member
 from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE
 from raftdoc.query.aggregate import Pipeline, split_writing
-from raftdoc.query.expressions.compile import check_bindable
+from raftdoc.query.expressions.compile import check_outer
 from raftdoc.query.expressions.expression import parse_expression
 from raftdoc.query.expressions.parsed import Expression
 from raftdoc.query.updates.pipeline import parse_update_pipeline
@@ -89,11 +89,15 @@ def _goes_on(output: Output, pipeline: list[JsonValue]) -> bool:
     """Return whether a merge into the collection that is read can go on behind the documents that are done."""
     if output.name == "$out" or not output.is_by_id:
         return False
-    specs = [
-        spec for stage in pipeline if isinstance(stage, dict) for name, spec in stage.items() if name in ONE_BY_ONE
-    ]
-    names = [spec if isinstance(spec, dict | list) else [spec] for spec in specs]
-    return len(specs) == len(pipeline) and not any("_id" in each for each in names)
+    return all(isinstance(stage, dict) and all(_keeps_id(*member) for member in stage.items()) for stage in pipeline)
+
+
+def _keeps_id(stage: str, spec: JsonValue) -> bool:
+    """Return whether a stage makes each document of itself alone, and changes no part of its `_id`."""
+    if stage not in ONE_BY_ONE:
+        return False
+    paths = spec if isinstance(spec, dict | list) else [spec]
+    return stage == "$match" or not any(isinstance(path, str) and path.partition(".")[0] == "_id" for path in paths)
 
 
 def _merge(spec: JsonValue, pointer: str, database: str) -> Output:
@@ -135,7 +139,7 @@ def _change(spec: dict[str, Any], stages: list[JsonValue], pointer: str) -> Chan
     let = []
     for name, value in {NEW: "$$ROOT", **variables}.items():
         at = f"{pointer}/let/{escaped(name)}"
-        let.append((check_bindable(name, at), parse_expression(value, at)))
+        let.append((check_outer(name, at), parse_expression(value, at)))
     pipeline = parse_update_pipeline(stages, f"{pointer}/whenMatched", variables=frozenset([name for name, _ in let]))
     return Change(tuple(let), pipeline)
 
