@@ -16,6 +16,8 @@ from raftdoc.document import JsonValue
 from raftdoc.document.tagged import tag_of
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS
 from raftdoc.gateway.failures import CommandRefused
+from raftdoc.query.filters.operators import is_about_element
+from raftdoc.query.values.order import identity_key
 from raftdoc.query.values.regex import PATTERN
 
 SIMPLE: Final = "simple"
@@ -97,15 +99,18 @@ class Collation:
         if name in ("$eq", "$ne") and self._ignores_case:
             return "$in" if name == "$eq" else "$nin", [self._equal(operand)]
         if name in _LISTS and isinstance(operand, list):
-            return name, [self._equal(each) for each in operand]
+            return name, [self._listed(each) for each in operand]
         if name == "$not":
             return name, self._condition(operand)
         if name == "$elemMatch" and isinstance(operand, dict):
-            is_value = next(iter(operand), "").startswith("$") and not operand.keys() & _LOGIC
-            return name, self._condition(operand) if is_value else self.filter(operand)
+            return name, self._condition(operand) if is_about_element(operand) else self.filter(operand)
         if name in _ORDER and _has_text(operand):
             _refuse(f"with a collation, texts are only compared for equality, not by {name}")
         return name, operand
+
+    def _listed(self, member: JsonValue) -> JsonValue:
+        """Return a member of a list. In `$all`, it may be a condition instead of a value."""
+        return self._condition(member) if isinstance(member, dict) and "$elemMatch" in member else self._equal(member)
 
     def _equal(self, value: JsonValue) -> JsonValue:
         if isinstance(value, str):
@@ -167,7 +172,7 @@ class Collation:
             return values
         first: dict[object, Any] = {}
         for place, value in enumerate(values):
-            first.setdefault(_without_case(value) if isinstance(value, str) else place, value)
+            first.setdefault(identity_key(_folded(value)) if _has_text(value) else place, value)
         return [*first.values()]
 
 
@@ -180,6 +185,15 @@ def _compares(update: dict[str, JsonValue]) -> bool:
     pushes = update.get("$push")
     sorts = isinstance(pushes, dict) and any(isinstance(each, dict) and "$sort" in each for each in pushes.values())
     return sorts or bool(update.keys() & _COMPARING) or _has_text([update.get("$min"), update.get("$max")])
+
+
+def _folded(value: JsonValue) -> JsonValue:
+    """Return a value with all its texts in one letter case. The names of members keep theirs."""
+    if isinstance(value, list):
+        return [_folded(each) for each in value]
+    if isinstance(value, dict) and tag_of(value) is None:
+        return {name: _folded(each) for name, each in value.items()}
+    return _without_case(value) if isinstance(value, str) else value
 
 
 def _without_case(text: str) -> str:

@@ -123,3 +123,20 @@ async def test_an_update_does_not_order_texts_by_their_code_points(orders: Any) 
 def test_eq_finds_nothing_with_a_pattern() -> None:
     pattern = {"$regularExpression": {"pattern": "^x", "options": ""}}
     assert not found({"a": {"$eq": pattern}}, {"a": "xy"}, ENGLISH)
+
+
+@pytest.mark.parametrize("first", [{"$comment": "why"}, {"$jsonSchema": {}}])
+def test_fields_behind_an_operator_in_elem_match_have_the_collation(first: Any) -> None:
+    assert found({"o": {"$elemMatch": first | {"t": "R"}}}, {"o": [{"t": "r"}]})
+
+
+def test_elem_match_in_all_has_the_collation() -> None:
+    with pytest.raises(CommandRefused, match="only compared for equality"):
+        Collation(ENGLISH).filter({"l": {"$all": [{"$elemMatch": {"$gt": "A"}}]}})
+    assert found({"l": {"$all": [{"$elemMatch": {"$eq": "A"}}]}}, {"l": ["a"]})
+
+
+def test_distinct_compares_the_texts_in_objects_and_arrays_but_not_names_or_bytes() -> None:
+    binaries = [{"$binary": {"base64": text, "subType": "00"}} for text in ("AAAA", "aaaa")]
+    kept = [{"t": "A"}, {"T": "a"}, ["A", 1], ["a", True], *binaries]
+    assert Collation(WITHOUT_CASE).different([*kept, {"t": "a"}, ["a", 1]]) == kept

@@ -49,6 +49,12 @@ def is_operators(value: JsonValue) -> bool:
     return isinstance(value, dict) and bool(value) and next(iter(value)).startswith("$") and tag_of(value) is None
 
 
+def is_about_element(spec: dict[str, JsonValue]) -> bool:
+    """Return whether an `$elemMatch` has operators for the element itself. If not, it is a filter of its fields."""
+    first = next(iter(spec), "")
+    return is_operators(spec) and first not in ("$and", "$or", "$nor", "$expr", "$jsonSchema", "$comment", "$where")
+
+
 def fail(detail: str, pointer: str, mongo_code: int = BAD_VALUE) -> NoReturn:
     raise InvalidQuery(detail, pointer=pointer, mongo_code=mongo_code)
 
@@ -279,8 +285,7 @@ class FieldReader:
     def _elem_match(self, path: Path, value: JsonValue, pointer: str, depth: int) -> Node:
         if not isinstance(value, dict) or tag_of(value) is not None:
             fail(f"$elemMatch needs an object, not {type_name(value)}", pointer)
-        first = next(iter(value), "")
-        if is_operators(value) and first not in ("$and", "$or", "$nor", "$expr", "$jsonSchema", "$comment", "$where"):
+        if is_about_element(value):
             return ElemMatch(path, self.read((), value, pointer, depth + 1), is_value=True)
         return ElemMatch(path, self._parse_object(value, pointer, depth + 1), is_value=False)
 
