@@ -35,7 +35,7 @@ async def test_a_build_ends_beside_inserts_that_are_faster_than_its_usual_pace()
 
 
 @pytest.mark.parametrize(("added", "factor"), [(-50_000, 1), (0, 1), (60_000, 1), (1_000_000, HASTE_MAX)])
-async def test_steps_grow_only_when_the_build_falls_behind_and_within_a_bound(added: int, factor: int) -> None:
+def test_steps_grow_only_when_the_build_falls_behind_and_within_a_bound(added: int, factor: int) -> None:
     assert haste(built=100_000, added=added) == factor
 
 
