@@ -8,7 +8,7 @@ from typing import Final
 
 import orjson
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Answer, is_replay
 from raftdoc.client.connection import Head
 from raftdoc.client.errors import InvalidAnswer, RaftdocError, error_of_problem
 from raftdoc.client.nodes import NodeState
@@ -47,7 +47,7 @@ def problem_of(answer: Answer, node: NodeState, *, is_bare: bool = False) -> Raf
         except ValueError:
             problem = None
         if isinstance(problem, dict):
-            replayed = fields.get("Idempotency-Replayed") == "true"
+            replayed = is_replay(fields)
             as_of = fields.get("Raftdoc-Index")
             retry_after_s = _retry_after_s(fields)
             return error_of_problem(status, problem, retry_after_s=retry_after_s, replayed=replayed, as_of=as_of)

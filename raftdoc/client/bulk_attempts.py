@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from raftdoc.client.call import Answer
+from raftdoc.client.call import Answer, is_replay
 from raftdoc.client.errors import RaftdocError
 from raftdoc.client.exchange import is_undecided, results_of
 from raftdoc.client.values import OperationResult
@@ -53,7 +53,7 @@ class BulkAttempts:
         problems = [result.error for result in results if result.error is not None and is_undecided(result)]
         self._is_in_doubt |= any(problem.get("outcome") != "not_applied" for problem in problems)
         # At level 1, the cluster remembers `over_budget` for lines that did not fit into their command.
-        is_remembered = answer.fields.get("Idempotency-Replayed") == "true"
+        is_remembered = is_replay(answer.fields)
         self._is_ended = is_remembered or not problems or not all(map(_is_passing, problems))
         if cancellation := next(filter(_is_cancellation, problems), None):
             self._cancel(cancellation)

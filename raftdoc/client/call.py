@@ -112,6 +112,11 @@ class Call(NamedTuple):
         return head.encode("latin-1") + b"\r\n" + body
 
 
+def is_replay(fields: Mapping[str, str]) -> bool:
+    """Return whether the header fields say that the cluster has repeated the outcome of an earlier attempt."""
+    return fields.get("Idempotency-Replayed") == "true"
+
+
 class Answer(NamedTuple):
     """A complete answer that says that the call succeeded."""
 

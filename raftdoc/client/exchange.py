@@ -8,7 +8,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 import orjson
 
-from raftdoc.client.call import JSON_PATCH, MERGE_PATCH, Answer, segment_of
+from raftdoc.client.call import JSON_PATCH, MERGE_PATCH, Answer, is_replay, segment_of
 from raftdoc.client.copies import copied
 from raftdoc.client.errors import BulkWriteError, InvalidUse
 from raftdoc.client.values import DocumentId, Json, OperationResult, WriteResult
@@ -132,7 +132,7 @@ def revision_of(answer: Answer) -> str:
 
 def written(answer: Answer, id: DocumentId, read: Read) -> WriteResult:
     body = answer.object()
-    is_replayed = answer.fields.get("Idempotency-Replayed") == "true"
+    is_replayed = is_replay(answer.fields)
     revision = answer.checked(body, "etag", str)
     return WriteResult(read(body.get("_id", id)), revision, answer.status == 201, is_replayed, violation_of(answer))
 
