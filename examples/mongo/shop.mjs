@@ -15,7 +15,9 @@ app.use(express.json());
 
 app.get("/products", async (request, response) => {
   const { search = "", page = 0 } = request.query;
-  const found = products.find({ name: { $regex: search, $options: "i" } });
+  // A customer types a text such as "c++", not a pattern.
+  const pattern = String(search).replace(/[$()*+.?[\\\]^{|}]/g, "\\$&");
+  const found = products.find({ name: { $regex: pattern, $options: "i" } });
   response.json(await found.sort({ price: 1 }).skip(page * 20).limit(20).toArray());
 });
 

@@ -62,8 +62,13 @@ def test_the_textbook_program_runs(cluster: DevProcess, program: Path) -> None:
             status, made = call(port, "POST", "/products", tea)
             assert status == 201
             assert call(port, "POST", "/products", tea)[0] == 409
-            assert call(port, "POST", "/products", {"name": "Cup", "kind": "pots", "price": 9, "stock": 1})[0] == 201
+            assert (
+                call(port, "POST", "/products", {"name": "Cup (C++)", "kind": "pots", "price": 9, "stock": 1})[0] == 201
+            )
             assert [each["name"] for each in call(port, "GET", "/products?search=tea")[1]] == ["Green tea"]
+            for search, count in (("c%2B%2B", 1), ("(", 1), (".", 0), ("%5C", 0), ("a&search=b", 0)):
+                status, found = call(port, "GET", f"/products?search={search}")
+                assert (status, len(found)) == (200, count)
             for body in (None, {}, *({"count": count} for count in (-5, 0, 0.5, "1"))):
                 assert call(port, "POST", f"/products/{made['id']}/orders", body)[0] == 400
             status, ordered = call(port, "POST", f"/products/{made['id']}/orders", {"count": 2})
