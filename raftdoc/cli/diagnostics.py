@@ -7,6 +7,7 @@ import json
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -64,7 +65,7 @@ def add_parser(commands: Subparsers) -> None:
     slow = _add(parsers, "slow", _slow, "list the requests that took long", SLOW)
     indexes = _add(parsers, "indexes", _indexes, "list all indexes with their use", INDEXES)
     for each in (history, requests, slow):
-        each.add_argument("--node", metavar="NODE", help="ask only this node")
+        each.add_argument("--node", metavar="NODE", help="ask only this node; exit code 1 if it does not answer")
     cancel.add_argument("request", metavar="ID", help="id of the request, from `raftdoc diagnostics requests`")
     slow.add_argument(
         "--set",
@@ -110,10 +111,17 @@ def _ask(
     return answer.json() if answer.body else None
 
 
-def _show(arguments: argparse.Namespace, told: Mapping[str, Any], text: str) -> None:
-    print(json.dumps(told, indent=2) if arguments.json else text)
+def _show(arguments: argparse.Namespace, told: Mapping[str, Any], text: str) -> int:
+    """Print an answer, and return the exit code."""
+    # If the only node that was asked is silent, an empty list says nothing about it.
+    is_silent = getattr(arguments, "node", None) in told["unreachable"]
+    if arguments.json:
+        print(json.dumps(told, indent=2))
+    elif not is_silent:
+        print(text)
     if told["unreachable"]:
         complain(f"no answer came from {', '.join(told['unreachable'])}")
+    return EXIT_BAD_NEWS if is_silent else 0
 
 
 def _health(arguments: argparse.Namespace) -> int:
@@ -130,8 +138,7 @@ def _health(arguments: argparse.Namespace) -> int:
 
 def _history(arguments: argparse.Namespace) -> int:
     history = _ask(arguments, "history", node=arguments.node)
-    _show(arguments, history, describe_history(history))
-    return 0
+    return _show(arguments, history, describe_history(history))
 
 
 def _requests(arguments: argparse.Namespace) -> int:
@@ -141,8 +148,7 @@ def _requests(arguments: argparse.Namespace) -> int:
         for each in told["requests"]
     ]
     head = ("ID", "AGE", "OPERATION", "COLLECTION", "USER", "DOCUMENTS READ")
-    _show(arguments, told, table(head, rows) if rows else "the nodes are not working on any request")
-    return 0
+    return _show(arguments, told, table(head, rows) if rows else "the nodes are not working on any request")
 
 
 def _cancel(arguments: argparse.Namespace) -> int:
@@ -157,8 +163,9 @@ def _slow(arguments: argparse.Namespace) -> int:
         if arguments.node is not None:
             arguments.command_parser.error("--set is for all nodes: leave out --node")
         told = _ask(arguments, "slow", "PATCH", {"slow_ms": arguments.set})
-        _show(arguments, told, f"requests are slow from {arguments.set} ms on" if arguments.set else "no slow log")
-        return 0
+        return _show(
+            arguments, told, f"requests are slow from {arguments.set} ms on" if arguments.set else "no slow log"
+        )
     told = _ask(arguments, "slow", node=arguments.node)
     if told["requests"]:
         text = "\n\n".join(map(describe_slow, told["requests"]))
@@ -166,14 +173,22 @@ def _slow(arguments: argparse.Namespace) -> int:
         text = f"no request has taken {told['slow_ms']} ms or longer"
     else:
         text = "there is no slow log: --set 100 begins one"
-    _show(arguments, told, text)
-    return 0
+    return _show(arguments, told, text)
 
 
 def _indexes(arguments: argparse.Namespace) -> int:
     told = _ask(arguments, "indexes", database=arguments.database)
-    _show(arguments, told, describe_indexes(told["indexes"]))
-    return 0
+    if arguments.database and not told["indexes"]:
+        _require_database(arguments)
+    return _show(arguments, told, describe_indexes(told["indexes"]))
+
+
+def _require_database(arguments: argparse.Namespace) -> None:
+    """Raise a `RaftdocError` if the database does not exist, or is hidden from the user: its list is empty too."""
+    answer = control_of(arguments).ask("GET", f"/v1/dbs/{quote(arguments.database, safe='')}")
+    # Diagnostics must work without a leader, and this question needs one.
+    if BAD_STATUS <= answer.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+        raise error_of_problem(answer.status, answer.json())
 
 
 # Texts --------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from raftdoc.cli.commands import (
     give_up_output,
     require_input,
 )
-from raftdoc.cli.connection import add_connection, client_of, unavailable
+from raftdoc.cli.connection import add_connection, client_of, control_of, unavailable
 from raftdoc.cli.shell_elsewhere import hint
 from raftdoc.cli.shell_words import BadLine, cut, is_open
 
@@ -66,7 +66,7 @@ def run(arguments: argparse.Namespace) -> int:
     from raftdoc.cli.shell_session import ShellSession
 
     with client_of(arguments) as client:
-        session = ShellSession(client, arguments.database)
+        session = ShellSession(client, arguments.database, control=lambda: control_of(arguments))
         if not arguments.lines and sys.stdin.isatty():
             return _converse(session)
         try:

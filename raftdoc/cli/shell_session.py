@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 import orjson
 
 from raftdoc.cli.commands import table
+from raftdoc.cli.shell_elsewhere import OF_SQL
 from raftdoc.cli.shell_words import BadLine, Json, Word
 from raftdoc.cli.status import describe
 from raftdoc.client.blocking import Client, Collection, Database
+from raftdoc.client.control import Control, NodeUnreachable, reaches_majority
+from raftdoc.client.errors import RaftdocError
 from raftdoc.document import parse_json
 from raftdoc.errors import MalformedJson
 
@@ -36,6 +40,8 @@ class ShellSession:
     database_name: str | None = None
     consistency: str = "linearizable"
     """Of everything that is read from the database."""
+    control: Callable[[], Control] | None = None
+    """Returns what asks the given addresses one by one."""
 
     @property
     def database(self) -> Database:
@@ -133,6 +139,9 @@ def insert(session: ShellSession, collection: str, document: object) -> str:
 
 
 def delete(session: ShellSession, collection: str, which: object) -> str:
+    # The line alone does not tell: `delete from t` also names the document t of a collection "from".
+    if collection.lower() == "from" and collection not in session.database.list_collection_names():
+        raise BadLine(f"there is no collection {collection}. If you mean SQL, that is: {OF_SQL['delete from']}")
     if isinstance(which, dict) and not _is_tagged(which):
         return f"deleted {session.collection(collection).delete_many(which).deleted_count}"
     return "deleted" if session.collection(collection).delete(_id(which)) else "no such document"
@@ -220,7 +229,14 @@ def txn(session: ShellSession, writes: object, checks: object = None) -> str:
 
 
 def status(session: ShellSession) -> str:
-    return describe(session.client.cluster())
+    # The client comes first, because it also knows nodes whose addresses were not given.
+    cluster = session.client.cluster()
+    if session.control is None or reaches_majority(cluster):
+        return describe(cluster)
+    control = session.control()
+    with suppress(NodeUnreachable, RaftdocError):
+        cluster = control.best_view()
+    return describe(cluster, control.urls)
 
 
 def help(session: ShellSession, command: str | None = None) -> str:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import argparse
 import json
+from collections.abc import Sequence
 from typing import Any
 
 from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_command, table
-from raftdoc.cli.connection import add_connection, add_secret, control_of
+from raftdoc.cli.connection import add_connection, add_secret, control_of, urls_of
 
 DESCRIPTION = """\
 Asks one node for its view of the cluster (GET /v1/cluster). LOAD is how much of a processor core a node takes for its
@@ -33,12 +34,12 @@ def add_parser(commands: Subparsers) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     cluster = control_of(arguments).best_view()
-    print(json.dumps(cluster, indent=2) if arguments.json else describe(cluster))
+    print(json.dumps(cluster, indent=2) if arguments.json else describe(cluster, urls_of(arguments)))
     return 0 if all(group.get("leader") for group in cluster["groups"]) else EXIT_BAD_NEWS
 
 
-def describe(cluster: dict[str, Any]) -> str:
-    """Return the tables of nodes and groups for the body of `GET /v1/cluster`."""
+def describe(cluster: dict[str, Any], asked: Sequence[str] = ()) -> str:
+    """Return the tables of nodes and groups for the body of `GET /v1/cluster`, the best from the URLs `asked`."""
     nodes = [
         (
             member["id"],
@@ -62,16 +63,22 @@ def describe(cluster: dict[str, Any]) -> str:
             table(("GROUP", "DATABASE", "BYTES", "LOAD", "LEADER", "TERM", "COMMITTED", "APPLIED"), groups),
             *_busy(cluster["groups"]),
             *_old(cluster["groups"]),
-            *_cut_off(cluster),
+            *_cut_off(cluster, asked),
         ]
     )
 
 
-def _cut_off(cluster: dict[str, Any]) -> list[str]:
+def _cut_off(cluster: dict[str, Any], asked: Sequence[str]) -> list[str]:
     """Return a line if the nodes that seem dead are enough to work without the one that answers."""
     gone_count = sum(not member["alive"] for member in cluster["members"])
+    # Only the number tells: behind a tunnel, a node has another URL than the one that it advertises.
+    advice = (
+        "The others may work without it: ask one of them"
+        if len(set(asked)) < len(cluster["members"])
+        else "No other address gave a better view: check that the other nodes run, and check the network"
+    )
     return [
-        "\nthe node that answered reaches no majority. The others may work without it: ask one of them"
+        f"\nthe node that answered reaches no majority. {advice}"
         for group in cluster["groups"]
         if not group["id"] and not group["leader"] and 2 * gone_count > len(cluster["members"])
     ]

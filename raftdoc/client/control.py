@@ -235,22 +235,6 @@ class Control:
             return False
         return there.cluster_id == here.cluster_id and not there.is_apart_from(here.stores)
 
-    def first_answer(self, path: str) -> Answer:
-        """Return the 200 answer of the first node that gives one to `GET path`.
-
-        Raises:
-            NodeUnreachable: no node gave one; the error is that of the last node.
-            LoginRequired, AccessDenied, Unavailable: a node does not do this for the user.
-        """
-        failure: NodeUnreachable | None = None
-        for url in self._in_turn():
-            try:
-                return self._get(url + path)
-            except NodeUnreachable as error:
-                failure = error
-        assert failure is not None, "parse_nodes takes no empty list"
-        raise failure
-
     def best_view(self, about: str | None = None) -> dict[str, Any]:
         """Return the body of `GET /v1/cluster` from the first node that reaches a majority, else the widest one.
 
@@ -284,6 +268,11 @@ class Control:
         if answer.status != http.HTTPStatus.OK:
             raise NodeFailed(url, answer)
         return answer
+
+
+def reaches_majority(cluster: dict[str, Any]) -> bool:
+    """Return whether the node that gave this body of `GET /v1/cluster` sees most nodes, and a leader of the catalog."""
+    return all(_reach(cluster, None))
 
 
 def _reach(cluster: dict[str, Any], about: str | None) -> tuple[bool, bool, bool, int]:

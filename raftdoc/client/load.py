@@ -145,7 +145,7 @@ def _find_leaders(plan: LoadPlan, part_count: int, control: Control) -> tuple[li
     """Return the URLs of all nodes, and those of the leaders: of the database, or of each of its parts."""
     deadline = time.monotonic() + LEADER_TIMEOUT_S
     while True:
-        cluster = control.first_answer("/v1/cluster").json()
+        cluster = control.best_view()
         nodes = member_urls(cluster, plan.urls) or list(plan.urls)
         leaders = leader_urls(cluster, plan.database)
         far = next((url for url in dict.fromkeys(leaders) if not control.reaches(cluster, url)), None)

@@ -50,7 +50,7 @@ class LoadWatch:
         while not self._is_over.is_set():
             # Where nobody answers, the picture has a gap.
             with suppress(NodeUnreachable, AccessDenied):
-                self._look(self._control.first_answer("/v1/cluster").json())
+                self._look(self._control.best_view())
             self._is_over.wait(INTERVAL_S)
 
     def _look(self, cluster: dict[str, Any]) -> None:

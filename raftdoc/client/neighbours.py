@@ -292,7 +292,7 @@ def _find_leader(control: Control, database: str) -> tuple[str, str]:
     """Return the URL of the node that leads the database, and the name of another database that it leads."""
     stop = time.monotonic() + REQUEST_TIMEOUT_S
     while time.monotonic() < stop:
-        cluster = control.first_answer("/v1/cluster").json()
+        cluster = control.best_view()
         url = leader_url(cluster, database)
         others = [name for name in _others(database) if url and leader_url(cluster, name) == url]
         if url and others:

@@ -1,4 +1,4 @@
-"""With several addresses, `raftdoc status` and `raftdoc diagnostics` pass over a node that is cut off."""
+"""With several addresses, commands pass over a node that is cut off. They claim nothing of a silent one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from typing import Any
 import pytest
 
 from raftdoc.cli.main import main
-from raftdoc.client.control import Answer, NodeUnreachable
+from raftdoc.client import load, neighbours
+from raftdoc.client.blocking import Client
+from raftdoc.client.control import Answer, Control, NodeUnreachable
+from raftdoc.client.load_plan import LoadPlan
 
 NODES = ("n1", "n2", "n3")
 DEADLINE_S = 10
@@ -41,16 +44,22 @@ class Network:
         if url.endswith("/v1/cluster"):
             return Answer(200, headers, json.dumps(view_from(side)).encode())
         self.diagnosed.append(node)
-        lists = dict.fromkeys(("findings", "nodes", "requests", "indexes", "unreachable"), ())
-        return Answer(200, headers, json.dumps({"status": "ok", "slow_ms": 1, **lists}).encode())
+        lists = dict.fromkeys(("findings", "nodes", "requests", "indexes"), ())
+        told = {"status": "ok", "slow_ms": 1, "unreachable": [each for each in NODES if each not in side]}
+        return Answer(200, headers, json.dumps(told | lists).encode())
 
 
 def view_from(side: tuple[str, ...]) -> dict[str, Any]:
     leader = side[0] if side[1:] else None
     return {
         "cluster_id": "shop",
-        "members": [{"id": node, "http": "", "peer": "", "host": "", "alive": node in side} for node in NODES],
-        "groups": [{"id": 0, "database": None, "leader": leader, "term": 1, "commit_index": 1, "replicas": []}],
+        "members": [
+            {"id": node, "http": f"http://{node}:1", "peer": "", "host": "", "alive": node in side} for node in NODES
+        ],
+        "groups": [
+            {"id": id, "database": name, "leader": leader, "term": 1, "commit_index": 1, "replicas": []}
+            for id, name in enumerate((None, "bench", "bench-other-0"))
+        ],
     }
 
 
@@ -104,3 +113,41 @@ def test_a_node_that_waits_for_a_leader_until_its_deadline_is_not_taken_for_dead
     network.refusals = {"n1": (504, "deadline_exceeded")}
     assert main([*command.split(), URLS[0]]) != 0
     assert "--secret-file" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["status", "shell -c status"])
+@pytest.mark.parametrize("url_count", [1, 2, 3])
+def test_status_advises_another_node_only_if_one_is_left_to_ask(
+    network: Network, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], command: str, url_count: int
+) -> None:
+    network.sides = [("n1",)]
+    monkeypatch.setattr(Client, "cluster", lambda _: view_from(("n1",)))
+    main([*command.split(), *URLS[:url_count]])
+    said = capsys.readouterr().out
+    assert "reaches no majority" in said
+    assert ("ask one of them" in said) == (url_count < len(NODES))
+
+
+@pytest.mark.parametrize("sides", [[("n1",), ("n2", "n3")], []])
+def test_the_shell_shows_the_view_of_a_minority_only_if_it_gets_no_other(
+    network: Network, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], sides: list[tuple[str, ...]]
+) -> None:
+    network.sides = sides
+    monkeypatch.setattr(Client, "cluster", lambda _: view_from(("n1",)))
+    assert main(["shell", "-c", "status", *URLS]) == 0
+    assert ("NONE" in capsys.readouterr().out) == (not sides)
+
+
+def test_a_load_finds_the_leader_of_the_majority(network: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(load, "LEADER_TIMEOUT_S", -1)
+    plan = LoadPlan(urls=tuple(f"http://{node}:1" for node in NODES), workload="get", database="bench")
+    assert load._find_leaders(plan, 1, Control(plan.urls, plan.options))[1] == ["http://n2:1"]
+    assert neighbours._find_leader(Control(plan.urls, plan.options), "bench")[0] == "http://n2:1"
+
+
+@pytest.mark.parametrize("command", ["history", "requests", "slow"])
+def test_a_question_for_a_silent_node_fails(network: Network, capsys: pytest.CaptureFixture[str], command: str) -> None:
+    assert main(["diagnostics", command, "--node", "n1", URLS[1]]) == 1
+    assert capsys.readouterr() == ("", "raftdoc: no answer came from n1\n")
+    assert main(["diagnostics", command, "--node", "n1", "--json", URLS[1]]) == 1
+    assert json.loads(capsys.readouterr().out)["unreachable"] == ["n1"]

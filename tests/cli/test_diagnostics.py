@@ -8,6 +8,7 @@ import pytest
 
 from raftdoc.cli.diagnostics import describe_health, describe_history, describe_indexes, describe_slow, plot
 from raftdoc.cli.main import main
+from raftdoc.client.blocking import Database
 from raftdoc.testing import LocalCluster
 
 
@@ -76,3 +77,14 @@ def test_a_node_that_lets_no_user_in_is_told_to_take_the_secret(
     monkeypatch.setattr("raftdoc.cli.diagnostics.control_of", lambda _: SimpleNamespace(ask=lambda *_: answer))
     assert main(["diagnostics", "health"]) == 1
     assert "--secret-file" in capsys.readouterr().err
+
+
+@pytest.mark.processes
+def test_a_missing_database_is_not_one_without_indexes(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ("diagnostics", "indexes", "--url", raftdoc_cluster.urls[0])
+    assert main([*command, "nosuch"]) == 1
+    assert "there is no database 'nosuch'" in capsys.readouterr().err
+    assert main([*command, raftdoc_database.name]) == 0
+    assert capsys.readouterr().out == "there are no indexes\n"

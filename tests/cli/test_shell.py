@@ -20,6 +20,7 @@ from raftdoc.cli.shell import _run, history
 from raftdoc.cli.shell_completion import ShellCompleter, wanted
 from raftdoc.cli.shell_session import COMMANDS, COMPLETION_S_MAX, ShellSession, run_line
 from raftdoc.cli.shell_words import BadLine, Json, cut, is_open
+from raftdoc.client.blocking import Client, Database
 from raftdoc.client.errors import Conflict
 from raftdoc.testing import LocalCluster
 
@@ -317,3 +318,15 @@ def test_the_shell_warns_before_a_write_that_may_be_done_is_typed_again(
     session: Any = None
     assert not _run(session, 'update stock {} {"$inc": {"n": 1}}')
     assert ("can write twice" in capsys.readouterr().err) == is_warned
+
+
+@pytest.mark.processes
+def test_delete_from_is_sql_unless_a_collection_has_that_name(
+    raftdoc_cluster: LocalCluster, raftdoc_database: Database
+) -> None:
+    with Client(raftdoc_cluster.urls) as client:
+        session = ShellSession(client, raftdoc_database.name)
+        with pytest.raises(BadLine, match="that is: delete COLLECTION FILTER"):
+            run_line(session, cut("delete from t"))
+        raftdoc_database["from"].put("t", {})
+        assert [run_line(session, cut("delete from t")) for _ in range(2)] == ["deleted", "no such document"]

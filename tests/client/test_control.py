@@ -15,14 +15,14 @@ from tests.client.scripted import Received, ScriptedServer, answer, echo, proble
 OPTIONS = ClientOptions(credentials=credentials_of(token="rdt_x"))
 
 
-async def first_answer(urls: list[str], options: ClientOptions = OPTIONS) -> int:
-    return (await asyncio.to_thread(Control(urls, options).first_answer, "/v1/cluster")).status
+async def cluster_id_at(urls: list[str], options: ClientOptions = OPTIONS) -> str:
+    return str((await asyncio.to_thread(Control(urls, options).best_view))["cluster_id"])
 
 
 async def test_the_first_node_that_answers_gets_the_credentials() -> None:
     server = ScriptedServer(echo)
     async with running(server) as urls:
-        assert await first_answer(["http://127.0.0.1:9", *urls]) == 200
+        assert await cluster_id_at(["http://127.0.0.1:9", *urls]) == "c1"
     assert server.credentials == ["Bearer rdt_x"]
 
 
@@ -30,7 +30,7 @@ async def test_a_node_that_cannot_answer_says_why() -> None:
     lost = problem(504, "deadline_exceeded")
     async with running(ScriptedServer(echo, refuse=lambda request: lost)) as urls:
         with pytest.raises(NodeFailed, match=r"answers with status 504: deadline_exceeded$"):
-            await first_answer(urls)
+            await cluster_id_at(urls)
 
 
 async def test_a_redirect_is_followed_without_credentials_only() -> None:
@@ -39,9 +39,9 @@ async def test_a_redirect_is_followed_without_credentials_only() -> None:
         moved = answer(302, b"", fields=f"Location: {there}/v1/cluster\r\n")
         async with running(ScriptedServer(echo, refuse=lambda request: moved)) as urls:
             with pytest.raises(NodeUnreachable, match="status 302"):
-                await first_answer(urls)
+                await cluster_id_at(urls)
             assert other.credentials == []
-            assert await first_answer(urls, ClientOptions()) == 200
+            assert await cluster_id_at(urls, ClientOptions()) == "c1"
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ async def test_what_is_about_the_caller_is_raised_and_no_other_node_asked(
     servers = [ScriptedServer(echo, refuse=refuse), ScriptedServer(echo)]
     async with running(*servers) as urls:
         with pytest.raises(kind, match=code):
-            await first_answer(urls)
+            await cluster_id_at(urls)
     assert servers[1].credentials == []
 
 
@@ -72,7 +72,7 @@ async def test_the_next_node_is_asked_if_a_refusal_breaks_off() -> None:
         writer.close()
 
     async with await asyncio.start_server(break_off, "127.0.0.1", 0) as dying, running(ScriptedServer(echo)) as urls:
-        assert await first_answer([f"http://127.0.0.1:{dying.sockets[0].getsockname()[1]}", *urls]) == 200
+        assert await cluster_id_at([f"http://127.0.0.1:{dying.sockets[0].getsockname()[1]}", *urls]) == "c1"
 
 
 @pytest.mark.parametrize(("outcome", "status", "asked_count"), [("not_applied", 200, 1), ("unknown", 504, 2)])

@@ -163,8 +163,12 @@ def test_a_load_through_a_tunnel_goes_to_no_address_that_its_cluster_does_not_ha
         cluster_id = "far" if url.startswith(f"{tunnel}/") else there
         if cluster_id is None:
             raise NodeUnreachable(url, "refused")
-        members = [{"id": "n1", "http": leader, "store_id": f"behind {url}"}]
-        view = {"cluster_id": cluster_id, "members": members, "groups": [{"database": "bench", "leader": "n1"}]}
+        members = [{"id": "n1", "http": leader, "alive": True, "store_id": f"behind {url}"}]
+        view = {
+            "cluster_id": cluster_id,
+            "members": members,
+            "groups": [{"id": 1, "database": "bench", "leader": "n1"}],
+        }
         return Answer(200, {}, json.dumps(view).encode())
 
     monkeypatch.setattr(Control, "call", call)
