@@ -35,8 +35,8 @@ from raftdoc.node.snapshot_metrics import SnapshotMetrics
 from raftdoc.node.snapshot_stream import StreamState
 from raftdoc.raft.snapshots import SnapshotMeta, SnapshotOffer, SnapshotVerdict
 from raftdoc.statemachine.digest import StoredDigest, differing
-from raftdoc.statemachine.staging import STATE_FORMAT
-from raftdoc.storage.engine import Engine, EngineBusy
+from raftdoc.statemachine.staging import STATE_FORMAT, STATE_NAME
+from raftdoc.storage.engine import Changes, Engine, EngineBusy
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.snapshot import SCOPE_BYTES, Chunk, ChunkDamaged, ChunkWriter
 from raftdoc.wire.messages import SnapshotAbort, SnapshotBegin, SnapshotChunk, SnapshotEnd, SnapshotStatus
@@ -71,6 +71,7 @@ class Incoming:
         "keys",
         "machine",
         "meta",
+        "progress",
         "queue",
         "raw_bytes",
         "replica",
@@ -95,6 +96,8 @@ class Incoming:
         self.chunk_count = 0
         """Written."""
         self.after = b""
+        self.progress: Changes = {}
+        """The record with the applied index. It is among the first that come, and is written last."""
         self.raw_bytes = 0
         self.end: SnapshotEnd | None = None
         self.damage_count = 0
@@ -210,7 +213,7 @@ class SnapshotReceiver:
         for stream in list(self.streams.values()):
             if stream.stage is Stage.RECEIVING and stream.queue and not stream.is_held_up:
                 self._write(stream)
-            elif stream.stage is Stage.RECEIVING and stream.end is not None and self._is_complete(stream):
+            elif stream.stage is Stage.RECEIVING and self._is_complete(stream) and not stream.is_held_up:
                 self._check(stream)
             elif stream.stage is Stage.FLUSHING and stream.flushing is not None and stream.flushing.done():
                 self._flushed(stream, stream.flushing, now_ns)
@@ -284,9 +287,13 @@ class SnapshotReceiver:
     def _write(self, stream: Incoming) -> None:
         message = stream.queue[0]
         chunk = Chunk(message.pair_count, message.raw_bytes, message.checksum, message.data)
+        progress_key = stream.keys.meta(STATE_NAME)
         try:
             changes = stream.writer.changes(chunk, stream.after)
-            self._engine.write(changes)
+            rest = changes.copy()
+            if progress_key in rest:
+                stream.progress = {progress_key: rest.pop(progress_key)}
+            self._engine.write(rest)
         except ChunkDamaged as error:
             self._damaged(stream, message.sequence, error)
             return
@@ -319,8 +326,15 @@ class SnapshotReceiver:
             self._answer_from(stream, StreamState.GAP)
 
     def _check(self, stream: Incoming) -> None:
-        """Compare the written state with the sender's digest, then flush it."""
+        """Complete the state, compare it with the sender's digest, then flush it."""
         assert stream.end is not None
+        try:
+            # Safety: a damaged state, or an old copy of it, can open at any earlier flush. With the applied index, a
+            # part of this snapshot would fit the log, and pass for the whole.
+            self._engine.write(stream.progress)
+        except EngineBusy:
+            stream.is_held_up = True
+            return
         declared = dict(stream.end.digest)
         wrong = differing(stream.digest.result(), declared)
         if not wrong:

@@ -9,12 +9,16 @@ import pytest
 from world import World
 
 from raftdoc.database.members import status
+from raftdoc.errors import StateCorrupt
 from raftdoc.ids import BootId, GroupId, NodeId, Term
 from raftdoc.limits import KIB, MIB
 from raftdoc.node.replica import Replica
 from raftdoc.node.snapshot_receiver import Incoming, Stage
 from raftdoc.statemachine.digest import recompute_digest
+from raftdoc.statemachine.staging import STATE_NAME
+from raftdoc.storage.engine import Changes, EngineBusy
 from raftdoc.storage.keyspace import GroupKeys, group_range
+from raftdoc.storage.memory import MemoryEngine
 from raftdoc.wire.messages import SnapshotBegin, SnapshotChunk, SnapshotEnd
 
 DB, COLLECTION = "shop", "orders"
@@ -191,6 +195,39 @@ async def test_crash_at_every_step_of_an_install_leaves_the_old_state_or_the_new
         assert replica is not None
         live = {replica.incarnation}
         await world.until("nothing is left over", lambda: stored_incarnations(world, away, replica.group) == live)
+
+
+async def test_state_that_falls_back_into_the_middle_of_a_snapshot_is_refused() -> None:
+    """RocksDB opens an earlier flush without an error if its MANIFEST has lost its end, or has a wrong length."""
+    async with small_log() as world:
+        away = await leave_behind(world)
+        await world.start(away)
+        await world.until("a part is there", lambda: (stream := incoming(world, away)) and stream.chunk_count)
+        earlier = MemoryEngine()
+        earlier.write(dict(world.members[away].engine.scan(b"", b"\xff")))
+        await world.until("the digests agree", lambda: is_equal(world))
+        await world.stop(away)
+        world.members[away].engine = earlier
+        with pytest.raises(StateCorrupt, match="group 1: the state was applied up to index 0"):
+            await world.start(away)
+
+
+async def test_applied_index_of_a_snapshot_waits_for_a_busy_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with small_log() as world:
+        away = await leave_behind(world)
+        engine = world.members[away].engine
+        write, refusals = engine.write, [EngineBusy("busy")]
+
+        def refuse_once(changes: Changes) -> None:
+            if refusals and (stream := incoming(world, away)) and stream.keys.meta(STATE_NAME) in changes:
+                raise refusals.pop()
+            write(changes)
+
+        monkeypatch.setattr(engine, "write", refuse_once)
+        await world.start(away)
+        await world.until("the digests agree", lambda: is_equal(world))
+        assert not refusals
+        assert is_stored_right(world, away)
 
 
 async def test_crash_before_the_record_is_durable_leaves_the_old_state() -> None:
