@@ -15,6 +15,9 @@ What rocksdict 0.3.29 does that shapes this module (measured, CPython 3.11):
 - It raises bare `Exception`, and `OSError` if it cannot open a file of its own; `_Translated` makes ours of them, by
   their words.
 - `set_iterate_lower_bound` has no effect: reverse scans stop by comparing.
+- An iterator does not copy its upper bound. It ends at a wrong key if those bytes are freed, so scans keep `stop`.
+- If the MANIFEST has lost its end, or a length in it is too large, RocksDB opens an earlier flush without an error. The
+  node then applies the log again, or finds that it does not fit. With other damage there, opening never returns.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
+from struct import Struct
 from tempfile import TemporaryDirectory
 from types import TracebackType
 from typing import Any, Final, Self
@@ -75,6 +79,12 @@ OS_ERROR: Final = re.compile(r"\(os error \d+\)")
 """How the binding tells of files that it reads and writes beside RocksDB."""
 BINDING_FILE: Final = "rocksdict-config.json"
 """The binding writes it whenever it opens a database, also only to read."""
+
+MANIFEST_BLOCK_BYTES: Final = 32 * KIB
+MANIFEST_HEAD: Final = Struct("<4xHB")
+"""The length and the type of a record, after its checksum. No record crosses a block."""
+RECYCLED_TYPES: Final = frozenset({5, 6, 7, 8, 11})
+"""Only a damaged MANIFEST has these types. RocksDB 9.8.4 reads such a record again for ever."""
 
 _GAUGES: Final = {
     "block_cache_bytes": "rocksdb.block-cache-usage",
@@ -235,6 +245,8 @@ class RocksEngine:
             StateCorrupt: it is damaged; the message says how to go on.
         """
         self._translated = _Translated(directory)
+        if fault := _manifest_fault(directory):
+            raise self._translated.translate(fault)
         options = _options(write_buffer_bytes, write_buffers_max, open_files_max)
         options.set_block_based_table_factory(_table_options(block_cache_bytes))
         options.create_if_missing(not read_only)
@@ -416,6 +428,28 @@ class RocksEngine:
             self._db.close()
         if self._links is not None:
             self._links.cleanup()
+
+
+def _manifest_fault(directory: Path) -> str | None:
+    """Return the damage at which RocksDB would hang. Other faults, and files that cannot be read, are left to it."""
+    with suppress(OSError, ValueError):
+        name = (directory / "CURRENT").read_text(encoding="ascii").strip()
+        with (directory / name).open("rb") as file:
+            while block := file.read(MANIFEST_BLOCK_BYTES):
+                if not RECYCLED_TYPES.isdisjoint(_record_types(block)):
+                    return f"{name} has a record of a wrong type"
+    return None
+
+
+def _record_types(block: bytes) -> Iterator[int]:
+    offset = 0
+    while offset + MANIFEST_HEAD.size <= len(block):
+        length, kind = MANIFEST_HEAD.unpack_from(block, offset)
+        if not length and not kind:
+            # A crash can leave zeros. RocksDB skips the rest of their block.
+            return
+        yield kind
+        offset += MANIFEST_HEAD.size + length
 
 
 def _links_to(directory: Path) -> TemporaryDirectory[str]:

@@ -248,6 +248,35 @@ def test_a_damaged_table_end_is_refused_at_opening_with_what_to_do(tmp_path: Pat
         list(small_rocks(tmp_path / "state").scan(*ALL))
 
 
+@pytest.mark.parametrize("kind", [5, 6, 7, 8, 11])
+def test_a_manifest_that_rocksdb_would_read_for_ever_is_refused(
+    tmp_path: Path, kind: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    small_rocks(tmp_path).close()
+    (manifest,) = tmp_path.glob("MANIFEST-*")
+    data = bytearray(manifest.read_bytes())
+    second = 7 + int.from_bytes(data[4:6], "little")
+    data[second + 6] = kind
+    manifest.write_bytes(data)
+    monkeypatch.setattr("raftdoc.storage.rocksdb.Rdict", lambda *_, **__: pytest.fail("this call would never return"))
+    with pytest.raises(StateCorrupt, match=f"{manifest.name}.*join again"):
+        small_rocks(tmp_path)
+
+
+def test_a_long_manifest_whose_last_write_was_cut_short_is_opened(tmp_path: Path) -> None:
+    """The manifest has the first and the last key of each file, so this key spans several of its blocks."""
+    key = b"\x05" * 40 * KIB
+    engine = small_rocks(tmp_path)
+    engine.write({key: b"kept"})
+    engine.close()
+    (manifest,) = tmp_path.glob("MANIFEST-*")
+    data = manifest.read_bytes()
+    manifest.write_bytes(data + data[:10])
+    engine = small_rocks(tmp_path)
+    assert engine.get(key) == b"kept"
+    engine.close()
+
+
 def test_a_missing_table_is_refused(tmp_path: Path) -> None:
     filled(tmp_path / "state")
     (table,) = table_files(tmp_path / "state")
