@@ -145,10 +145,12 @@ def _reason(error: Exception) -> str:
     if "object with invalid path" in text and (name := re.search(r'^ +path: (".*"),$', text, re.MULTILINE)):
         return f"the name of an object prevents the listing: rename or delete {name[1]} with a tool of the store"
     # Azure adds lines with the time and the id of the request.
-    code, message = (re.search(rf"<{member}>([^<\n]+)", text) for member in ("Code", "Message"))
+    code, message = (re.search(rf"<{member}>([^<\r\n]+)", text) for member in ("Code", "Message"))
     if code is not None and message is not None:
         return f"{code[1]}: {message[1]}"
-    line = text.partition("\n")[0]
+    line = text.partition("\n")[0].rstrip()
+    if page := re.search("<(!doctype )?html", line, re.IGNORECASE):
+        return f"{line[: page.start()]}the answer is a web page: {PROXY}"
     # The library says no more than this when it refuses an endpoint without TLS.
     if " http://" in line and line.endswith("builder error"):
         store = "AZURE" if "MicrosoftAzure" in line else "AWS"

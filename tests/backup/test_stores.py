@@ -197,6 +197,29 @@ def test_a_deletion_that_gets_404_fails_if_the_file_is_still_there(monkeypatch: 
             store.delete("kept")
 
 
+class ErrorPage(OnePage):
+    def send_response(self, code: int, message: str | None = None) -> None:
+        super().send_response(502)
+
+
+@pytest.mark.parametrize(
+    ("page", "end"),
+    [
+        (b"<html>\r\n<body>down</body></html>", stores.PROXY),
+        (b"<!DOCTYPE HTML><html><body>down</body></html>", stores.PROXY),
+        (b"no upstream\r\n", "no upstream"),
+        (b"<Error><Code>Down</Code><Message>Wait.\r\nId:1</Message></Error>", "Down: Wait."),
+    ],
+)
+def test_an_error_page_becomes_one_line_without_markup(page: bytes, end: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stores, "PATIENCE", {"max_retries": 0})
+    monkeypatch.setattr(ErrorPage, "page", page)
+    with behind(ErrorPage, monkeypatch) as store, pytest.raises(OSError, match=r"502 Bad Gateway|Down") as refused:
+        store.read("file")
+    assert str(refused.value).endswith(end)
+    assert "<" not in str(refused.value)
+
+
 class NoContainer(BaseHTTPRequestHandler):
     """Answers as Azure does where a container is missing."""
 
