@@ -102,6 +102,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "access: if there is no room for a token, it takes the place of the one that has expired first",
                 "updates: the refusal of a failed `test` in a JSON Patch says so",
                 "updates: the refusal of a reserved name in a patch says what it is reserved for",
+                "updates: the refusal of too deep a result names no line and column",
                 "updates: the text of a refusal is the same in every version of Python",
                 "updates: a `test` in a JSON Patch compares dates, decimals and their like by value",
                 "updates: a `$push` that leaves the same elements changes nothing, in every version of Python",

@@ -111,10 +111,12 @@ def _checked(value: dict[str, JsonValue], normal: bytes, bytes_max: int) -> Pars
 def document_of(value: dict[str, JsonValue], *, bytes_max: int = DOCUMENT_BYTES_MAX) -> ParsedDocument:
     """Return what `parse_document` returns for a value that was put together here from parts of documents.
 
-    Raises as it does, and InvalidDocument: more levels than can be written.
+    Raises as it does. The refusal of too many levels names no line and column, because nobody has sent this text.
     """
     normal = encode_value(value)
-    if is_too_deep(value, normal) or may_have_large_integers(normal):
+    if is_too_deep(value, normal):
+        raise InvalidDocument(f"more than {DOCUMENT_DEPTH_MAX} levels")
+    if may_have_large_integers(normal):
         return parse_document(normal, bytes_max=bytes_max)
     return _checked(value, normal, bytes_max)
 

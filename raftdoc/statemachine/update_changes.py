@@ -9,11 +9,11 @@ from typing import Final, TypeAlias, assert_never
 
 import orjson
 
-from raftdoc.document import JsonValue, compare, document_of, encode_value, id_key
+from raftdoc.document import JsonValue, compare, document_of, encode_value, id_key, parse_document
 from raftdoc.document.document import RESERVED
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.patch import PatchOperation, apply_json_patch, apply_merge_patch, parse_json_patch
-from raftdoc.errors import InvalidName, PatchConflict, TooLarge
+from raftdoc.errors import InvalidDocument, InvalidName, PatchConflict, TooLarge
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
@@ -25,6 +25,9 @@ Document: TypeAlias = "dict[str, JsonValue]"
 
 LENGTH_LEVEL: Final = 2
 """From this level on, the `_id` does not count for the length of a changed document, and a refusal names the length."""
+
+DEPTH_LEVEL: Final = 2
+"""From this level on, the refusal of too many levels names no line and column."""
 
 PURPOSE_LEVEL: Final = 2
 """From this level on, the refusal of a reserved name says what it is reserved for."""
@@ -91,6 +94,11 @@ class Change:
             raise TooLarge("the document", limit=self._bytes_max)
         try:
             parsed = document_of(after, bytes_max=self._bytes_max)
+        except InvalidDocument:
+            if self._level < DEPTH_LEVEL:
+                # This raises the same error with the text that the first release stores.
+                parse_document(encode_value(after), bytes_max=self._bytes_max)
+            raise
         except InvalidName as error:
             if self._level < PURPOSE_LEVEL:
                 error.detail = error.detail[: error.detail.rindex(RESERVED) + len(RESERVED)]

@@ -397,7 +397,12 @@ def test_a_value_that_was_put_together_is_checked_as_one_that_was_sent(fields, m
     for _ in range(more):
         fields = {"a": fields}
     body = encode_json(fields)
-    assert _outcome(lambda: document_of(fields)) == _outcome(lambda: parse_document(body))
+    expected = _outcome(lambda: parse_document(body))
+    if _depth(fields) > DOCUMENT_DEPTH_MAX:
+        # Only a text that was sent has a line and a column.
+        kind, detail, pointer = expected
+        expected = kind, detail.rpartition(": ")[2], pointer
+    assert _outcome(lambda: document_of(fields)) == expected
 
 
 def _outcome(parse):

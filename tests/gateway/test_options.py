@@ -287,6 +287,21 @@ async def test_a_value_that_is_too_deep_for_json_is_refused(client: Any) -> None
     assert await refusal(client.shop, update) == 2
 
 
+async def test_the_refusal_of_too_deep_a_document_names_no_place_in_a_text_that_nobody_sent(orders: Any) -> None:
+    await orders.insert_one({"_id": "old"})
+    deeper = {"$set": {".".join("a" * 50): _nested(60)}}
+    for write in (
+        lambda: orders.insert_one(_nested(101)),
+        lambda: orders.replace_one({"_id": "old"}, _nested(101)),
+        lambda: orders.update_one({"_id": "old"}, deeper),
+        lambda: orders.update_one({"_id": "old"}, [deeper]),
+        lambda: orders.update_one(deeper["$set"], {"$set": {"b": 1}}, upsert=True),
+    ):
+        with pytest.raises(OperationFailure, match="levels") as refused:
+            await write()
+        assert "column" not in str(refused.value)
+
+
 @pytest.mark.parametrize("name", ["create", "collMod"])
 @pytest.mark.parametrize("value", ["x" * OPTIONS_BYTES_MAX, _nested(99)], ids=["long", "deep"])
 async def test_a_validator_that_a_restore_could_not_send_is_refused(client: Any, name: str, value: Any) -> None:

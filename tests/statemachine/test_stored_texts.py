@@ -80,6 +80,16 @@ def test_the_refusal_of_a_reserved_name_says_what_it_is_for_from_level_2_on(leve
     assert error.pointer == "/schema/$ref"
 
 
+@pytest.mark.parametrize("level", [1, 2])
+def test_the_refusal_of_too_deep_a_result_names_a_column_only_at_level_1(level: int) -> None:
+    patch: dict[str, object] = {}
+    for _ in range(100):
+        patch = {"deep": patch}
+    detail = refusal(ChangeKind.MERGE_PATCH, patch, level).detail
+    assert detail.endswith("more than 100 levels")
+    assert detail.startswith("line 1, column ") == (level == 1)
+
+
 @pytest.mark.parametrize(("level", "shown"), [(1, "é名😀"), (2, r"é名\U0001f600")])
 def test_a_stored_text_does_not_depend_on_the_unicode_of_python_from_level_2_on(level: int, shown: str) -> None:
     """`repr` escapes the characters that its Python does not know, and each Python knows more of them."""

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import orjson
 
-from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, encode_value, id_key, parse_document
+from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, document_of, id_key
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.path import is_object
 from raftdoc.errors import InvalidQuery, RaftdocError
@@ -306,7 +306,7 @@ class Plan:
             made = self._applied(base, is_insert=True)
             base = {"_id": made.get("_id", self.wanted.new_id), **base}
         check_id(base["_id"])
-        parse_document(encode_value(base), bytes_max=self.wanted.bytes_max)
+        document_of(base, bytes_max=self.wanted.bytes_max)
         return base
 
     def changed(self, document: dict[str, JsonValue]) -> bytes:
@@ -330,7 +330,7 @@ class Plan:
         return check_id(made["_id"]), self._stored(made)
 
     def _stored(self, document: dict[str, JsonValue]) -> bytes:
-        return parse_document(encode_value(document), bytes_max=self.wanted.bytes_max).normal
+        return document_of(document, bytes_max=self.wanted.bytes_max).normal
 
     def _applied(self, document: dict[str, JsonValue], *, is_insert: bool) -> dict[str, JsonValue]:
         assert self._update is not None
