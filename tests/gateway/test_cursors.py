@@ -87,6 +87,27 @@ async def test_what_a_cursor_holds_counts_though_its_first_batch_is_to_be_empty(
         await orders.database.command("aggregate", "orders", pipeline=[], cursor={"batchSize": 0})
 
 
+async def insert_three(client: Any, **options: Any) -> Any:
+    ops = [{"insert": 0, "document": {"_id": number}} for number in range(3)]
+    return await client.admin.command("bulkWrite", ops=ops, nsInfo=[{"ns": NAMESPACE}], **options)
+
+
+async def test_a_bulk_without_room_for_a_cursor_tells_all_its_results_at_once(
+    client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.gateway.cursors.CURSORS_MAX", 0)
+    answer = await insert_three(client, cursor={"batchSize": 1})
+    assert (answer["nInserted"], answer["cursor"]["id"]) == (3, 0)
+    assert [line["idx"] for line in answer["cursor"]["firstBatch"]] == [0, 1, 2]
+
+
+async def test_a_bulk_that_is_refused_for_the_form_of_its_answer_writes_nothing(client: Any) -> None:
+    for name, value in (("cursor", "x"), ("cursor", {"batchSize": -1}), ("errorsOnly", "x")):
+        with pytest.raises(OperationFailure, match="must be"):
+            await insert_three(client, **{name: value})
+        assert not await client.shop.orders.count_documents({})
+
+
 async def test_a_batch_that_a_busy_node_refused_is_there_when_it_is_asked_for_again() -> None:
     cursors = Cursors(Clock(), Random(1))
     id = await open_one(cursors, [Batch([1], False), OverBudget("too much at once"), Batch([2], is_last=True)])

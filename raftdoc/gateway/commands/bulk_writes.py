@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.updates.task import Changed
-from raftdoc.errors import RaftdocError
+from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
 from raftdoc.gateway.command import Command, Row, flag_of, integer_of, parse_namespace, shown_bson
 from raftdoc.gateway.commands.writes import check_members, wanted_deletion, wanted_update
@@ -67,6 +67,8 @@ class BulkWrites:
 
     async def write(self, command: Command) -> Body:
         operations, is_ordered = _operations(command), command.is_ordered
+        # Safety: a wrong option has to be refused before the first write.
+        size, errors_only = integer_of(command.cursor_options(), "batchSize", 0), command.flag("errorsOnly")
         for place in {(each.database, each.collection) for each in operations}:
             if command.request.caller is not None:
                 command.request.caller.rights.require(Verb.WRITE, *place)
@@ -84,7 +86,7 @@ class BulkWrites:
             results += zip(together, done, strict=False)
             if is_ordered and error_in(results[-1][1]) is not None:
                 break
-        return await self._answer(command, results)
+        return await self._answer(command, results, size, errors_only=errors_only)
 
     async def _run(self, command: Command, operations: list[Operation], *, is_ordered: bool) -> list[Result]:
         """Do operations of one kind in one collection."""
@@ -102,7 +104,9 @@ class BulkWrites:
             command, first.collection, given, want, is_ordered=is_ordered, first=first.position
         )
 
-    async def _answer(self, command: Command, results: list[tuple[Operation, Result]]) -> Body:
+    async def _answer(
+        self, command: Command, results: list[tuple[Operation, Result]], size: int, *, errors_only: bool
+    ) -> Body:
         counts = dict.fromkeys(("nErrors", "nInserted", "nMatched", "nModified", "nUpserted", "nDeleted"), 0)
         shown = []
         for operation, result in results:
@@ -113,16 +117,22 @@ class BulkWrites:
                 counts["nUpserted"] += result.upserted_id is not None
             counts["nErrors"] += not line["ok"]
             command.has_denied_write |= line.get("code") == UNAUTHORIZED
-            if not line["ok"] or not command.flag("errorsOnly"):
+            if not line["ok"] or not errors_only:
                 shown.append(line)
 
-        async def fetch(_: Command, size: int | None) -> Batch:
-            batch = shown[:size]
-            del shown[: len(batch)]
-            return Batch(batch, is_last=not shown)
+        left = [*shown]
 
-        size = integer_of(command.cursor_options(), "batchSize", 0) or len(shown) + 1
-        opened = await self._cursors.open(command, NAMESPACE, fetch, size)
+        async def fetch(_: Command, size: int | None) -> Batch:
+            batch = left[:size]
+            del left[: len(batch)]
+            return Batch(batch, is_last=not left)
+
+        try:
+            opened = await self._cursors.open(command, NAMESPACE, fetch, size or len(shown) + 1)
+        except OverBudget:
+            # Safety: a refusal would hide that the writes are done. One batch with all results needs no cursor.
+            left[:] = shown
+            opened = await self._cursors.open(command, NAMESPACE, fetch, len(shown))
         return {**opened, **counts}
 
 
