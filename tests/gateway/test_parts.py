@@ -335,3 +335,16 @@ async def test_a_unique_index_that_is_not_valid_leaves_no_whole_collection(sprea
     with pytest.raises(OperationFailure):
         await spread.create_index("email", unique=True, partialFilterExpression={"email": {"$typo": 1}})
     assert await spread.database.list_collection_names() == []
+
+
+async def test_the_filter_of_an_inner_join_fails_only_at_a_document_that_is_joined(spread: Any) -> None:
+    await spread.insert_many([{"_id": number} for number in range(4)])
+    inner = [{"$match": {"$expr": {"$eq": [{"$divide": [2, "$_id"]}, 1]}}}]
+    join = {"$lookup": {"from": "orders", "localField": "_id", "foreignField": "_id", "pipeline": inner, "as": "j"}}
+    stages = [{"$match": {"_id": {"$gte": 2}}}, join]
+    joined = [{"_id": 2, "j": [{"_id": 2}]}, {"_id": 3, "j": []}]
+    assert await (await spread.aggregate([{"$facet": {"f": stages}}])).to_list() == [{"f": joined}]
+    union = [{"$limit": 1}, {"$unionWith": {"coll": "orders", "pipeline": stages}}]
+    assert await (await spread.aggregate(union)).to_list() == [{"_id": 0}, *joined]
+    with pytest.raises(OperationFailure, match=r"at /pipeline/0/\$facet/f/0/\$lookup/pipeline/0/\$match"):
+        await spread.aggregate([{"$facet": {"f": [join]}}])

@@ -29,7 +29,8 @@ from raftdoc.database.road import Road
 from raftdoc.database.router import Router
 from raftdoc.database.together import together
 from raftdoc.document.place import part_of, place_of
-from raftdoc.errors import InvalidRequest, Moved, NotFound, OnePartOnly, QueryOverBudget, RaftdocError
+from raftdoc.document.value import JsonValue
+from raftdoc.errors import InvalidQuery, InvalidRequest, Moved, NotFound, OnePartOnly, QueryOverBudget, RaftdocError
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import KIB, NS_PER_MS
 from raftdoc.query.context import Budget, Context, Gathered
@@ -172,10 +173,7 @@ class PartQueries:
                 with closing(plan.merge(answers, context)) as steps:
                     merged = await self._queries.finish(steps, context.budget, request.deadline_ns)
                     while isinstance(merged, Needed):
-                        others = share_of_join(merged.filter, moment)
-                        merged.take(
-                            await self._documents(request, reading.database, merged.collection, others, reading.pending)
-                        )
+                        await self._supply(request, reading, merged)
                         merged = await self._queries.finish(steps, context.budget, request.deadline_ns)
                 if not isinstance(merged, Again):
                     return merged
@@ -201,6 +199,25 @@ class PartQueries:
                 state = request.in_part(group)
                 state.indexes = ((group, index),)
                 request.take_in(state)
+
+    async def _supply(self, request: Request, reading: _Reading, needed: Needed) -> None:
+        """Give the merge the documents that a join may read."""
+
+        async def supply(filter: JsonValue) -> None:
+            others = share_of_join(filter, reading.shared.value.moment)
+            needed.take(await self._documents(request, reading.database, needed.collection, others, reading.pending))
+
+        try:
+            await supply(needed.filter)
+        except QueryOverBudget:
+            raise
+        except InvalidQuery as fault:
+            # The filter may have failed at a document that the join never reads. The merge applies it anyway.
+            try:
+                await supply({})
+            except QueryOverBudget as error:
+                clear_frames(error.__traceback__)
+                raise fault from None
 
     async def _documents(
         self, request: Request, database: str, collection: str, shared: Shared, pending: PendingWrites | None
