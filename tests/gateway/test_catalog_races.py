@@ -59,6 +59,19 @@ async def test_all_indexes_are_dropped_though_one_goes_meanwhile(orders: Any, ov
     assert [*await orders.index_information()] == ["_id_"]
 
 
+@pytest.mark.parametrize("is_overtaken", [False, True])
+async def test_a_command_that_has_dropped_an_index_is_not_refused_for_one_that_is_gone(
+    orders: Any, overtake: Overtake, is_overtaken: bool
+) -> None:
+    for field in "abc":
+        await orders.create_index(field)
+    if is_overtaken:
+        overtake("drop_index", {"dropIndexes": "orders", "index": "b_1"})
+    names = ["a_1", "b_1", "c_1"] if is_overtaken else ["a_1", "a_1", "b_1", "c_1"]
+    await orders.database.command("dropIndexes", "orders", index=names)
+    assert [*await orders.index_information()] == ["_id_"]
+
+
 async def test_an_empty_out_takes_a_collection_that_is_created_meanwhile(client: Any, overtake: Overtake) -> None:
     await client.shop.create_collection("empty")
     overtake("create_collection", WITH_RULES)

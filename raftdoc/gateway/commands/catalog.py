@@ -422,8 +422,8 @@ class Catalog:
                 with _one_of_several(has_changed=position > 0):
                     await self._database.drop_index(command.step(), command.database, collection, name)
             except NotFound as error:
-                # Another client may drop an index meanwhile.
-                if wanted != "*" or error.what != "index":
+                # Another client may drop an index meanwhile. A refusal would hide that those before it are dropped.
+                if error.what != "index" or (wanted != "*" and position == 0):
                     raise
         return {"nIndexesWas": len(listed(statuses)) + 1, "ok": 1.0}
 
@@ -536,7 +536,7 @@ def _names(wanted: object, found: Sequence[IndexDefinition]) -> list[str]:
     for name in names:
         if stored_name(name) not in known:
             raise CommandRefused(f"index not found with name [{name}]", INDEX_NOT_FOUND)
-    return [*map(stored_name, names)]
+    return [*dict.fromkeys(map(stored_name, names))]
 
 
 def _specification(given: Any) -> dict[str, Any] | None:
