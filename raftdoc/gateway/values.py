@@ -7,6 +7,7 @@ another one.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from math import isfinite
 from types import MappingProxyType
 from typing import Any, Final
@@ -25,7 +26,7 @@ from bson.regex import Regex
 from bson.timestamp import Timestamp
 
 from raftdoc.document import JsonValue, encode_json
-from raftdoc.document.tagged import TAGS, binary_of, date_ms_of
+from raftdoc.document.tagged import TAGS, binary_of, date_ms_of, decimal_of, object_id_of
 from raftdoc.errors import InvalidDocument, InvalidName, escaped, shown
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.values.regex import PATTERN
@@ -137,7 +138,11 @@ _WRITERS: Final[Mapping[type, Callable[[Any], JsonValue]]] = MappingProxyType(
 
 
 def bson_of(value: Any) -> Any:
-    """Return a JSON value as BSON has it."""
+    """Return a JSON value as BSON has it.
+
+    Raises:
+        InvalidDocument: an expression has made an object with the name of a tag, and a value that does not fit it.
+    """
     if type(value) is dict:
         if len(value) == 1:
             (name,) = value
@@ -186,11 +191,19 @@ def _binary_of(value: dict[str, Any]) -> bytes:
     return Binary(data, subtype)
 
 
+def _decimal_of(value: dict[str, Any]) -> Decimal128:
+    if type(text := value["$numberDecimal"]) is str:
+        with suppress(ArithmeticError, ValueError):
+            return Decimal128(text)
+    # This raises the refusal. It comes last, because its check takes longer than the conversion.
+    return Decimal128(decimal_of(value))
+
+
 _READERS: Final[Mapping[str, Callable[[dict[str, Any]], Any]]] = MappingProxyType(
     {
-        "$oid": lambda value: ObjectId(value["$oid"]),
+        "$oid": lambda value: ObjectId(object_id_of(value)),
         "$date": lambda value: DatetimeMS(date_ms_of(value)),
         "$binary": _binary_of,
-        "$numberDecimal": lambda value: Decimal128(value["$numberDecimal"]),
+        "$numberDecimal": _decimal_of,
     }
 )

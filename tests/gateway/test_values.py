@@ -91,3 +91,11 @@ def test_levels_without_end_are_refused() -> None:
         value = {"a": value}
     with pytest.raises(RaftdocError, match="levels"):
         json_of(value)
+
+
+@pytest.mark.parametrize("tag", ["$oid", "$numberDecimal", "$date", "$binary"])
+@pytest.mark.parametrize("content", ["z", None, [1, 2]])
+def test_a_tag_with_a_wrong_value_is_refused(tag: str, content: Any) -> None:
+    """No document has one, but `$arrayToObject` can put one into an answer."""
+    with pytest.raises(RaftdocError, match="must be"):
+        bson_document(encode_json({"made": {tag: content}}))
