@@ -383,6 +383,8 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         Raises:
             IndexNotReady: the build found documents that cannot be in it, such as duplicates; or it takes longer.
         """
+        if wait and not isinstance(wait_timeout_s, int | float):
+            raise InvalidUse(f"wait_timeout_s must be a number, not {wait_timeout_s!r:.60}")
         members = {
             "fields": sort_document(fields),
             "name": name,

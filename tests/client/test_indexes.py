@@ -56,6 +56,12 @@ async def test_it_has_a_deadline_of_its_own() -> None:
     assert (caught.value.code, caught.value.outcome, caught.value.retryable) == ("index_building", "applied", True)
 
 
+@pytest.mark.parametrize("wrong", [None, "60"])
+async def test_a_wrong_time_to_wait_is_refused_before_the_index_is_created(wrong: Any) -> None:
+    with pytest.raises(errors.InvalidUse, match="wait_timeout_s must be"):
+        await created([index("ready")], wait_timeout_s=wrong)
+
+
 async def test_an_index_that_is_dropped_in_the_meantime_is_told() -> None:
     with pytest.raises(errors.IndexNotReady, match="dropped"):
         await created([index("building"), problem(404, "index_not_found")])
