@@ -241,6 +241,10 @@ class GatewayServer:
         except (BSONError, OverflowError) as error:
             # Values of HTTP clients, as `distinct` finds them, may have what BSON has not: a name with a NUL.
             refusal = CommandRefused(f"the answer cannot be written as BSON: {str(error)[:200]}")
+        if body.get("ok") and not self._dispatcher.is_read(message):
+            # Safety: a plain refusal would hide the writes.
+            where = " in its transaction" if message.body.get("autocommit") is False else ""
+            refusal.detail = f"the command has run and its changes stay{where}, but {refusal.detail}"
         self._dispatcher.cursors.close_unsent(body)
         return encode_answer(message, describe(refusal, message.body))
 

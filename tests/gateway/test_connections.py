@@ -117,6 +117,24 @@ async def test_an_answer_that_no_driver_would_take_is_an_error_that_says_so(
     assert refused.value.code == 10334
 
 
+async def test_the_refusal_of_an_answer_says_that_its_write_is_done(
+    orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await orders.insert_one({"list": [1] * 5000})
+    monkeypatch.setattr("raftdoc.gateway.server.MONGO_MESSAGE_BYTES_MAX", 48_000)
+    with pytest.raises(OperationFailure, match=r"^the answer"):
+        await orders.find_one()
+    async with orders.database.client.start_session() as session:
+        await session.start_transaction()
+        with pytest.raises(OperationFailure, match="its changes stay in its transaction, but the answer"):
+            await orders.find_one_and_delete({}, session=session)
+        assert not await orders.count_documents({}, session=session)
+        await session.abort_transaction()
+    with pytest.raises(OperationFailure, match=r"^the command has run and its changes stay, but the answer"):
+        await orders.find_one_and_delete({})
+    assert not await orders.count_documents({})
+
+
 async def test_a_cursor_does_not_go_on_behind_a_batch_that_was_refused(
     orders: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
