@@ -143,7 +143,6 @@ class HttpServer:
         if self.audit is not None:
             await self.audit.close()
         self._parser.close()
-        await self._entrance.wait_closed()
 
     # What connections call --------------------------------------------------------------------------
 

@@ -117,7 +117,6 @@ class GatewayServer:
         if self._timer is not None:
             self._timer.cancel()
         self._parser.close()
-        await self._entrance.wait_closed()
 
     def _forget_idle(self) -> None:
         self._dispatcher.cursors.close_idle()

@@ -1,8 +1,8 @@
-"""Accepts connections one by one, and looks at each before anything is sent on it.
+"""Accepts connections, and looks at each before anything is sent on it.
 
 The first byte tells whether the caller speaks TLS. So one port can take both kinds, and a caller that uses the wrong
 one gets an answer. `loop.create_server` cannot do that. Its connections also hang if they arrive while the server
-closes.
+closes, and uvloop accepts only one in each turn of the loop.
 """
 
 from __future__ import annotations
@@ -12,10 +12,12 @@ import logging
 import socket
 import time
 from collections.abc import Awaitable, Callable
+from errno import EAFNOSUPPORT
 from functools import partial
 from typing import Final
 
 from raftdoc.telemetry.log import RepeatGate
+from raftdoc.transport.descriptors import is_reserved
 from raftdoc.transport.tasks import spawn
 
 log = logging.getLogger("raftdoc.transport")
@@ -28,10 +30,14 @@ TLS_HANDSHAKE: Final = 0x16
 class Door:
     """Accepts connections. `adopt` gives each a protocol. If it raises an OSError, the connection is closed."""
 
-    def __init__(self, adopt: Callable[[socket.socket], Awaitable[None]], *, arriving_max: int) -> None:
-        """`arriving_max`: if more connections than this wait in `adopt`, the oldest is closed."""
+    def __init__(
+        self, adopt: Callable[[socket.socket], Awaitable[None]], *, arriving_max: int, at_once_max: int = 1
+    ) -> None:
+        """`arriving_max`: if more connections than this wait in `adopt`, the oldest is closed.
+        `at_once_max`: it accepts this many in one turn of the loop."""
         self._adopt = adopt
         self._arriving_max = arriving_max
+        self._at_once_max = at_once_max
         self._arriving: dict[asyncio.Task[None], bool] = {}
         """The tasks in `adopt`, oldest first, and whether each may be cancelled."""
         self._gate = RepeatGate()
@@ -50,9 +56,15 @@ class Door:
             OSError: the node cannot listen on an address.
         """
         infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        addresses = list(dict.fromkeys([(info[0], info[4]) for info in infos]))
         try:
-            for family, _, _, _, address in dict.fromkeys(infos):
-                self.sockets.append(socket.create_server(address[:2], family=family, backlog=backlog))
+            for number, (family, address) in enumerate(addresses, 1):
+                try:
+                    self.sockets.append(socket.create_server(address, family=family, backlog=backlog))
+                except OSError as error:
+                    # `localhost` can have an address of IPv6 on a system without IPv6.
+                    if error.errno != EAFNOSUPPORT or (number == len(addresses) and not self.sockets):
+                        raise
         except OSError:
             for listening in self.sockets:
                 listening.close()
@@ -90,24 +102,34 @@ class Door:
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
     def _accept(self, listening: socket.socket) -> None:
-        """Take one connection. Without a free descriptor, wait for one: connections that exist go on."""
+        for _ in range(self._at_once_max):
+            if not self._accept_one(listening):
+                return
+
+    def _accept_one(self, listening: socket.socket) -> bool:
+        """Take one connection, and return whether another may follow in this turn.
+
+        Without a free descriptor, wait for one: connections that exist go on.
+        """
         loop = asyncio.get_running_loop()
         try:
             connection, _ = listening.accept()
         except (BlockingIOError, InterruptedError, ConnectionError):
-            return
+            return False
         except OSError as error:
             if self._gate.opens("accept", str(error), time.monotonic_ns()):
                 log.error("cannot accept connections address=%s reason=%s", self.address, error)
             loop.remove_reader(listening)
             loop.call_later(ACCEPT_RETRY_S, self._watch, listening)
-            return
+            return False
         connection.setblocking(False)
         if len(self._arriving) >= self._arriving_max:
             self._cancel(next(iter(self._arriving)))
         task = spawn(self._take(connection), "accepting a connection")
         self._arriving[task] = True
         task.add_done_callback(partial(self._taken, connection))
+        # A burst must not push out its own first connections, or take the descriptors of the node's files.
+        return len(self._arriving) < self._arriving_max and not is_reserved(connection.fileno())
 
     async def _take(self, connection: socket.socket) -> None:
         try:

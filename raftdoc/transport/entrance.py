@@ -30,6 +30,8 @@ NO_USERS_YET: Final = (
     "this cluster has no users yet, so it only answers its own machines: run `raftdoc user add NAME --role root` there"
 )
 BACKLOG: Final = 1024
+ACCEPTS_AT_ONCE_MAX: Final = 64
+"""In one turn of the loop. A busy node has few turns, and one connection in each would let clients starve."""
 
 
 @dataclass(slots=True)
@@ -74,8 +76,7 @@ class Entrance(Generic[G]):
         self._linger_s = linger_s
         self._failures = failures
         self._connections_max = connections_max
-        self._door = Door(self._adopt, arriving_max=connections_max)
-        self._server: asyncio.Server | None = None
+        self._door = Door(self._adopt, arriving_max=connections_max, at_once_max=ACCEPTS_AT_ONCE_MAX)
         self.connections: set[G] = set()
         """Those that are open. They call `opened` and `lost`."""
         self._emptied = asyncio.Event()
@@ -84,7 +85,7 @@ class Entrance(Generic[G]):
     @property
     def sockets(self) -> tuple[socket.socket, ...]:
         """Where it listens; none before `open` and after `close`."""
-        return tuple(self._door.sockets if self._server is None else self._server.sockets)
+        return tuple(self._door.sockets)
 
     @property
     def port(self) -> int:
@@ -97,18 +98,12 @@ class Entrance(Generic[G]):
         Raises:
             OSError: the address cannot be had.
         """
-        if self._tls.clients is None:
-            loop = asyncio.get_running_loop()
-            self._server = await loop.create_server(lambda: self._make(None), host, port, backlog=BACKLOG)
-        else:
-            await self._door.open(host, port, backlog=BACKLOG)
+        await self._door.open(host, port, backlog=BACKLOG)
         for listening in self.sockets:
             _probe_clients(listening)
 
     async def close(self) -> None:
         """Accept no more connections. Those that are there go on."""
-        if self._server is not None:
-            self._server.close()
         await self._door.close()
 
     def opened(self, connection: G) -> RaftdocError | None:
@@ -142,22 +137,22 @@ class Entrance(Generic[G]):
             self._emptied.clear()
             await self._emptied.wait()
 
-    async def wait_closed(self) -> None:
-        if self._server is not None:
-            await self._server.wait_closed()
-            self._server = None
-
     def note(self, address: str, reason: str) -> None:
         """Log why a connection from this host is refused: once in a while."""
         if self._gate.opens(address, reason, time.monotonic_ns()):
             log.warning("connection refused address=%s reason=%s", address, reason)
 
     async def _adopt(self, connection: socket.socket) -> None:
-        """Shake hands. A caller without TLS is refused in its own protocol."""
+        """Let a caller in. Where TLS is on, shake hands, and refuse a caller without it in its own protocol."""
+        # asyncio does not set this for the sockets of a door.
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         address = str(connection.getpeername()[0])
         if is_reserved(connection.fileno()):
             self.note(address, FEW_LEFT)
             raise OSError(EMFILE, FEW_LEFT)
+        if self._tls.clients is None:
+            await self._door.let_in(lambda: self._make(None), connection)
+            return
         # A caller that says nothing, as some health checks do, is no news.
         async with asyncio.timeout(HTTP_TLS_HANDSHAKE_S_MAX):
             has_tls = await speaks_tls(connection)

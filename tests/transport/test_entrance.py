@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import ExitStack
+from errno import EAFNOSUPPORT
+from typing import Any
 
 import pytest
+import uvloop
 
 from raftdoc.errors import OverBudget
 from raftdoc.limits import CLIENT_PROBE_IDLE_S
 from raftdoc.telemetry.metrics import Counter
+from raftdoc.transport import door
 from raftdoc.transport.entrance import ClientTls, Entrance, Guest
 
 from .conftest import PeerCertificates
@@ -45,7 +50,6 @@ async def test_the_system_finds_out_if_the_machine_of_an_idle_client_has_vanishe
     found = await options
     writer.close()
     await entrance.close()
-    await entrance.wait_closed()
     assert found == (1, CLIENT_PROBE_IDLE_S)
 
 
@@ -78,3 +82,67 @@ async def test_a_client_without_tls_that_arrives_at_the_end_is_not_waited_for_in
         async with asyncio.timeout(DEADLINE_S):
             await entrance.end_connections(drain_s=0)
     assert not entrance.connections
+
+
+async def arrivals(count: int, tls: ClientTls, connections_max: int = 100) -> list[int]:
+    """Return the turn of the loop in which each of some waiting clients gets in."""
+    turns: list[int] = []
+    turn = 0
+
+    class Arriving(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            turns.append(turn)
+            transport.close()
+
+    entrance: Entrance[Guest] = Entrance(
+        lambda _: Arriving(),
+        tls,
+        without_tls=lambda: OverBudget("no TLS"),
+        connections_max=connections_max,
+        linger_s=1,
+        failures=Counter(),
+    )
+    await entrance.open("127.0.0.1", 0)
+    with ExitStack() as stack:
+        for _ in range(count):
+            client = stack.enter_context(socket.socket())
+            client.connect(("127.0.0.1", entrance.port))
+            client.send(b"GET")
+        async with asyncio.timeout(DEADLINE_S):
+            while len(turns) < count:
+                turn += 1
+                await asyncio.sleep(0)
+        await entrance.close()
+    return turns
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_waiting_clients_do_not_need_a_turn_each(certificates: PeerCertificates, has_tls: bool) -> None:
+    tls = ClientTls(certificates.tls(N1).accepting if has_tls else None)
+    assert len(set(uvloop.run(arrivals(50, tls)))) < 10
+
+
+def test_a_burst_beyond_the_limit_gets_in_to_hear_its_refusal() -> None:
+    assert len(uvloop.run(arrivals(20, ClientTls(), connections_max=2))) == 20
+
+
+def test_a_burst_takes_the_last_descriptors_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(door, "is_reserved", lambda _: True)
+    assert len(set(uvloop.run(arrivals(20, ClientTls())))) == 20
+
+
+def test_an_address_of_a_family_that_the_system_lacks_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    infos = [(socket.AF_INET6, 0, 0, "", ("::1", 0, 0, 0)), (socket.AF_INET, 0, 0, "", ("127.0.0.1", 0))]
+    create_server = socket.create_server
+
+    def without_ipv6(address: Any, **options: Any) -> socket.socket:
+        if options["family"] == socket.AF_INET6:
+            raise OSError(EAFNOSUPPORT, "no IPv6")
+        return create_server(address, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: infos)
+    monkeypatch.setattr(socket, "create_server", without_ipv6)
+    assert asyncio.run(arrivals(1, ClientTls()))
+    infos.pop()
+    with pytest.raises(OSError, match="no IPv6"):
+        asyncio.run(arrivals(1, ClientTls()))
