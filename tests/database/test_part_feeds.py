@@ -13,12 +13,14 @@ import pytest
 import pytest_asyncio
 from world import World
 
+from raftdoc.database.calls.values import FOLLOW
 from raftdoc.database.feeds import feeds
 from raftdoc.database.feeds.batches import Event, Told
 from raftdoc.database.feeds.feeds import Since
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import encode_token
 from raftdoc.database.members import conductor
+from raftdoc.database.parts import feeds as part_feeds
 from raftdoc.database.road import Road
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.updates.plan import Wanted
@@ -399,3 +401,46 @@ async def test_a_reader_can_be_cancelled_just_after_a_part_has_woken_it(
     await put(world, "n1", IDS[0], 1)
     with pytest.raises(asyncio.CancelledError):
         await reading
+
+
+def note_questions(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return a list that gets the wait of each question of a feed to a group."""
+    do_in = Road.do_in
+    waits: list[int] = []
+
+    async def noting(*arguments: Any) -> Any:
+        if arguments[2] is FOLLOW:
+            waits.append(arguments[-1])
+        return await do_in(*arguments)
+
+    monkeypatch.setattr(Road, "do_in", noting)
+    return waits
+
+
+async def test_many_feeds_leave_room_for_others_in_each_turn(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(part_feeds, "QUESTIONS_AT_ONCE_MAX", 10, raising=False)
+    feed = Feed(world)
+    await feed.next("n1", 0)
+    await put(world, "n1", IDS[0], 0)
+    await Feed(world, since=feed.since).until("n1", "insert")
+    questions, most = note_questions(monkeypatch), 0
+    reading = asyncio.gather(*[Feed(world, since=feed.since).until("n1", "insert") for _ in range(20)])
+    while not reading.done():
+        await asyncio.sleep(0)
+        most = max(most, questions.count(0))
+        questions.clear()
+    assert list(map(shown, await reading)) == [[("insert", IDS[0])]] * 20
+    assert most == 10
+
+
+async def test_a_quiet_feed_does_not_ask_again_after_its_wait(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    feed = Feed(world)
+    await feed.next("n1", 0)
+    questions = note_questions(monkeypatch)
+    # On a busy machine, the time can be over before the wait begins.
+    while not any(questions):
+        questions.clear()
+        assert await feed.next("n1", 100) == []
+    assert questions.count(0) == 5
+    await put(world, "n1", IDS[0], 0)
+    assert shown(await feed.until("n2", "insert")) == [("insert", IDS[0])]

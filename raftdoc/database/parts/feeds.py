@@ -34,6 +34,8 @@ PAUSE_S: Final = 0.02
 """Before all groups are asked again, if none of them will wake the feed: a part has to follow home first."""
 MISSING_PAUSE_S: Final = 0.2
 """The same while a group has no leader."""
+QUESTIONS_AT_ONCE_MAX: Final = 256
+"""Feeds over the same number of groups begin this many questions in one turn of the loop."""
 
 
 class PartFeeds:
@@ -43,6 +45,8 @@ class PartFeeds:
         self._home = home
         self._cuts = cuts
         self._now_ns = now_ns
+        self._turns: dict[int, asyncio.Semaphore] = {}
+        """By the number of groups that a feed asks."""
         road.open(calls.IS_SETTLED, self._is_settled_here)
         road.open_over_parts(calls.FOLLOW, self.follow)
 
@@ -92,6 +96,9 @@ class PartFeeds:
                 reached = _passed_over(reached, heard, life)
             if not any(each.batch.events for each in heard.values()):
                 await asyncio.sleep(min(MISSING_PAUSE_S if missing else PAUSE_S, left_ns / NS_PER_S))
+                if len(heard) == len(groups) and self._now_ns() >= until_ns:
+                    # Every group has just said that it has nothing.
+                    first = [heard[number] for number in range(len(groups))]
 
     # Where it begins --------------------------------------------------------------------------------
 
@@ -145,6 +152,7 @@ class PartFeeds:
         needs_all: bool = True,
     ) -> list[Told]:
         """Return what each group has now. Without `needs_all`, those that have no leader tell nothing."""
+        await self._wait_for_turn(len(groups))
         waiting = put_off([each for each in since if isinstance(each, Reached)])
         scopes = [scope] * len(groups)
         if waiting:
@@ -173,6 +181,16 @@ class PartFeeds:
             # It is this node that hears of nobody: another one may know more.
             raise refusals[0]
         return told
+
+    async def _wait_for_turn(self, group_count: int) -> None:
+        """Let only a few feeds go on in each turn of the loop.
+
+        One change can wake thousands. Together they would make turns of seconds, and every other request needs several.
+        """
+        if group_count not in self._turns:
+            self._turns[group_count] = asyncio.Semaphore(max(1, QUESTIONS_AT_ONCE_MAX // group_count))
+        async with self._turns[group_count]:
+            await asyncio.sleep(0)
 
     async def _wait(
         self,
