@@ -13,6 +13,7 @@ from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_MS, PEER_SILENCE_MS_MAX, WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.node.clock import Clock, ClockWatchdog
 from raftdoc.storage.log.log import SharedLog
+from raftdoc.telemetry.log import RepeatGate
 
 DISK_CHECK_INTERVAL_NS = 250 * NS_PER_MS
 DISK_HUNG_NS = PEER_SILENCE_MS_MAX * NS_PER_MS
@@ -47,6 +48,7 @@ class Health:
     def __init__(self, clock: Clock, disk: SharedLog, election_timeout_ms: int) -> None:
         self._watchdog = ClockWatchdog(clock)
         self._disk = disk
+        self._gate = RepeatGate()
         self._stall_after_ns = election_timeout_ms * NS_PER_MS // 2
         self.is_wall_clock_skewed = False
         self.is_disk_stalled = False
@@ -72,6 +74,12 @@ class Health:
         is_stalled = oldest_write_ns is not None and now_ns - oldest_write_ns > self._stall_after_ns
         stall_changed = is_stalled if is_stalled != self.is_disk_stalled else None
         self.is_disk_stalled = is_stalled
+        if stall_changed and self._gate.opens("log", "stalled", now_ns):
+            # The time ends when the loop hears of the write, so a lack of CPU looks like a slow disk.
+            log.warning(
+                "a write to the log takes too long: the disk is slow, or this node is overloaded limit_ms=%d",
+                self._stall_after_ns // NS_PER_MS,
+            )
         full_changed = self._check_full(now_ns)
         is_state_hung = self._check_state(now_ns)
         self.is_disk_hung = is_state_hung or (oldest_write_ns is not None and now_ns - oldest_write_ns > DISK_HUNG_NS)

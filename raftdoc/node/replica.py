@@ -248,7 +248,9 @@ class Replica:
         if rejection.reason is RejectReason.DISK:
             return DiskFull("the leader's disk is full; it is handing over its leadership")
         if rejection.reason is RejectReason.DISK_STALLED:
-            return Unavailable("the leader's disk does not respond")
+            return Unavailable(
+                "a write to the leader's log takes too long: its disk is slow, or its node is overloaded"
+            )
         return NotLeader(self.group, rejection.leader)
 
     def has_to_apply(self, now_ns: int) -> bool:

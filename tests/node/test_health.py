@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from raftdoc.limits import NS_PER_S
 from raftdoc.node.clock import SystemClock
 from raftdoc.node.health import DISK_CHECK_INTERVAL_NS, STATE_HUNG_NS, Health
 from raftdoc.storage.log.memory_files import MemoryFiles
@@ -42,3 +45,9 @@ def test_the_time_of_a_full_disk_does_not_count_when_there_is_room_again() -> No
     health.is_state_full = lambda: False
     assert not health.check(2 * STATE_HUNG_NS + DISK_CHECK_INTERVAL_NS, None, 0).is_state_hung
     assert health.check(3 * STATE_HUNG_NS + 1, None, 0).is_state_hung
+
+
+def test_late_writes_are_logged_once_with_both_causes(caplog: pytest.LogCaptureFixture) -> None:
+    health = Health(SystemClock(), open_log(MemoryFiles()), 1000)
+    assert [health.check(NS_PER_S, began_ns, 0).stall_changed for began_ns in (0, None, 0)] == [True, False, True]
+    assert caplog.text.count("the disk is slow, or this node is overloaded") == 1
