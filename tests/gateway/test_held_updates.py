@@ -209,11 +209,14 @@ async def test_the_commit_checks_only_the_parts_that_a_query_has_asked(shop: Asy
         {"$gte": "ink", "$lte": "ink"},
         {"$exists": False},
         re.compile("^ink$"),
+        {"$all": ["ink", re.compile("^i")]},
+        {"$exists": False, "$regex": "i"},
+        {"$elemMatch": {"$eq": "ink", "$regex": "i"}},
     ):
         await buy_in_one_run(shop, {"_id": condition})
 
 
-@pytest.mark.parametrize("sight", [{"_id": {"$in": ["ink", *OTHERS]}}, {"name": None}])
+@pytest.mark.parametrize("sight", [{"_id": {"$in": ["ink", *OTHERS]}}, {"name": None} | dict.fromkeys("stuvwxyz")])
 async def test_a_grant_does_not_lead_the_checks_to_other_parts(shop: AsyncDatabase, world: World, sight: Any) -> None:
     await add_user(world, "ada", "root")
     await add_user(world, "bob", grants=(Grant("shop", "stock", {Verb.READ: sight, Verb.WRITE: sight}),))
@@ -221,7 +224,7 @@ async def test_a_grant_does_not_lead_the_checks_to_other_parts(shop: AsyncDataba
     await server.start("127.0.0.1", 0)
     async with AsyncClient([f"http://127.0.0.1:{server.port}"], user="bob", password=PASSWORD) as bob:
         assert await counts_of_runs(bob["shop"], SHORT, "ink") == [0, 1]
-        for id in ("ink", "pen"):
+        for id in ("ink", "pen", {"$in": ["ink"] * 9}):
             await buy_in_one_run(bob["shop"], {"_id": id})
     await server.close(drain_s=5)
 

@@ -10,6 +10,7 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.operators import READERS
 from raftdoc.query.filters.portable import is_portable, portable_part
 
+PATTERN = {"$regularExpression": {"pattern": "x", "options": ""}}
 OF_THE_FIRST_RELEASE = {
     *("$eq", "$ne", "$gt", "$gte", "$lt", "$lte", "$in", "$nin", "$exists", "$type", "$size", "$mod"),
     *("$bitsAllSet", "$bitsAllClear", "$bitsAnySet", "$bitsAnyClear"),
@@ -37,6 +38,8 @@ def test_what_a_library_decides_stays_out_of_apply(query: Any, portable: bool) -
         ({"_id": 1, "$and": [{"a": {"$regex": "x"}}, {"b": 2}]}, {"$and": [{"_id": 1}, {"b": 2}]}),
         ({"$expr": {"$eq": ["$a", 1]}}, None),
         ({}, None),
+        ({"_id": {"$all": ["x", PATTERN]}}, {"$and": [{"_id": {"$all": ["x"]}}]}),
+        ({"_id": {"$all": [PATTERN]}}, None),
         ({"_id": {"$eq": 1, "$comment": "one"}, "a": {"$regex": "x"}}, {"$and": [{"_id": {"$eq": 1}}]}),
     ],
 )

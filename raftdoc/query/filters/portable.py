@@ -31,6 +31,7 @@ from raftdoc.query.filters.ast import (
     TypeIs,
 )
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.values.regex import is_pattern
 
 _NAMING: Final = frozenset({"$eq", "$in", "$all"})
 
@@ -68,7 +69,11 @@ def _conditions(filter: Any) -> Iterator[dict[str, JsonValue]]:
         elif name == "_id" and isinstance(value, dict) and value.keys() & _NAMING:
             # These operators have chosen the parts that a query asked, so they must not go with a pattern beside them.
             for operator in sorted(value.keys() & _NAMING):
-                yield {name: {operator: value[operator]}}
+                operand = value[operator]
+                if operator == "$all":
+                    # Safety: an empty list would match nothing.
+                    operand = [each for each in operand if not is_pattern(each)] or operand
+                yield {name: {operator: operand}}
             if rest := {operator: value[operator] for operator in value if operator not in {*_NAMING, "$comment"}}:
                 yield {name: rest}
         else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from raftdoc.query.filters.ast import All, And, Compare, In, Node
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.spread.share import Parts
@@ -18,7 +19,21 @@ def parts_for(filter: Filter, parts: Parts) -> list[int]:
 
 def choices_of_parts(filter: Filter, parts: Parts) -> Iterator[list[int]]:
     """Yield the parts of each condition that fixes ids, and then all. Each choice has every document that matches."""
-    for condition in conjunction_of(filter.root).conditions:
-        if condition.path == ID_PATH and all(interval.is_point for interval in condition.intervals):
-            yield sorted({parts.part_of(interval.low.key) for interval in condition.intervals}) or [0]
+    for node in _naming_ids(filter.root):
+        (condition,) = conjunction_of(node).conditions
+        yield sorted({parts.part_of(interval.low.key) for interval in condition.intervals}) or [0]
     yield list(range(parts.count))
+
+
+def _naming_ids(node: Node) -> Iterator[Node]:
+    """Yield the conditions that must hold and that name ids.
+
+    The check of a transaction must find the parts that its query has asked. So `portable_part` keeps each of these
+    conditions, and none of them depends on how many others a grant puts in front.
+    """
+    match node:
+        case And() | All():
+            for child in node.children:
+                yield from _naming_ids(child)
+        case In(path) | Compare(path, "$eq") if path == ID_PATH:
+            yield node
