@@ -8,7 +8,7 @@ from typing import Any
 from raftdoc.database.database import Database
 from raftdoc.database.indexes.indexes import IndexStatus
 from raftdoc.errors import NotFound
-from raftdoc.gateway.command import Command
+from raftdoc.gateway.command import Command, integer_of
 from raftdoc.gateway.failures import NAMESPACE_NOT_FOUND, UNKNOWN_FIELD, CommandRefused
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -40,12 +40,14 @@ async def collection_stats(database: Database, command: Command, collection: str
     if "count" in parts:
         stats["count"] = count
     if "storageStats" in parts:
+        options = asked["storageStats"]
+        scale = integer_of(options if isinstance(options, dict) else {}, "scale", 1) or 1
         stats["storageStats"] = {
             "count": count,
-            "size": size,
+            "size": size // scale,
             "avgObjSize": size // count if count else 0,
-            "storageSize": size,
-            "totalSize": size,
+            "storageSize": size // scale,
+            "totalSize": size // scale,
             "nindexes": len(listed(indexes)) + 1,
             "capped": False,
         }

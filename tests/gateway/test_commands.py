@@ -437,6 +437,16 @@ async def test_the_sizes_of_a_collection_can_have_a_scale(client: Any, orders: A
     stats = await client.shop.command("collStats", "orders", scale=1024)
     assert [stats[name] for name in ("count", "size", "storageSize", "totalSize")] == [1, 2, 2, 2]
     assert stats["avgObjSize"] > 2500
+    (of_stage,) = await (await orders.aggregate([{"$collStats": {"storageStats": {"scale": 1024}}}])).to_list()
+    assert of_stage["storageStats"].items() <= stats.items()
+
+
+async def test_a_filter_inside_the_first_stage_is_refused_and_not_ignored(client: Any, orders: Any) -> None:
+    await orders.insert_one({})
+    for place, name in ((orders, "$collStats"), (orders, "$changeStream"), (client.admin, "$currentOp")):
+        with pytest.raises(OperationFailure) as refused:
+            await place.aggregate([{name: {}, "$match": {"a": 1}}])
+        assert number_of(refused) == 40323
 
 
 async def test_older_clients_count_by_the_size_of_a_collection(client: Any, orders: Any) -> None:

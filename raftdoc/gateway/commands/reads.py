@@ -40,6 +40,7 @@ from raftdoc.query.reads.answers import FindAnswer, Work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.requests import ReadRequest
+from raftdoc.query.stages.stage import WRONG_STAGE_FORM
 from raftdoc.statemachine.outcome import StoredDocument
 from raftdoc.wire.reads import joined_by, read_by
 
@@ -218,6 +219,10 @@ class Reads:
         pipeline = command.variables(self.now_of(command)).in_pipeline(command.json("pipeline"))
         if not isinstance(pipeline, list) or not all(isinstance(stage, dict) for stage in pipeline):
             raise CommandRefused("'pipeline' option must be specified as an array of objects", TYPE_MISMATCH)
+        # The gateway runs some first stages itself, and would ignore a filter beside them.
+        if pipeline and len(pipeline[0]) > 1:
+            detail = f"the first stage must be an object with exactly one member, not {len(pipeline[0])}"
+            raise CommandRefused(detail, WRONG_STAGE_FORM)
         pipeline = command.collation().pipeline(pipeline, COUNT_GROUP)
         collection = None if command.body[command.name] == 1 else command.collection()
         if pipeline and STAGE in pipeline[0]:
