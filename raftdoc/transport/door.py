@@ -55,7 +55,8 @@ class Door:
         Raises:
             OSError: the node cannot listen on an address.
         """
-        infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        # The getaddrinfo of uvloop drops the interface of an address such as fe80::1%eth0.
+        infos = await asyncio.to_thread(socket.getaddrinfo, host, port, socket.AF_UNSPEC, socket.SOCK_STREAM)
         addresses = list(dict.fromkeys([(info[0], info[4]) for info in infos]))
         try:
             for number, (family, address) in enumerate(addresses, 1):

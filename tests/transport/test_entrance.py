@@ -146,3 +146,17 @@ def test_an_address_of_a_family_that_the_system_lacks_is_left_out(monkeypatch: p
     infos.pop()
     with pytest.raises(OSError, match="no IPv6"):
         asyncio.run(arrivals(1, ClientTls()))
+
+
+def test_a_link_local_address_keeps_its_interface(monkeypatch: pytest.MonkeyPatch) -> None:
+    number, name = socket.if_nameindex()[0]
+    addresses: list[object] = []
+
+    def refusing(address: object, **_: object) -> socket.socket:
+        addresses.append(address)
+        raise OSError("not bound")
+
+    monkeypatch.setattr(socket, "create_server", refusing)
+    with pytest.raises(OSError, match="not bound"):
+        uvloop.run(door.Door(lambda _: asyncio.sleep(0), arriving_max=1).open(f"fe80::1%{name}", 0, backlog=1))
+    assert addresses == [("fe80::1", 0, 0, number)]
