@@ -23,7 +23,6 @@ from raftdoc.errors import MalformedHttp, RaftdocError
 from raftdoc.limits import HTTP_PIPELINE_MAX, LOOP_BLOCK_MS_MAX, NS_PER_MS
 from raftdoc.tls.certificates import common_name
 from raftdoc.tls.progress import acknowledged_bytes
-from raftdoc.transport.descriptors import FEW_LEFT, takes_reserved
 from raftdoc.transport.door import TLS_HANDSHAKE
 from raftdoc.transport.entrance import ClientTls, is_local
 from raftdoc.transport.links import end_with_reset
@@ -125,12 +124,6 @@ class Connection(asyncio.Protocol):
         if self.has_tls:
             self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES_MAX)
             self.certificate_name = common_name(transport.get_extra_info("peercert"))
-        if takes_reserved(transport):
-            # An answer would keep the descriptor for a while.
-            self._is_deaf = True
-            self._host.refused(self.address, FEW_LEFT)
-            self._transport.abort()
-            return
         self._fault = self._host.opened(self) or self._fault
         if self._fault is not None:
             self._is_deaf = True

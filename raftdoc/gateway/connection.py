@@ -15,7 +15,6 @@ from raftdoc.gateway.framing import HEADER, BadFrame, parse_header
 from raftdoc.limits import KIB
 from raftdoc.tls.certificates import common_name
 from raftdoc.tls.progress import limit_read_ahead
-from raftdoc.transport.descriptors import FEW_LEFT, takes_reserved
 from raftdoc.transport.door import TLS_HANDSHAKE
 from raftdoc.transport.entrance import is_local
 
@@ -81,12 +80,6 @@ class Connection(asyncio.Protocol):
         if transport.get_extra_info("ssl_object") is not None:
             self.session.certificate = common_name(transport.get_extra_info("peercert"))
             limit_read_ahead(transport)
-        if takes_reserved(transport):
-            # An answer would keep the descriptor for a while.
-            self.is_closing = True
-            self._host.refused(self.session.address, FEW_LEFT)
-            self._transport.abort()
-            return
         if self._refusal is not None:
             # It ends when what the client has sent is read: else the client would see it as broken.
             self.is_closing = True

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import resource
 from typing import Final
 
@@ -15,9 +14,3 @@ def is_reserved(descriptor: int) -> bool:
     """Return whether a descriptor is one of the last that this process may open. The system gives the lowest first."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return soft != resource.RLIM_INFINITY and descriptor >= soft - DESCRIPTORS_RESERVED
-
-
-def takes_reserved(transport: asyncio.BaseTransport) -> bool:
-    """Return whether a new connection has such a descriptor. It must then be ended at once, without an answer."""
-    connection = transport.get_extra_info("socket")
-    return connection is not None and is_reserved(connection.fileno())
