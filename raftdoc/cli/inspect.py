@@ -82,6 +82,8 @@ def _fault(node: StoppedNode, *, with_entries: bool) -> Fatal | None:
     try:
         node.directory.check_not_retired()
         node.directory.check_log()
+        node.directory.known_stores()
+        node.directory.known_starts()
         node.check_state()
         if with_entries:
             node.check_entries()

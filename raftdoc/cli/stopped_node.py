@@ -94,7 +94,7 @@ class StoppedNode:
     def check_state(self) -> None:
         """Raise StateCorrupt if the state does not fit the log, as a start does."""
         for report in self.groups():
-            check_fit(report.group, self.log.groups[report.group].recovered(), report.applied_index)
+            check_fit(self._engine, report.group, self.log.groups[report.group].recovered(), report.applied_index)
 
     def check_entries(self) -> None:
         """Raise LogCorrupt if an entry is damaged. A start reads only those of the last segment."""
@@ -120,7 +120,8 @@ class StoppedNode:
 
     def fresh_incarnation(self, group: GroupId) -> Incarnation:
         """Return an incarnation of a group of which nothing is stored."""
-        return Incarnations(self._engine).fresh(group)
+        log = self.log.groups.get(group)
+        return Incarnations(self._engine).fresh(group, above=0 if log is None else log.incarnation)
 
     def has_later_copy(self, group: GroupId) -> bool:
         """Return whether the state has a snapshot of a group, or the beginning of one, that the log does not know."""
@@ -171,7 +172,11 @@ class StoppedNode:
         """Return the catalog after the entries up to index, which is not below the applied one."""
         if CATALOG_GROUP not in self.log.groups:
             return self._catalog
-        keys = GroupKeys(CATALOG_GROUP, self.log.groups[CATALOG_GROUP].incarnation)
+        log = self.log.groups[CATALOG_GROUP]
+        if self._catalog.applied_index < log.last_index:
+            # Entries can be applied only to a state that fits. One that is ahead can be shown as it is.
+            check_fit(self._engine, CATALOG_GROUP, log.recovered(), self._catalog.applied_index)
+        keys = GroupKeys(CATALOG_GROUP, log.incarnation)
         memory = MemoryEngine()
         memory.write(dict(self._engine.scan(*keys.range())))
         machine = CatalogMachine(memory, keys)

@@ -91,7 +91,7 @@ class ReplicaFactory:
             StateCorrupt: the state lacks entries that the log no longer has.
         """
         machine = self.machine(group, recovered.incarnation)
-        check_fit(group, recovered, machine.applied_index)
+        check_fit(self._engine, group, recovered, machine.applied_index)
         restored = restored_from(self._log, group, recovered, machine.applied_index)
         return self._replica(group, recovered.incarnation, restored, machine, is_new=False)
 
@@ -118,7 +118,7 @@ class ReplicaFactory:
             applied_index=Index(0),
             floor=floor,
         )
-        incarnation = self.incarnations.fresh(group)
+        incarnation = self.incarnations.fresh(group, above=0 if before is None else before.incarnation)
         machine = self.machine(group, incarnation)
         replica = self._replica(group, incarnation, restored, machine, is_new=before is None)
         record = log_record(group, hard_state=hard_state, configuration=configuration, incarnation=incarnation)
@@ -173,7 +173,7 @@ class ReplicaFactory:
         )
 
 
-def check_fit(group: GroupId, recovered: RecoveredGroup, applied_index: Index) -> None:
+def check_fit(engine: Engine, group: GroupId, recovered: RecoveredGroup, applied_index: Index) -> None:
     """Raise StateCorrupt if the log of a group cannot continue its state."""
     if applied_index < recovered.compacted_index:
         raise StateCorrupt(
@@ -186,6 +186,13 @@ def check_fit(group: GroupId, recovered: RecoveredGroup, applied_index: Index) -
             f"group {group}: the state was applied up to index {applied_index}, but the log ends at "
             f"{recovered.last_index}. If log/ or state/ is on a volume of its own, see that the right one is "
             "mounted; otherwise remove this node's data and replace the node"
+        )
+    if not applied_index and any(engine.scan(*GroupKeys(group, recovered.incarnation).range())):
+        # Safety: this copy was being received or removed. The log would be applied on top of it.
+        raise StateCorrupt(
+            f"group {group}: the state has only a part of its data, and no applied index. If log/ or state/ is on a "
+            "volume of its own, see that the right one is mounted; otherwise remove this node's data and replace the "
+            "node"
         )
 
 

@@ -43,10 +43,13 @@ class Incarnations:
         """How many incarnations are still to be removed."""
         return len(self._doomed)
 
-    def fresh(self, group: GroupId) -> Incarnation:
-        """Return an incarnation of which nothing is stored, and never was in this process."""
+    def fresh(self, group: GroupId, above: int = 0) -> Incarnation:
+        """Return an incarnation of which nothing is stored, and never was in this process.
+
+        Safety: `above` is the last one that the log knows. If the state opens at an earlier flush, that one is back.
+        """
         stored = next(iter(self._engine.scan(*group_range(group), reverse=True)), None)
-        newest = 0 if stored is None else parse_head(stored[0]).incarnation
+        newest = max(above, 0 if stored is None else parse_head(stored[0]).incarnation)
         incarnation = Incarnation(max(newest, self._given.get(group, 0)) + 1)
         self._given[group] = incarnation
         return incarnation

@@ -15,10 +15,10 @@ import pytest
 
 from raftdoc.cli.stopped_node import open_stopped
 from raftdoc.client.control import call
-from raftdoc.ids import GroupId, Index
-from raftdoc.raft.messages import Entry, EntryKind
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index
+from raftdoc.raft.messages import Entry, EntryKind, HardState
 from raftdoc.storage.keyspace import KeyKind, group_range, parse_head
-from raftdoc.storage.log.log import SharedLog, log_record
+from raftdoc.storage.log.log import LogRecord, SharedLog, log_record
 from raftdoc.storage.log.segments import parse_segment_name
 from raftdoc.storage.rocksdb import RocksEngine
 from tests.cli.dev_process import DevProcess
@@ -154,6 +154,42 @@ def test_a_log_that_is_gone_is_told(data: Path) -> None:
         file.unlink()
     ended = inspect(data, "--digest")
     assert (ended.returncode, "this segment is missing" in ended.stderr) == (65, True)
+
+
+def append(data: Path, record: LogRecord) -> None:
+    log = SharedLog.open(data / "log")
+    pending = log.append([record])
+    log.write([pending])
+    log.durable(pending)
+    log.close()
+
+
+def test_a_catalog_that_is_older_than_its_log_is_told(data: Path) -> None:
+    with open_stopped(data) as node:
+        (first,) = node.entries(CATALOG_GROUP, Index(1), 1)
+    append(data, log_record(CATALOG_GROUP, compacted=(first.index, first.term)))
+    shutil.rmtree(data / "state")
+    RocksEngine(data / "state").close()
+    ended = inspect(data)
+    assert ended.returncode == os.EX_DATAERR, ended.stderr
+    assert "group 0: the state was applied up to index 0" in ended.stderr
+
+
+@pytest.mark.parametrize("name", ["known_stores.json", "known_starts.json"])
+def test_a_damaged_record_of_the_peers_is_told(data: Path, name: str) -> None:
+    (data / name).write_bytes(b"")
+    ended = inspect(data)
+    assert ended.returncode == os.EX_DATAERR
+    assert f"{name} is damaged" in ended.stderr
+
+
+def test_a_group_that_begins_anew_does_not_get_the_incarnation_that_has_left(data: Path) -> None:
+    append(data, log_record(GroupId(1), tombstone=True, hard_state=HardState()))
+    engine = RocksEngine(data / "state")
+    engine.write({key: None for key, _ in engine.scan(*group_range(GroupId(1)))})
+    engine.close()
+    with open_stopped(data) as node:
+        assert node.fresh_incarnation(GroupId(1)) == 2
 
 
 def test_digest_finds_a_damaged_entry_that_a_start_does_not_read(data: Path) -> None:

@@ -10,7 +10,7 @@ from world import World
 
 from raftdoc.database.members import status
 from raftdoc.errors import StateCorrupt
-from raftdoc.ids import BootId, GroupId, NodeId, Term
+from raftdoc.ids import BootId, GroupId, Incarnation, NodeId, Term
 from raftdoc.limits import KIB, MIB
 from raftdoc.node.replica import Replica
 from raftdoc.node.snapshot_receiver import Incoming, Stage
@@ -22,6 +22,7 @@ from raftdoc.storage.memory import MemoryEngine
 from raftdoc.wire.messages import SnapshotBegin, SnapshotChunk, SnapshotEnd
 
 DB, COLLECTION = "shop", "orders"
+FIRST_COPY = GroupKeys(GroupId(1), Incarnation(1))
 
 
 async def put(world: World, first: int, stop: int) -> None:
@@ -210,6 +211,45 @@ async def test_state_that_falls_back_into_the_middle_of_a_snapshot_is_refused() 
         world.members[away].engine = earlier
         with pytest.raises(StateCorrupt, match="group 1: the state was applied up to index 0"):
             await world.start(away)
+
+
+async def test_replica_that_comes_back_does_not_take_the_remains_of_the_earlier_one() -> None:
+    """The state falls back to a flush from the middle of their removal."""
+    async with World() as world:
+        away, group, earlier = NodeId("n3"), GroupId(1), MemoryEngine()
+        engine = world.members[away].engine
+        await world.create()
+        await put(world, 0, 600)
+        await world.until("all have it", lambda: is_equal(world))
+        await world.database("n1").drain_member(world.request(), away, undo=False)
+        await world.until("a part is removed", lambda: not engine.get(FIRST_COPY.meta(STATE_NAME)))
+        assert stored_incarnations(world, away, group)
+        earlier.write(dict(engine.scan(b"", b"\xff")))
+        await world.until("all is removed", lambda: not stored_incarnations(world, away, group))
+        await world.stop(away)
+        await world.start(away)
+        await world.database("n1").drain_member(world.request(), away, undo=True)
+        await world.until("it is back", lambda: is_equal(world))
+        await world.stop(away)
+        world.members[away].engine = earlier
+        await world.start(away)
+        await world.until(
+            "it has applied the log",
+            lambda: len({r.machine.applied_index for r in replicas(world)}) == 1 and replica_on(world, away),
+        )
+        assert is_equal(world)
+        assert is_stored_right(world, away)
+
+
+async def test_state_with_data_but_no_applied_index_is_refused_although_the_log_is_whole() -> None:
+    async with World(1) as world:
+        (id,) = world.ids
+        await world.create()
+        await put(world, 0, 1)
+        await world.stop(id)
+        world.members[id].engine.write({FIRST_COPY.meta(STATE_NAME): None})
+        with pytest.raises(StateCorrupt, match="group 1: the state has only a part"):
+            await world.start(id)
 
 
 async def test_applied_index_of_a_snapshot_waits_for_a_busy_engine(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -118,7 +118,9 @@ class GroupLog:
         if record.hard_state is None:
             return None
         floor = max(self.floor, (self.last_term, self.last_index))
-        return GroupLog(self.group, hard_state=record.hard_state, floor=floor, has_left=True)
+        return GroupLog(
+            self.group, hard_state=record.hard_state, incarnation=self.incarnation, floor=floor, has_left=True
+        )
 
     def apply(self, record: LogRecord, segment: int, offset: int) -> bool:
         """Apply a record that is at (segment, offset).
