@@ -263,9 +263,11 @@ class Assembly:
             StateCorrupt, FormatTooNew: see `ReplicaFactory`.
         """
         groups = self._log.groups
+        # Safety: every group has to fit before anything is removed or applied. A wrong log knows other copies.
+        replicas = [self._factory.recovered(group, recovered) for group, recovered in groups.items()]
         self._factory.drop_leftovers(groups)
-        for group, recovered in groups.items():
-            self.node.add_replica(self._factory.recovered(group, recovered), None)
+        for replica in replicas:
+            self.node.add_replica(replica, None)
         if CATALOG_GROUP in groups:
             # Peers are let in by it, and may have commands for this node before anything is applied.
             self.node.level = self.directory.catalog.level

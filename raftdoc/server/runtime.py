@@ -13,7 +13,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from random import SystemRandom
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -24,7 +24,16 @@ from raftdoc.api.settings import HttpSettings
 from raftdoc.cluster.admission import Admission, Starts
 from raftdoc.cluster.factory import RaftTuning
 from raftdoc.database.assembly import Assembly, NodeSettings, Platform
-from raftdoc.errors import AddressUnusable, DiskFailed, DiskFull, InvalidSettings, NodeRemoved, StateCorrupt, WrongStore
+from raftdoc.errors import (
+    AddressUnusable,
+    DiskFailed,
+    DiskFull,
+    Fatal,
+    InvalidSettings,
+    NodeRemoved,
+    StateCorrupt,
+    WrongStore,
+)
 from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, NodeId
 from raftdoc.levels import LEVELS
 from raftdoc.limits import NS_PER_MS, NS_PER_S
@@ -90,9 +99,9 @@ class Runtime:
         self._registry = Registry()
         self._certificates = Certificates(settings, self._registry)
         self._log = _open_log(settings, data)
-        self._engine = RocksEngine(data.state_path, block_cache_bytes=settings.block_cache_bytes)
         self._admission = Admission(data.known_stores(), data.save_known_stores)
         self._starts = Starts(data.known_starts(), data.save_known_starts)
+        self._engine = RocksEngine(data.state_path, block_cache_bytes=settings.block_cache_bytes)
         self._transport = TcpTransport(
             _local(settings, data, self._boot_id, self._founders),
             listen=str(settings.peer),
@@ -145,7 +154,13 @@ class Runtime:
         self.backups = ScheduledBackups(
             settings, self._directory, self._assembly.database, self._registry, self._assembly.chores
         )
-        self._assembly.host_groups()
+        try:
+            self._assembly.host_groups()
+        except Fatal:
+            # A process that exits while RocksDB compacts can end with SIGSEGV instead of its exit code.
+            with suppress(Fatal):
+                self._engine.close()
+            raise
         data.mark_parts()
         # Safety: many readers catch an error to tell it as that of one line or statement, and the node would go on.
         self._engine.report_to(on_fatal)

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import NoReturn
 
 import pytest
 
-from raftdoc.errors import LogCorrupt
+from raftdoc.errors import LogCorrupt, StateCorrupt
+from raftdoc.ids import CATALOG_GROUP, Incarnation, Index, Term
+from raftdoc.limits import MIB
+from raftdoc.node.incarnations import Incarnations
 from raftdoc.server.config import load_settings
 from raftdoc.server.runtime import Runtime
+from raftdoc.storage.data_directory import DataDirectory
+from raftdoc.storage.keyspace import GroupKeys
+from raftdoc.storage.log.log import SharedLog, log_record
+from raftdoc.storage.rocksdb import RocksEngine
 from tests.integration.processes import free_port
 
 
@@ -31,3 +39,23 @@ async def test_a_node_whose_log_is_gone_after_its_first_run_changes_nothing_and_
     with pytest.raises(LogCorrupt, match="this segment is missing"):
         Runtime.open(settings, on_fatal=fail)
     assert not any((data / "log").iterdir())
+
+
+async def test_a_start_whose_log_does_not_fit_removes_nothing_and_closes_the_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": str(tmp_path)})
+    DataDirectory.open(tmp_path, cluster=settings.cluster_id, node=settings.node).close()
+    log = SharedLog.open(tmp_path / "log", segment_bytes=MIB)
+    pending = log.append([log_record(CATALOG_GROUP, compacted=(Index(5), Term(1)), incarnation=Incarnation(1))])
+    log.write([pending])
+    log.durable(pending)
+    log.close()
+    key = GroupKeys(CATALOG_GROUP, Incarnation(2)).meta("later")
+    with closing(RocksEngine(tmp_path / "state")) as engine:
+        engine.write({key: b"kept"})
+    monkeypatch.setattr(Incarnations, "drop", lambda *_: pytest.fail("the right log may need this copy"))
+    with pytest.raises(StateCorrupt, match="the log begins after 5"):
+        Runtime.open(settings, on_fatal=fail)
+    with closing(RocksEngine(tmp_path / "state")) as engine:
+        assert engine.get(key) == b"kept"
