@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 
 from raftdoc.ids import GroupId, Incarnation
 from raftdoc.limits import INCARNATION_DROP_KEYS, INCARNATION_DROP_PAUSE_MS
+from raftdoc.statemachine.staging import STATE_NAME
 from raftdoc.storage.engine import Changes, Engine, EngineBusy
 from raftdoc.storage.keyspace import GroupKeys, group_range, parse_head
 
@@ -109,7 +110,8 @@ class Incarnations:
                 break
         try:
             if changes:
-                self._engine.write(changes)
+                # Safety: the applied index goes first. With it, the rest of this copy could pass for the whole.
+                self._engine.write({**changes, keys.meta(STATE_NAME): None})
         except EngineBusy:
             self._schedule()
             return

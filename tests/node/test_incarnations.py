@@ -6,7 +6,9 @@ import asyncio
 import time
 
 from raftdoc.ids import GroupId, Incarnation
+from raftdoc.limits import INCARNATION_DROP_KEYS
 from raftdoc.node.incarnations import Incarnations
+from raftdoc.statemachine.staging import STATE_NAME
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.memory import MemoryEngine
 
@@ -91,3 +93,17 @@ async def test_closed_in_the_middle_the_next_life_goes_on() -> None:
     again.recover([])
     await done(again)
     assert not is_stored(engine, keys(A, 1))
+
+
+async def test_applied_index_goes_with_the_first_slice_however_many_keys_are_before_it() -> None:
+    engine, copy = MemoryEngine(), keys(A, 1)
+    names = [STATE_NAME, *[f"role/{n}" for n in range(2 * INCARNATION_DROP_KEYS)]]
+    engine.write({copy.meta(name): b"v" for name in names})
+    incarnations = Incarnations(engine)
+    incarnations.drop(copy)
+    while not incarnations.dropped_keys:  # noqa: ASYNC110
+        await asyncio.sleep(0)
+    assert is_stored(engine, copy)
+    assert engine.get(copy.meta(STATE_NAME)) is None
+    await done(incarnations)
+    assert not is_stored(engine, copy)
