@@ -321,7 +321,8 @@ class Connection(asyncio.Protocol):
             fields += f"Content-Length: {length}\r\n"
         elif is_chunked:
             fields += "Transfer-Encoding: chunked\r\n"
-        fields += "Connection: close\r\n" if is_last else ""
+        if is_last or call.message.version == "1.0":
+            fields += f"Connection: {'close' if is_last else 'keep-alive'}\r\n"
         self.flush()
         head = f"{self._host.heads.of(status)}{fields}\r\n".encode()
         if call.message.method != "HEAD":

@@ -288,3 +288,12 @@ async def test_the_outcome_of_a_change_has_its_status_and_its_entity_tag(shop: A
         told = (await shop("GET", f"/v1/dbs/shop/requests/k{key}")).json()
         assert (told["status"], told["etag"]) == (answer.status, body and answer["ETag"])
         assert (told["done"], told["total"], told["answer"]) == (None, None, None)
+
+
+async def test_http_1_0_is_told_that_its_connection_stays_after_a_file(shop: Api, wire: Wire) -> None:
+    """Else the client waits for the end of the connection."""
+    await shop("PUT", f"{PATH}/ink.png", PICTURE)
+    for _ in range(2):
+        await wire.send(f"GET {PATH}/ink.png HTTP/1.0\r\nConnection: keep-alive\r\n\r\n".encode())
+        answer = await wire.answer()
+        assert (answer["Connection"], answer.body) == ("keep-alive", PICTURE)
