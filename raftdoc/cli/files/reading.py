@@ -29,6 +29,7 @@ from raftdoc.cli.files.sources import (
     open_input,
     start_of,
     text_of,
+    unfenced,
 )
 from raftdoc.cli.files.spreadsheets import read_sheet
 from raftdoc.cli.files.tables import ID, Layout, TableOptions, TableSurvey
@@ -255,7 +256,7 @@ class _Files:
         if kind not in SEPARATORS:
             return _Plan(kind, encoding)
         with open_input(name) as source:
-            text = text_of(source.file, encoding)
+            text = unfenced(text_of(source.file, encoding))
             dialect = dialect_of(
                 text, options.table.delimiter, header=options.table.header, is_tabs=kind == "tsv", notes=self._notes
             )
@@ -307,7 +308,8 @@ def _without_look(file: io.BufferedReader, kind: str, options: ReadOptions, note
     if kind == "parquet":
         return read_parquet(file, notes, ignore_blanks=options.table.ignore_blanks)
     is_array_expected = kind == "json" and options.kind is None
-    return read_json(text_of(file, options.encoding), notes, is_array_expected=is_array_expected, member=options.member)
+    text = unfenced(text_of(file, options.encoding))
+    return read_json(text, notes, is_array_expected=is_array_expected, member=options.member)
 
 
 def _kind_of(file: io.BufferedReader, name: str, options: ReadOptions) -> str:

@@ -37,6 +37,8 @@ ZIP_MAGIC: Final = b"PK\x03\x04"
 PARQUET_MAGIC: Final = b"PAR1"
 TAR_HEADER: Final = re.compile(rb".{257}ustar *\0", re.DOTALL)
 FENCE: Final = b"```"
+FENCE_LINE: Final = re.compile(r"`{3,}+[^`{\[,;|\t\r\n]*+\s*+")
+"""It may name a language. A line that may have a document or several cells is not a fence."""
 _COMMENTS: Final = re.compile(r"\A(?:\s*(?://|#|```)[^\n]*\n|\s*/\*.*?\*/)*\s*", re.DOTALL)
 OLD_EXCEL_MAGIC: Final = b"\xd0\xcf\x11\xe0"
 
@@ -304,7 +306,11 @@ def text_of(file: io.BufferedReader, encoding: str | None) -> io.BufferedReader:
     What is read raises:
         BadFile: the file is damaged, or its bytes are no text of that encoding; names the line.
     """
-    text = cast("io.BufferedReader", io.BufferedReader(_Utf8(file, encoding), CHUNK_BYTES))
+    return cast("io.BufferedReader", io.BufferedReader(_Utf8(file, encoding), CHUNK_BYTES))
+
+
+def unfenced(text: io.BufferedReader) -> io.BufferedReader:
+    """Return a text without the fences of Markdown, if it begins with one. Not for cells: they may have such lines."""
     if not text.peek(len(FENCE)).startswith(FENCE):
         return text
     return cast("io.BufferedReader", io.BufferedReader(_Unfenced(text), CHUNK_BYTES))
@@ -323,7 +329,7 @@ class _Unfenced(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         if not self._ready:
             line = self._text.readline()
-            self._ready = b"\n" if line.startswith(FENCE) else line
+            self._ready = b"\n" if FENCE_LINE.fullmatch(line.decode()) else line
         count = min(len(buffer), len(self._ready))
         buffer[:count], self._ready = self._ready[:count], self._ready[count:]
         return count

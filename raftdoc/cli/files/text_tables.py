@@ -18,6 +18,7 @@ from raftdoc.cli.files.dialects import (
     sample_of,
 )
 from raftdoc.cli.files.notes import Notes
+from raftdoc.cli.files.sources import FENCE_LINE
 
 
 def dialect_of(
@@ -46,8 +47,11 @@ def text_rows(file: io.BufferedReader, dialect: Dialect) -> Iterator[Row]:
     first = text.readline()
     lines = text if _hint_of(first) else _with_first(first, text)
     skipped = 1 if lines is text else 0
-    reader = csv.reader(lines, delimiter=dialect.delimiter, skipinitialspace=dialect.has_blanks, strict=True)
     line = skipped + 1
+    if FENCE_LINE.fullmatch(first):
+        # `line` is where the next row begins. Elsewhere, a fence is part of a quoted cell.
+        lines = ("\n" if at == line and FENCE_LINE.fullmatch(each) else each for at, each in enumerate(lines, 1))
+    reader = csv.reader(lines, delimiter=dialect.delimiter, skipinitialspace=dialect.has_blanks, strict=True)
     try:
         for cells in reader:
             yield Row(line, cells)

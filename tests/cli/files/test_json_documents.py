@@ -228,3 +228,9 @@ def test_a_table_that_becomes_one_document_is_told(
     assert main(["import", "shop", "orders", str(written(tmp_path, "a.json", json.dumps(whole))), "--dry-run"]) == 0
     out, err = capfd.readouterr()
     assert (json.loads(out), "as one document" in err) == (whole, is_told)
+
+
+@pytest.mark.parametrize("text", ['```{"a": 1}\n{"a": 2}\n```\n', '```{"a": 1}```\n'])
+def test_a_document_in_the_line_of_a_fence_is_not_left_out(tmp_path: Path, text: str) -> None:
+    with pytest.raises(BadFile, match="line 1"):
+        read(written(tmp_path, "a.ndjson", text))

@@ -376,3 +376,10 @@ def test_a_name_of_two_words_in_a_comment_is_not_left_out_unasked(tmp_path: Path
 def test_the_hint_at_days_of_a_spreadsheet_names_the_line_of_its_example(tmp_path: Path) -> None:
     (hint,) = noted(written(tmp_path, "a.csv", "ordered_on\n45400\n45356\n45360\n"), infer=True).hints
     assert "'45356 (2024-03-05)' in ordered_on (line 3)" in str(hint)
+
+
+@pytest.mark.parametrize("fence", ["```", "````"])
+def test_a_table_from_markdown_keeps_the_fences_in_its_cells(tmp_path: Path, fence: str) -> None:
+    code = "run\n```sh\nls\n```\nnow"
+    path = written(tmp_path, "a.csv", f'{fence}csv\ntext,n\n"{code}",1\n```ls```,2\n{fence}\n')
+    assert read(path) == [{"text": code, "n": "1"}, {"text": "```ls```", "n": "2"}]
