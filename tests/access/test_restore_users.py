@@ -204,3 +204,18 @@ async def test_a_token_that_may_create_no_others_still_restores_the_schedules(
         await restore_users(arguments, Folder(tmp_path))
     assert (await ask("GET", "/v1/dbs/shop/backup", by="ada")).json()["to"] == "s3://a"
     assert "the token web is not restored: the token own may do less" in capsys.readouterr().err
+
+
+async def test_a_schedule_without_its_database_is_named_and_does_not_fail_the_command(
+    arguments: argparse.Namespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """An administrator may want only some databases back."""
+
+    async def schedule_backup(client: AsyncClient, database: str, to: str, **periods: Any) -> None:
+        raise error_of_problem(404, {"code": "database_not_found", "detail": "no", "outcome": "not_applied"})
+
+    monkeypatch.setattr(AsyncClient, "schedule_backup", schedule_backup)
+    schedules = [{"database": "missing", "to": "/backups"}]
+    store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, 5)
+    await restore_users(arguments, Folder(tmp_path))
+    assert "there is no database missing" in capsys.readouterr().err
