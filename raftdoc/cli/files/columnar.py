@@ -201,6 +201,9 @@ def _for_python(kind: pyarrow.DataType) -> pyarrow.DataType:
     """Return a type that Python can hold: its times have microseconds, and the years 1 to 9999.
 
     So a moment is a number, and so is a time of day, whose days the library would drop.
+
+    Raises:
+        BadFile: the library cannot convert the type.
     """
     import pyarrow
     from pyarrow import types
@@ -222,7 +225,21 @@ def _for_python(kind: pyarrow.DataType) -> pyarrow.DataType:
         return kind if element == kind.value_type else pyarrow.large_list(kind.value_field.with_type(element))
     if types.is_struct(kind):
         return pyarrow.struct([field.with_type(_for_python(field.type)) for field in kind])
+    if isinstance(kind, pyarrow.BaseExtensionType) and _for_python(kind.storage_type) != kind.storage_type:
+        return _for_python(kind.storage_type)
+    if isinstance(kind, pyarrow.ListViewType | pyarrow.LargeListViewType) and _has_lossy_time(kind):
+        # The library's cast of a view can give an invalid array.
+        raise BadFile(f"a column of the type {kind} cannot be read exactly: write it as a plain list")
     return kind
+
+
+def _has_lossy_time(kind: pyarrow.DataType) -> bool:
+    """Return whether a type has times of day or nanoseconds, which Python gets whole only as numbers."""
+    from pyarrow import types
+
+    kind = getattr(kind, "storage_type", kind)
+    inner = (kind.field(number).type for number in range(kind.num_fields))
+    return types.is_time(kind) or getattr(kind, "unit", None) == "ns" or any(map(_has_lossy_time, inner))
 
 
 def _with_dates(value: Any, kind: pyarrow.DataType) -> Any:
@@ -231,6 +248,8 @@ def _with_dates(value: Any, kind: pyarrow.DataType) -> Any:
 
     if value is None:
         return None
+    if isinstance(kind, pyarrow.BaseExtensionType) and _for_python(kind) != kind:
+        kind = kind.storage_type
     if isinstance(kind, pyarrow.TimestampType | pyarrow.Time64Type) and kind.unit in ("us", "ns"):
         return _fine_time(value, kind.unit, is_moment=isinstance(kind, pyarrow.TimestampType))
     if isinstance(kind, pyarrow.Time32Type):

@@ -295,6 +295,33 @@ def test_the_end_of_a_day_is_not_its_start_in_a_coarse_unit(tmp_path: Path, unit
     assert read(tmp_path / "a.parquet") == [{"at": "01:00:00"}, {"at": "1 day, 0:00:00"}]
 
 
+def test_a_time_in_an_extension_type_keeps_its_day(tmp_path: Path) -> None:
+    import pyarrow
+    import pyarrow.parquet
+
+    times = pyarrow.array([86_400_000_000]).view(pyarrow.time64("us"))
+    tensors = pyarrow.fixed_shape_tensor(times.type, [1]).wrap_array(pyarrow.FixedSizeListArray.from_arrays(times, 1))
+    columns = {"at": tensors, "within": pyarrow.StructArray.from_arrays([tensors], ["at"])}
+    pyarrow.parquet.write_table(pyarrow.table(columns), tmp_path / "a.parquet")
+    assert read(tmp_path / "a.parquet") == [{"at": ["1 day, 0:00:00"], "within": {"at": ["1 day, 0:00:00"]}}]
+
+
+@pytest.mark.parametrize("view", ["ListViewArray", "LargeListViewArray"])
+def test_a_view_of_lists_is_read_unless_it_has_times(tmp_path: Path, view: str) -> None:
+    import pyarrow
+    import pyarrow.parquet
+
+    def read_view(values: pyarrow.Array) -> list[Any]:
+        column = getattr(pyarrow, view).from_arrays([0], [1], values)
+        pyarrow.parquet.write_table(pyarrow.table({"at": column}), tmp_path / "a.parquet")
+        return read(tmp_path / "a.parquet")
+
+    numbers = pyarrow.array([86_400_000_000])
+    assert read_view(numbers) == [{"at": [86_400_000_000]}]
+    with pytest.raises(BadFile, match="write it as a plain list"):
+        read_view(numbers.view(pyarrow.time64("us")))
+
+
 def with_index(path: Path, index: object) -> Path:
     """Write two rows, and describe their index as pandas does."""
     import pyarrow
