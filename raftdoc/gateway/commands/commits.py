@@ -16,6 +16,7 @@ from raftdoc.database.transactions.asked import TransactionCheck, TransactionWri
 from raftdoc.errors import (
     Conflict,
     DeadlineExceeded,
+    InvalidQuery,
     InvalidRequest,
     KeyReused,
     LimitReached,
@@ -154,8 +155,12 @@ class Commits:
             self._transactions.end(command)
             raise
         except (Conflict, InvalidRequest, NotFound) as error:
-            # Every write could be done when it was held: somebody else was quicker.
             self._transactions.end(command)
+            if isinstance(error, InvalidQuery) and (error.pointer or "").startswith(("/checks/", "/filter")):
+                # A check can be larger than the filter of its query. It would be so the next time as well.
+                detail = f"the commit cannot check a filter of the transaction: {error.detail}"
+                raise InvalidQuery(detail, pointer="", mongo_code=error.mongo_code) from None
+            # Every write could be done when it was held: somebody else was quicker.
             self._followed.pop(transaction.database, None)
             raise overtaken(error) from None
         self._transactions.note_commit(transaction)
