@@ -348,3 +348,19 @@ async def test_the_filter_of_an_inner_join_fails_only_at_a_document_that_is_join
     assert await (await spread.aggregate(union)).to_list() == [{"_id": 0}, *joined]
     with pytest.raises(OperationFailure, match=r"at /pipeline/0/\$facet/f/0/\$lookup/pipeline/0/\$match"):
         await spread.aggregate([{"$facet": {"f": [join]}}])
+
+
+@pytest.mark.parametrize("chunk_bytes", [100, 100_000], ids=["a part refuses", "the merge refuses"])
+async def test_an_inner_join_that_cannot_read_the_whole_collection_ends_with_the_error_of_its_filter(
+    spread: Any, monkeypatch: pytest.MonkeyPatch, chunk_bytes: int
+) -> None:
+    await spread.insert_many([{"_id": number, "text": "x" * 100} for number in range(COUNT)])
+    monkeypatch.setattr("raftdoc.query.spread.rows.PIPELINE_BYTES_MAX", 1000)
+    monkeypatch.setattr("raftdoc.query.spread.rows.CHUNK_BYTES", chunk_bytes)
+    inner = [{"$match": {"$expr": {"$eq": [{"$divide": [2, "$_id"]}, 1]}}}]
+    join = {"$lookup": {"from": "orders", "localField": "_id", "foreignField": "_id", "pipeline": inner, "as": "j"}}
+    pipeline = [{"$match": {"_id": 2}}, {"$facet": {"f": [join, {"$project": {"j._id": 1}}]}}]
+    with pytest.raises(OperationFailure, match=r"division by zero, in the \$match of a join .* \(at /pipeline\)"):
+        await spread.aggregate(pipeline)
+    await spread.delete_one({"_id": 0})
+    assert await (await spread.aggregate(pipeline)).to_list() == [{"f": [{"_id": 2, "j": [{"_id": 2}]}]}]

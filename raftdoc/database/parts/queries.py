@@ -217,6 +217,9 @@ class PartQueries:
                 await supply({})
             except QueryOverBudget as error:
                 clear_frames(error.__traceback__)
+                # Its pointer leads into the pipeline that the parts ran, which the client has not written.
+                fault.pointer = "/pipeline"
+                fault.detail += f", in the $match of a join with {needed.collection}"
                 raise fault from None
 
     async def _documents(
