@@ -48,7 +48,9 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
         except RaftdocError:
             _tell_of_rest(moment)
             raise
-        without = {user["name"] for user in users if "keys" not in user}
+        # A copy has all passwords or none. If it has them, a user without one had none before either.
+        has_passwords = any("keys" in user for user in state["users"])
+        without = set() if has_passwords else {user["name"] for user in users}
         if without:
             # A user who was there already keeps his password.
             without -= {user["name"] for user in await client.users() if user["has_password"]}
