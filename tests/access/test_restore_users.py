@@ -219,3 +219,14 @@ async def test_a_schedule_without_its_database_is_named_and_does_not_fail_the_co
     store_access(Folder(tmp_path), {"roles": [], "users": [], "tokens": [], "schedules": schedules}, 5)
     await restore_users(arguments, Folder(tmp_path))
     assert "there is no database missing" in capsys.readouterr().err
+
+
+async def test_a_copy_with_passwords_is_not_blamed_for_a_user_who_never_had_one(
+    arguments: argparse.Namespace, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    users = [{"name": "ada", "keys": "of the user who restores, so they are not sent"}, {"name": "robot"}]
+    store_access(Folder(tmp_path), {"roles": [], "users": users, "tokens": [], "schedules": []}, 5)
+    await restore_users(arguments, Folder(tmp_path))
+    out, err = capsys.readouterr()
+    assert out.startswith("0 roles, 1 user,")
+    assert not err
