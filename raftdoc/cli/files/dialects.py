@@ -20,6 +20,7 @@ SEPARATORS: Final = {";": "a semicolon", "\t": "a tab", ",": "a comma", "|": "a 
 """The more certain ones first: texts and numbers have commas in them."""
 SPREADSHEET_HINT: Final = "sep="
 """With this Excel tells the separator of a file, in a line of its own before all others."""
+BLANKS_LEFT_OUT: Final = "left out the blanks at the start of cells, as the first row has them: --delimiter keeps them"
 BLANKS_HINT: Final = Hint("each line is one cell", ("--delimiter", " "), "cuts it at its blanks", is_better=False)
 
 
@@ -91,6 +92,7 @@ def detect(lines: Sequence[str], *, default: str, notes: Notes) -> Dialect:
     found = separators_of(lines)
     if found and default not in found and _is_one_name(lines[0], found, default):
         found = []
+    found = [each for each in found if each == default or not _only_ends_cells(rows_of(lines, each))]
     if len(found) > 1 and default == "\t" and default in found:
         found = [default]
     if len(found) > 1:
@@ -99,7 +101,14 @@ def detect(lines: Sequence[str], *, default: str, notes: Notes) -> Dialect:
     if not found and BLANKS_HINT not in notes.hints and _has_numbers_between_blanks(lines):
         notes.hints.append(BLANKS_HINT)
     delimiter = found[0] if found else default
-    return Dialect(delimiter, has_blanks=_has_blanks(lines, delimiter))
+    if has_blanks := _has_blanks(lines, delimiter):
+        notes.guess(BLANKS_LEFT_OUT)
+    return Dialect(delimiter, has_blanks)
+
+
+def _only_ends_cells(rows: Sequence[Row]) -> bool:
+    """Return whether there is one name, and nothing follows the separators below it, as in statements of SQL."""
+    return len(rows[0].cells) == 1 and all(is_blank(cell) for row in rows for cell in row.cells[1:])
 
 
 def _is_one_name(line: str, found: Sequence[str], default: str) -> bool:
@@ -127,5 +136,8 @@ def _has_pieces(rows: Sequence[Row]) -> bool:
 
 
 def _has_blanks(lines: Sequence[str], delimiter: str) -> bool:
-    head = next((line for line in lines if line.strip()), "").split(delimiter)
-    return len(head) > 1 and all(name.startswith(" ") for name in head[1:])
+    """Return whether a blank follows each separator. The first line cannot tell it alone: it may be a sentence."""
+    first = next((line for line in lines if line.strip()), "")
+    wide = (lines[row.line - 1] for row in rows_of(lines, delimiter) if len(row.cells) > 1)
+    head = next((line for line in wide if not line.startswith(COMMENTS)), "")
+    return all(0 < line.count(delimiter) == line.count(f"{delimiter} ") for line in (first, head))

@@ -48,7 +48,7 @@ def _plain(value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     tag = next((name for name in value if name in _READERS), None)
-    if tag is not None and value.keys() <= {tag, "$type"}:
+    if tag is not None and (len(value) == 1 or value.keys() == {"$binary", "$type"}):
         return _READERS[tag](value)
     if missing := sorted(WITHOUT_COUNTERPART & value.keys()):
         raise InvalidDocument(f"raftdoc has no type for {missing[0]}: leave the field out of the export")

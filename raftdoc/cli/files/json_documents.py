@@ -26,11 +26,12 @@ SPACE: Final = " \t\r\n\x1e"
 """Between documents. The last character begins each one in a sequence of RFC 7464."""
 _PLACE: Final = re.compile(r"line (\d+), column (\d+): ")
 _STRING_OR_NAN: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"|\bNaN\b', re.DOTALL)
-_COMMENT: Final = re.compile(r"(?://|#)[^\n]*(?=\n)|/\*.*?\*/", re.DOTALL)
+_COMMENT: Final = re.compile(r"(?://|#)[^\r\n\x1e]*(?=[\r\n\x1e])|/\*.*?\*/", re.DOTALL)
 _LAST_COMMA: Final = re.compile(r",(?=\s*[\]}])")
 _CUT_NUMBER: Final = re.compile(r"(?:\.|[eE][+-]?)?\Z")
 """What the decoder leaves of a text that ends within a number."""
-LINE_COMMENTS: Final = (b"//", b"#")
+_ONLY_COMMENT: Final = re.compile(rb"(?://|#)[^\r\x1e]*+")
+"""Lines are cut at line feeds, but a document may follow these characters too."""
 MEMBER_ADVICE: Final = "If a list in it has the documents, name that list with --member"
 ONE_OBJECT: Final = (
     "read a file that is one object as one document. If it is a table, write it as a list of its rows "
@@ -133,7 +134,7 @@ def _records(start: bytes, file: io.BufferedReader, line: int) -> Iterator[Recor
 def _has_nothing(line: bytes) -> bool:
     """Return whether a line between documents is empty, or a comment."""
     line = line.strip()
-    return not line or line.startswith(LINE_COMMENTS)
+    return not line or _ONLY_COMMENT.fullmatch(line) is not None
 
 
 def _is_object(text: bytes) -> bool:

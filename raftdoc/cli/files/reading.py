@@ -256,7 +256,7 @@ class _Files:
         if kind not in SEPARATORS:
             return _Plan(kind, encoding)
         with open_input(name) as source:
-            text = unfenced(text_of(source.file, encoding))
+            text = text_of(source.file, encoding)
             dialect = dialect_of(
                 text, options.table.delimiter, header=options.table.header, is_tabs=kind == "tsv", notes=self._notes
             )

@@ -36,6 +36,8 @@ ZIP_MAGIC: Final = b"PK\x03\x04"
 """What .xlsx and .ods begin with."""
 PARQUET_MAGIC: Final = b"PAR1"
 TAR_HEADER: Final = re.compile(rb".{257}ustar *\0", re.DOTALL)
+TEXT_LIKE_BZIP2: Final = re.compile(rb"BZh(?![1-9]1AY&SY)(?=.*[\r\n])[^\x00-\x08\x0e-\x1f]*+")
+"""Lines without control characters. A damaged file of bzip2 may lack the mark of its first block too."""
 FENCE: Final = b"```"
 FENCE_LINE: Final = re.compile(r"`{3,}+[^`{\[,;|\t\r\n]*+\s*+")
 """It may name a language. A line that may have a document or several cells is not a fence."""
@@ -90,7 +92,7 @@ def _decompressed(raw: io.BufferedReader) -> io.BufferedReader:
         raw = cast("io.BufferedReader", io.BufferedReader(_Filled(raw)))
     head = raw.peek(8)
     for magic, reader in DECOMPRESSORS.items():
-        if head.startswith(magic):
+        if head.startswith(magic) and not TEXT_LIKE_BZIP2.fullmatch(head):
             return io.BufferedReader(_Checked(reader(raw)), CHUNK_BYTES)
     return raw
 

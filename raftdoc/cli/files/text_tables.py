@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import dropwhile, islice
 
 from raftdoc.cli.files.bad_file import BadFile
@@ -31,7 +31,10 @@ def dialect_of(
         return Dialect(delimiter or hint, has_blanks=False)
     if delimiter is not None:
         return Dialect(delimiter, has_blanks=False)
-    lines = islice(_with_first(first, text), (header or 1) - 1, None)
+    lines = _with_first(first, text)
+    if FENCE_LINE.fullmatch(first):
+        lines = _without_fences(lines, lambda number: True)
+    lines = islice(lines, (header or 1) - 1, None)
     table = dropwhile(lambda line: not line.strip(" \r\n" + "".join(SEPARATORS)), lines)
     return detect(sample_of(table), default="\t" if is_tabs else ",", notes=notes)
 
@@ -48,9 +51,8 @@ def text_rows(file: io.BufferedReader, dialect: Dialect) -> Iterator[Row]:
     lines = text if _hint_of(first) else _with_first(first, text)
     skipped = 1 if lines is text else 0
     line = skipped + 1
-    if FENCE_LINE.fullmatch(first):
-        # `line` is where the next row begins. Elsewhere, a fence is part of a quoted cell.
-        lines = ("\n" if at == line and FENCE_LINE.fullmatch(each) else each for at, each in enumerate(lines, 1))
+    if FENCE_LINE.fullmatch(first) and dialect.delimiter not in first:
+        lines = _without_fences(lines, lambda number: number == line)
     reader = csv.reader(lines, delimiter=dialect.delimiter, skipinitialspace=dialect.has_blanks, strict=True)
     try:
         for cells in reader:
@@ -58,6 +60,25 @@ def text_rows(file: io.BufferedReader, dialect: Dialect) -> Iterator[Row]:
             line = skipped + reader.line_num + 1
     except csv.Error as error:
         raise BadFile(f"line {line}: {error}") from None
+
+
+def _without_fences(lines: Iterator[str], begins_row: Callable[[int], bool]) -> Iterator[str]:
+    """Yield empty lines in place of those that open or close a block of Markdown.
+
+    `begins_row` takes the number of a line. Where no row begins, a fence is part of a quoted cell.
+    """
+    opening = ""
+    for number, line in enumerate(lines, 1):
+        if not (begins_row(number) and FENCE_LINE.fullmatch(line)):
+            yield line
+        elif not opening:
+            opening = "`" * line.count("`")
+            yield "\n"
+        elif line.startswith(opening) and not line.lstrip("`").strip():
+            opening = ""
+            yield "\n"
+        else:
+            yield line
 
 
 def _with_first(first: str, rest: Iterator[str]) -> Iterator[str]:
@@ -70,4 +91,4 @@ def _hint_of(line: str) -> str:
     """Return the separator that a first line such as `sep=;` tells; empty: it is another line."""
     line = line.strip("\r\n")
     is_hint = line.lower().startswith(SPREADSHEET_HINT) and len(line) == len(SPREADSHEET_HINT) + 1
-    return line[-1] if is_hint else ""
+    return line[-1] if is_hint and not line[-1].isalnum() else ""
