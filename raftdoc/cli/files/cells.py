@@ -25,6 +25,7 @@ from raftdoc.cli.files.written_dates import (
     MONTH_FIRST,
     ORDERS,
     SERIAL_DAYS_MAX,
+    SERIAL_DAYS_MIN,
     date_of,
     of_serial,
     stored_day,
@@ -173,7 +174,7 @@ def _typed_date(text: str, style: Style) -> dict[str, str]:
             return tagged(date, style.order)
         except ValueError:
             raise BadCell(f"{text!r} is not a date in the order {style.order}") from None
-    if text.replace(".", "", 1).isdecimal() and 1 <= float(text) <= SERIAL_DAYS_MAX:
+    if text.replace(".", "", 1).isdecimal() and SERIAL_DAYS_MIN <= float(text) <= SERIAL_DAYS_MAX:
         return of_serial(float(text))
     raise BadCell(f"{text!r} is not a date such as 2024-03-05 or 2024-03-05T10:00:00Z")
 

@@ -70,6 +70,11 @@ class _Content:
             self._overlay_depth += 1
             return
         self._paragraph_depth += name in PARAGRAPHS
+        # The reader takes other spellings of true for false, and prefers a number to the text of a cell.
+        if attributes.get("office:boolean-value") in {"1", "True"}:
+            attributes["office:boolean-value"] = "true"
+        if attributes.get("office:value-type") == "string":
+            attributes.pop("office:value", None)
         written = "".join([f" {key}={quoteattr(value)}" for key, value in attributes.items()])
         self._copy += f"<{name}{written}>".encode()
         if name == CELL and not any(key.startswith("office:") for key in attributes):

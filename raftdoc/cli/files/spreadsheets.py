@@ -145,7 +145,8 @@ def _value(cell: Any) -> Any:
         case float() if cell.is_integer() and abs(cell) < 2**53:
             return int(cell)
         case datetime.datetime():
-            return {"$date": cell.isoformat(timespec="milliseconds" if cell.microsecond else "seconds") + "Z"}
+            finest = "microseconds" if cell.microsecond % 1000 else "milliseconds"
+            return {"$date": cell.isoformat(timespec=finest if cell.microsecond else "seconds") + "Z"}
         case datetime.date():
             return {"$date": f"{cell.isoformat()}T00:00:00Z"}
         case datetime.time():

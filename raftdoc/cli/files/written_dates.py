@@ -37,6 +37,8 @@ _MONTH_NAMED: Final = re.compile(
 _ISO: Final = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d(?::\d\d(?:\.\d{1,9})?)?)?", re.ASCII)
 SERIAL_ZERO: Final = datetime.datetime(1899, 12, 30)
 """Spreadsheets count the days from here on."""
+SERIAL_DAYS_MIN: Final = 61
+"""1900-03-01. Spreadsheets disagree on earlier days, and 03.2024 is a month, not a number of days."""
 SERIAL_DAYS_MAX: Final = 2_958_465
 """The last day of the year 9999."""
 
@@ -109,7 +111,8 @@ def _checked(order: str, year: str, first: int, second: int, clock: list[str | N
     if hour is not None:
         hours = int(hour) % 12 + 12 * (half in {"p", "P"}) if half else int(hour)
         time = f"{hours:02}:{minute}" + (f":{seconds}" if seconds else "")
-        if hours > 23 or int(minute or 0) > 59 or float(seconds or 0) >= 60:
+        hour_max = 12 if half in {"a", "A"} else 23
+        if int(hour) > hour_max or int(minute or 0) > 59 or float(seconds or 0) >= 60:
             return None
     elif zone is not None:
         return None

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import re
-from decimal import Decimal
+import unicodedata
+from decimal import Decimal, InvalidOperation
 from sys import float_info
 from typing import Final
 
@@ -88,7 +89,7 @@ def amount_of(text: str) -> tuple[str, str]:
     unit = ""
     if match := _IN_BRACKETS.fullmatch(text):
         text = f"-{match[1]}"
-    if match := _UNIT_BEHIND.fullmatch(text):
+    if (match := _UNIT_BEHIND.fullmatch(text)) and _is_unit(match[2]):
         text, unit = match[1], match[2]
     elif match := _UNIT_BEFORE.fullmatch(text):
         text, unit = match[1] + match[3], match[2]
@@ -97,13 +98,25 @@ def amount_of(text: str) -> tuple[str, str]:
     return text, unit
 
 
+def _is_unit(text: str) -> bool:
+    """Return whether a number keeps its value without this text behind it. 1½, 10² and 5 kg- do not."""
+    is_digit, is_minus = unicodedata.category(text[0]) == "No", unicodedata.category(text[-1]) == "Pd"
+    return not is_digit and not is_minus
+
+
 def plain_number(text: str, decimal: str) -> str | None:
     """Return a number with a point and without marks between thousands; None: it is not written like that."""
     group = "." if decimal == "," else ","
     whole, mark, fraction = text.partition(decimal)
     groups = re.split(f"[{group}' ]", whole)
     first = groups[0].lstrip("+-")
-    if len(groups) > 1 and (any(len(each) != 3 for each in groups[1:]) or len(first) not in {1, 2, 3} or first == "0"):
+    if any(len(each) != 3 or not each.isdecimal() for each in groups[1:]):
+        return None
+    # A number has one kind of mark between its thousands: 1 234,567 has a fraction.
+    if group in whole and whole.count(group) != len(groups) - 1:
+        return None
+    # Thousands do not begin with a zero: 012,500 is a padded 12.5.
+    if len(groups) > 1 and (len(first) not in {1, 2, 3} or first[0] == "0"):
         return None
     return "".join(groups) + (f".{fraction}" if mark else "")
 
@@ -125,7 +138,11 @@ def number_of(text: str, decimal: str) -> int | float | None:
         return None
     # A float that is not next to 0 always keeps this many digits, and the comparison takes longer than everything else.
     is_exact = len(normal) <= EXACT_CHARACTERS and abs(number) >= float_info.min
-    return number if is_exact or Decimal(repr(number)) == Decimal(normal) or _is_printed(number, normal) else None
+    try:
+        return number if is_exact or Decimal(repr(number)) == Decimal(normal) or _is_printed(number, normal) else None
+    except InvalidOperation:
+        # The exponent is too long even for a decimal.
+        return None
 
 
 def _is_printed(number: float, text: str) -> bool:

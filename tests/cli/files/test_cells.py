@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from raftdoc.cli.files.dialects import Row
 from raftdoc.cli.files.names import TYPES
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.tables import TableOptions, TableSurvey
+from tests.cli.files.reading_files import read, written
 
 
 def values(*columns: Sequence[str], is_comma_likely: bool = False, **options: Any) -> list[list[Any]]:
@@ -279,3 +281,22 @@ def test_a_column_with_words_can_put_in_doubt_what_others_tell() -> None:
         values(["1.250", "1"], ["0.5", "1"], ["1,5", "k.A."], is_comma_likely=True)
     with pytest.raises(Unclear, match="column a"):
         values(["05/03/2024", ""], ["03/17/2024", ""], ["17/03/2024", "soon"])
+
+
+@pytest.mark.parametrize(
+    ("kind", "cell"),
+    [
+        *(("number", cell) for cell in ("012,500", "1,2e3", "1½", "1 ½kg", "10²", "5\N{EN DASH}", "1e-" + "9" * 20)),
+        *(("decimal", cell) for cell in ("00,500", "5 kg-", "951 573 041 281 643,585")),
+        *(("date", cell) for cell in ("03.2024", "05.03", "59", "3/15/2024 13:00 AM", "3/15/2024 45:00 PM")),
+    ],
+)
+def test_a_type_refuses_a_cell_that_it_would_read_as_another_value(tmp_path: Path, kind: str, cell: str) -> None:
+    with pytest.raises(BadFile, match="line 2, column v"):
+        read(written(tmp_path, "a.tsv", f"k\tv\nx\t{cell}\n"), types={"v": kind})
+
+
+def test_a_type_reads_padded_numbers_square_metres_and_a_needless_pm(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.tsv", "a\tb\tc\n012,500\t5 m²\t3/15/2024 13:00 PM\n")
+    found = read(path, decimal=",", types={"a": "number", "b": "number", "c": "date"})
+    assert found == [{"a": 12.5, "b": 5, "c": {"$date": "2024-03-15T13:00Z"}}]

@@ -405,3 +405,18 @@ def test_a_column_with_numbers_and_texts_of_digits_is_named(tmp_path: Path, cell
     is_mixed = len({type(each["zip"]) for each in read(path, infer=infer)}) > 1
     assert (("--type", "zip:text") in [hint.options for hint in noted(path, infer=infer).hints]) == is_mixed
     assert [each["zip"] for each in read(path, types={"zip": "text"})] == [cell.lstrip("^").zfill(5), "80331"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "attribute", "value"),
+    [
+        ("boolean", 'boolean-value="1"', True),
+        ("boolean", 'boolean-value="True"', True),
+        ("boolean", 'boolean-value="0"', False),
+        ("string", 'value="007"', "007"),
+        ("date", 'date-value="2024-03-05T10:00:00.123456"', {"$date": "2024-03-05T10:00:00.123456Z"}),
+    ],
+)
+def test_a_cell_of_an_ods_keeps_the_value_of_its_type(tmp_path: Path, kind: str, attribute: str, value: object) -> None:
+    cell = f'<table:table-cell office:value-type="{kind}" office:{attribute}><text:p>007</text:p></table:table-cell>'
+    assert read(written(tmp_path, "a.ods", open_document(cell)), columns=["v"]) == [{"v": value}]
