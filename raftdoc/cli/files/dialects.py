@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import csv
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, dropwhile, islice
 from typing import Final, NamedTuple
 
@@ -78,13 +79,25 @@ def separators_of(lines: Sequence[str]) -> list[str]:
     candidates = [delimiter for delimiter in SEPARATORS if _separates(rows[delimiter])]
     # The names have as many columns as the rest, but below a title; decimal commas have them in the rest alone.
     found = [each for each in candidates if len(rows[each][0].cells) > 1] or candidates
-    if len(found) > 1:
-        # A bar is rarely a separator, and often part of a text.
-        found = [delimiter for delimiter in found if delimiter != "|"]
-    if len(found) > 1:
-        # What is cut at the wrong character leaves pieces such as `5;2`.
-        found = [delimiter for delimiter in found if not _has_pieces(rows[delimiter])] or found
-    return found
+    if len(found) <= 1:
+        return found
+    usual = [delimiter for delimiter in found if delimiter != "|"]
+    # What is cut at the wrong character leaves pieces such as `5;2`.
+    usual = [delimiter for delimiter in usual if not _has_pieces(rows[delimiter])] or usual
+    # A bar is often part of a text, but rarely of a name.
+    start = min(_first_cut(rows[delimiter]) for delimiter in usual)
+    if "|" not in found or _first_cut(rows["|"]) > start:
+        return usual
+    return sorted([*usual, "|"], key=lambda delimiter: _first_cut(rows[delimiter]))
+
+
+def _first_cut(rows: Sequence[Row]) -> int:
+    """Return the first line that has several cells and is not a comment; 0: there is none."""
+    return next((row.line for row in _without_comments(rows) if len(row.cells) > 1), 0)
+
+
+def _without_comments(rows: Sequence[Row]) -> Iterator[Row]:
+    return (row for row in rows if not str(row.cells[0]).startswith(COMMENTS))
 
 
 def detect(lines: Sequence[str], *, default: str, notes: Notes) -> Dialect:
@@ -108,7 +121,8 @@ def detect(lines: Sequence[str], *, default: str, notes: Notes) -> Dialect:
 
 def _only_ends_cells(rows: Sequence[Row]) -> bool:
     """Return whether there is one name, and nothing follows the separators below it, as in statements of SQL."""
-    return len(rows[0].cells) == 1 and all(is_blank(cell) for row in rows for cell in row.cells[1:])
+    head = next(_without_comments(rows), rows[0])
+    return len(head.cells) == 1 and all(is_blank(cell) for row in rows for cell in row.cells[1:])
 
 
 def _is_one_name(line: str, found: Sequence[str], default: str) -> bool:
@@ -137,7 +151,10 @@ def _has_pieces(rows: Sequence[Row]) -> bool:
 
 def _has_blanks(lines: Sequence[str], delimiter: str) -> bool:
     """Return whether a blank follows each separator. The first line cannot tell it alone: it may be a sentence."""
-    first = next((line for line in lines if line.strip()), "")
-    wide = (lines[row.line - 1] for row in rows_of(lines, delimiter) if len(row.cells) > 1)
+    first = next((line for line in lines if line.strip()), "").rstrip(f"{delimiter}\r\n")
+    wide = (lines[row.line - 1] for row in rows_of(lines, delimiter) if any(row.cells[1:]))
     head = next((line for line in wide if not line.startswith(COMMENTS)), "")
-    return all(0 < line.count(delimiter) == line.count(f"{delimiter} ") for line in (first, head))
+    # Below a name such as `#`, this is a row of data: it may have empty cells, and separators in quotes.
+    cells = re.sub(r'"[^"]*"', '""', head).rstrip("\r\n").split(delimiter)[1:]
+    starts = {cell[0] for cell in cells if cell}
+    return starts == {" "} and 0 < first.count(delimiter) == first.count(f"{delimiter} ")

@@ -15,6 +15,8 @@ from raftdoc.cli.files.shapes import DATES, NUMBERS, shape_of
 from raftdoc.cli.files.written_numbers import CODE
 
 COMMENTS_SHOWN: Final = 3
+_LIKE_REMARK: Final = re.compile(r"#+ +\S|//|```")
+"""The start of a comment or a fence. `#` and `#id` are usual names."""
 YEARS: Final = range(1800, 2200)
 """Tables have such names for columns."""
 
@@ -43,12 +45,20 @@ def find_header(rows: Sequence[Row], line: int | None, notes: Notes) -> Header |
     """Return the names of the columns, by the first rows of a table; None: it has none.
 
     `line`: where they stand, if the caller says it.
+
+    Raises:
+        BadFile: the names have zero bytes.
     """
     rows = [row for row in rows if _filled(row) and (line is None or row.line >= line)]
     if not rows:
         return None
     if line is None:
         rows = rows[_guess_place(rows, notes) :]
+    if any("\0" in cell_text(cell) for cell in rows[0].cells):
+        raise BadFile(
+            f"line {rows[0].line} has zero bytes in the names of the columns. If the file is an archive, unpack it; "
+            "if it is text, use --encoding utf-16-le, utf-16-be, utf-32-le or utf-32-be"
+        )
     return Header(_names(rows[0], rows[1:], notes), rows[0].line)
 
 
@@ -76,6 +86,10 @@ def _guess_place(rows: Sequence[Row], notes: Notes) -> int:
         names = ",".join(f"column_{number}" for number in range(1, _width(head) + 1))
         text = f"line {head.line} looks like data, not like names of columns: {_text_of(head)!r}"
         notes.ask(f"{text}. Give names, or use --header {head.line} if these are the names", "--columns", names)
+    elif _LIKE_REMARK.match(str(head.cells[0])):
+        notes.guess(
+            f"read line {head.line} as the names of the columns: {_text_of(head)!r}. --header names another line"
+        )
     return place
 
 

@@ -1,0 +1,51 @@
+"""Where a table can be read in two ways, the import asks, or tells which one it took."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftdoc.cli.files.bad_file import BadFile
+from tests.cli.files.reading_files import noted, read, written
+
+
+@pytest.mark.parametrize("mark", ",;")
+@pytest.mark.parametrize("head", ["last~first|n", "People\nname|n", "# a\n# b~ c\nname|n"])
+def test_the_import_asks_if_a_bar_fits_the_names_and_another_mark_the_rows(
+    tmp_path: Path, head: str, mark: str
+) -> None:
+    path = written(tmp_path, "a.csv", f"{head}\nDoe~J|1\nRoe~K|2\nPoe~L|3\n".replace("~", mark))
+    with pytest.raises(BadFile, match=r"a bar.* may separate"):
+        read(path)
+    assert [each["n"] for each in read(path, delimiter="|")] == ["1", "2", "3"]
+
+
+@pytest.mark.parametrize("above", ["", "Films\n"])
+def test_a_bar_that_the_names_lack_is_part_of_a_text(tmp_path: Path, above: str) -> None:
+    assert read(written(tmp_path, "a.csv", f"{above}id,tags\n" + "1,a|b\n" * 3)) == [{"id": "1", "tags": "a|b"}] * 3
+
+
+@pytest.mark.parametrize("start", ['#, a, b\n1, x, "1,5"', "#, a, b\n1, x,", "# by Ann, today\nn, a, b,\n1, x, y,"])
+def test_a_separator_in_quotes_or_before_an_empty_cell_needs_no_blank(tmp_path: Path, start: str) -> None:
+    assert [each["a"] for each in read(written(tmp_path, "a.csv", f"{start}\n2, z, 3\n"))] == ["x", "z"]
+
+
+def test_a_comment_does_not_name_a_column_whose_lines_all_end_with_a_separator(tmp_path: Path) -> None:
+    assert read(written(tmp_path, "a.csv", "# c\na;\nx;\ny;\n")) == [{"a": "x"}, {"a": "y"}]
+
+
+@pytest.mark.parametrize("text", ["# by Ann, today\na,b\nx,y\n", "// c\na\nx\n", "```{csv}\na\nx\n```\n"])
+def test_the_import_tells_of_names_that_may_be_a_comment(tmp_path: Path, text: str) -> None:
+    path = written(tmp_path, "a.csv", text)
+    (guess,) = noted(path).guesses
+    assert "--header" in guess
+    assert read(path, header=2)[0]["a"] == "x"
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-be", "utf-16-le", "utf-32-le"])
+def test_names_with_zero_bytes_are_refused(tmp_path: Path, encoding: str) -> None:
+    path = written(tmp_path, "a.csv", "Имя,b\nx,y".encode(encoding))
+    with pytest.raises(BadFile, match="--encoding"):
+        read(path)
+    assert read(path, encoding=encoding) == [{"Имя": "x", "b": "y"}]
