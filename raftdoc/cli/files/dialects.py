@@ -108,7 +108,10 @@ def detect(lines: Sequence[str], *, default: str, notes: Notes) -> Dialect:
     found = [each for each in found if each == default or not _only_ends_cells(rows_of(lines, each))]
     if len(found) > 1 and default == "\t" and default in found:
         found = [default]
-    if len(found) > 1:
+    if found == [",", "|"]:
+        # The first release read such a file by its commas, so a question would break scripts.
+        notes.guess("read commas as the separator, but bars fit too: --delimiter '|' takes those")
+    elif len(found) > 1:
         ways = " or ".join(SEPARATORS[delimiter] for delimiter in found)
         notes.ask(f"{ways} may separate the columns", "--delimiter", "tab" if found[0] == "\t" else found[0])
     if not found and BLANKS_HINT not in notes.hints and _has_numbers_between_blanks(lines):

@@ -100,7 +100,7 @@ def open_documents(
                 _check_options(kind, options)
                 # Documents may come one by one, for hours.
                 records = _without_look(source.file, kind, options, notes)
-                yield Reading(with_ids_of(records, options.id), source.share)
+                yield Reading(with_ids_of(records, options.id, notes), source.share)
                 return
             with kept(source.file) as store:
                 yield from _opened([Path(store)], options, notes, look, kind=kind)
@@ -125,10 +125,10 @@ def _opened(
     with closing(files.records()) as records:
         # The import itself advises the type text, and other ids of the same table may be numbers.
         is_said = options.id is not None or options.table.types.get("_id", "text") != "text"
-        yield Reading(with_ids_of(records, options.id), files.share, files.has_table() and not is_said, largest)
+        yield Reading(with_ids_of(records, options.id, notes), files.share, files.has_table() and not is_said, largest)
 
 
-def with_ids_of(records: Iterator[Record], name: str | None) -> Iterator[Record]:
+def with_ids_of(records: Iterator[Record], name: str | None, notes: Notes) -> Iterator[Record]:
     """Return documents whose `_id` is the value of another member, as text: the document 7 is at `.../docs/7` then.
 
     `name`: None, the documents as they are.
@@ -136,15 +136,17 @@ def with_ids_of(records: Iterator[Record], name: str | None) -> Iterator[Record]
     Raises:
         BadFile: one has no such member.
     """
-    return records if name is None else (_with_id_of(record, name) for record in records)
+    return records if name is None else (_with_id_of(record, name, notes) for record in records)
 
 
-def _with_id_of(record: Record, name: str) -> Record:
+def _with_id_of(record: Record, name: str, notes: Notes) -> Record:
     document = orjson.loads(record.text)
     value = document.get(name)
     if value is None:
         raise BadFile(f"{record.place} has no {name}, which is to be its _id")
     id = orjson.dumps(value).decode() if isinstance(value, int | float) else value
+    if document.get("_id") not in (None, id, value):
+        notes.guess(f"left out the _id that the file has, because --id {name} takes its place")
     return record_of(orjson.dumps(document | {"_id": id}), record.line)._replace(file=record.file)
 
 
@@ -204,7 +206,7 @@ class _Files:
         """
         largest, largest_bytes = None, 0
         with closing(self.records()) as records:
-            checked = with_ids_of(records, self._options.id)
+            checked = with_ids_of(records, self._options.id, self._notes)
             if self._options.unique_ids_start is not None:
                 # Python can be built without SQLite, and other imports do not need it.
                 from raftdoc.cli.files.repeated_ids import with_unique_ids

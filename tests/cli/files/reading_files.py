@@ -11,10 +11,10 @@ from raftdoc.cli.files.reading import ReadOptions, open_documents
 from raftdoc.cli.files.tables import TableOptions
 
 
-def noted(path: Path, **table: Any) -> Notes:
+def noted(path: Path, *, id: str | None = None, **table: Any) -> Notes:
     """Return what is told of a file. `table` are members of TableOptions."""
     notes = Notes()
-    with open_documents(str(path), ReadOptions(table=TableOptions(**table)), notes) as source:
+    with open_documents(str(path), ReadOptions(id=id, table=TableOptions(**table)), notes) as source:
         assert list(source.records)
     return notes
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -10,8 +11,9 @@ from raftdoc.cli.files.bad_file import BadFile
 from tests.cli.files.reading_files import noted, read, written
 
 
-@pytest.mark.parametrize("mark", ",;")
-@pytest.mark.parametrize("head", ["last~first|n", "People\nname|n", "# a\n# b~ c\nname|n"])
+@pytest.mark.parametrize(
+    ("head", "mark"), [("last~first|n", ";"), *product(["People\nname|n", "# a\n# b~ c\nname|n"], ",;")]
+)
 def test_the_import_asks_if_a_bar_fits_the_names_and_another_mark_the_rows(
     tmp_path: Path, head: str, mark: str
 ) -> None:
@@ -19,6 +21,20 @@ def test_the_import_asks_if_a_bar_fits_the_names_and_another_mark_the_rows(
     with pytest.raises(BadFile, match=r"a bar.* may separate"):
         read(path)
     assert [each["n"] for each in read(path, delimiter="|")] == ["1", "2", "3"]
+
+
+def test_a_table_with_commas_and_bars_is_read_as_in_the_first_release_with_a_note(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.csv", "id,min|max\n" + "1,2|3\n" * 3)
+    assert read(path) == [{"id": "1", "min|max": "2|3"}] * 3
+    (guess,) = noted(path).guesses
+    assert "--delimiter '|'" in guess
+    assert read(path, delimiter="|") == [{"id,min": "1,2", "max": "3"}] * 3
+
+
+@pytest.mark.parametrize(("own", "count"), [('"_id":"x",', 1), ('"_id":"7",', 0), ('"_id":7,', 0), ("", 0)])
+def test_the_import_tells_once_if_a_member_replaces_another_id(tmp_path: Path, own: str, count: int) -> None:
+    path = written(tmp_path, "a.ndjson", f'{{{own}"n":7}}\n' * 2)
+    assert ["--id n" in guess for guess in noted(path, id="n").guesses] == [True] * count
 
 
 @pytest.mark.parametrize("above", ["", "Films\n"])
