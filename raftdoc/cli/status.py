@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftdoc.cli.commands import EXIT_BAD_NEWS, Subparsers, add_command, table
-from raftdoc.cli.connection import add_connection, add_secret, control_of, urls_of
+from raftdoc.cli.connection import add_connection, add_secret, control_of
 
 DESCRIPTION = """\
 Asks one node for its view of the cluster (GET /v1/cluster). LOAD is how much of a processor core a node takes for its
@@ -33,8 +33,9 @@ def add_parser(commands: Subparsers) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    cluster = control_of(arguments).best_view()
-    print(json.dumps(cluster, indent=2) if arguments.json else describe(cluster, urls_of(arguments)))
+    control = control_of(arguments)
+    cluster = control.best_view()
+    print(json.dumps(cluster, indent=2) if arguments.json else describe(cluster, control.urls))
     return 0 if all(group.get("leader") for group in cluster["groups"]) else EXIT_BAD_NEWS
 
 

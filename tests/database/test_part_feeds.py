@@ -418,7 +418,7 @@ def note_questions(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 async def test_many_feeds_leave_room_for_others_in_each_turn(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(part_feeds, "QUESTIONS_AT_ONCE_MAX", 10, raising=False)
+    monkeypatch.setattr(part_feeds, "QUESTIONS_AT_ONCE_MAX", 10)
     feed = Feed(world)
     await feed.next("n1", 0)
     await put(world, "n1", IDS[0], 0)

@@ -225,8 +225,9 @@ def _for_python(kind: pyarrow.DataType) -> pyarrow.DataType:
         return kind if element == kind.value_type else pyarrow.large_list(kind.value_field.with_type(element))
     if types.is_struct(kind):
         return pyarrow.struct([field.with_type(_for_python(field.type)) for field in kind])
-    if isinstance(kind, pyarrow.BaseExtensionType) and _for_python(kind.storage_type) != kind.storage_type:
-        return _for_python(kind.storage_type)
+    if isinstance(kind, pyarrow.BaseExtensionType):
+        storage = _for_python(kind.storage_type)
+        return kind if storage == kind.storage_type else storage
     if isinstance(kind, pyarrow.ListViewType | pyarrow.LargeListViewType) and _has_lossy_time(kind):
         # The library's cast of a view can give an invalid array.
         raise BadFile(f"a column of the type {kind} cannot be read exactly: write it as a plain list")

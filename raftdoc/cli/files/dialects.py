@@ -92,7 +92,7 @@ def separators_of(lines: Sequence[str]) -> list[str]:
 
 
 def _first_cut(rows: Sequence[Row]) -> int:
-    """Return the first line that has several cells and is not a comment; 0: there is none."""
+    """Return the first line that has several cells and is not a comment, or 0 if there is none."""
     return next((row.line for row in _without_comments(rows) if len(row.cells) > 1), 0)
 
 
