@@ -71,6 +71,8 @@ OF_SQL: Final = {
     "select count": "count COLLECTION FILTER",
     "insert into": "insert COLLECTION DOCUMENT",
     "delete from": "delete COLLECTION FILTER",
+    "update": "update COLLECTION FILTER UPDATE",
+    "truncate": "delete COLLECTION {}",
     "drop table": "drop COLLECTION",
     "drop database": "drop-database NAME",
     "begin": "txn WRITES CHECKS (everything in one line)",
@@ -85,7 +87,8 @@ _OF_DATABASE: Final = re.compile(r"db\.(\w+)\(.*\);?")
 _PSQL: Final = re.compile(r"\\(\w+)\+?(?:\s+([\w.-]+))?\s*;?")
 _SQL: Final = re.compile(
     r"(select count(?=\(\*\) from (?!.*group by))|select|begin|delete from(?=\s+\w+(?:\s*;|\s+where\b))"
-    r"|(?:create (?:table|database|index)|drop (?:table|database)|insert into)(?=\s+\w))\b.*",
+    r"|update(?=\s+\w+\s+set\s+\w+\s*=)"
+    r"|(?:create (?:table|database|index)|drop (?:table|database)|insert into|truncate)(?=\s+\w))\b.*",
     re.IGNORECASE | re.DOTALL,
 )
 _JAVASCRIPT: Final = re.compile(
