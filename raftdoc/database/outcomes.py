@@ -200,7 +200,10 @@ class _Names(dict[str, str]):
 
 DETAILS = {
     "duplicate_key": "a document with the id {document} exists in {collection}",
-    "precondition_failed": "document {document} does not have the revision that the request names",
+    "precondition_failed": (
+        "document {document} does not have the revision that the request names; or it exists, and the request may "
+        "only create it"
+    ),
     "key_reused": "the idempotency key was used before, for a request with other content or by another user",
     "key_expired": (
         "the idempotency key is older than the keys that the cluster remembers, so it may have been used before. "

@@ -106,7 +106,7 @@ async def test_every_node_reads_and_writes_every_document(world: World) -> None:
         assert await get(world, node, "none") is None
     info = await world.database("n3").collection_info(world.request(), "shop", "orders")
     assert info.document_count == len(IDS)
-    with pytest.raises(PreconditionFailed):
+    with pytest.raises(PreconditionFailed, match="it exists"):
         await put(world, "n1", IDS[0], if_none_match=True)
     await world.database("n4").delete_document(world.request(), "shop", "orders", IDS[0], if_match=None)
     assert await get(world, "n1", IDS[0]) is None
