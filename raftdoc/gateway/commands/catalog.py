@@ -282,10 +282,9 @@ class Catalog:
 
     async def collection_stats(self, command: Command) -> Body:
         collection = command.collection()
-        stats = await collection_stats(self._database, command, collection, {"storageStats": {}})
-        scale = command.integer("scale", 1) or 1
-        sizes = {name: stats["storageStats"][name] // scale for name in ("size", "storageSize", "totalSize")}
-        return {"ns": stats["ns"], **stats["storageStats"], **sizes, "ok": 1.0}
+        asked = {"storageStats": {"scale": command.body.get("scale")}}
+        stats = await collection_stats(self._database, command, collection, asked)
+        return {"ns": stats["ns"], **stats["storageStats"], "ok": 1.0}
 
     # Indexes --------------------------------------------------------------------------------------
 
