@@ -332,6 +332,10 @@ ACCESS_GRACE_MS: Final = 5 * 60 * 1000
 HTTP_CONNECTIONS_MAX: Final = 4096
 OPTIONS_BYTES_MAX: Final = 32 * KIB
 """Of the body of an operation that is about something else than documents."""
+GRANTS_BYTES_MAX: Final = 32 * KIB
+"""Of the grants of a user or a role as they are stored, which can be longer than they were sent."""
+ACCOUNT_BYTES_MAX: Final = GRANTS_BYTES_MAX + 16 * KIB
+"""Of a body that sets a user or a role. A restore sends the longest grants, roles and keys in one request."""
 PARSED_AT_ONCE_BYTES_MAX: Final = 32 * KIB
 """What is larger is parsed in a thread; a document that is not takes the loop LOOP_BLOCK_MS_MAX at worst."""
 QUERY_PARSED_AT_ONCE_BYTES_MAX: Final = 4 * KIB

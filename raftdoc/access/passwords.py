@@ -19,6 +19,8 @@ from raftdoc.errors import InvalidRequest
 ITERATIONS: Final = 15_000
 ITERATIONS_MAX: Final = 1_000_000
 SALT_BYTES: Final = 16
+SALT_BYTES_MAX: Final = 1024
+"""Of keys that a request brings: a restore has to send them beside the grants."""
 KEY_BYTES: Final = 32
 MECHANISM: Final = "SCRAM-SHA-256"
 _KEYS: Final = re.compile(r"SCRAM-SHA-256\$([0-9]{1,7}):([^$:]+)\$([^$:]+):([^$:]+)")
@@ -65,7 +67,7 @@ def parse_keys(text: str) -> PasswordKeys:
         except NotBase64:
             pass
         else:
-            if len(salt) >= SALT_BYTES and len(stored_key) == len(server_key) == KEY_BYTES:
+            if SALT_BYTES <= len(salt) <= SALT_BYTES_MAX and len(stored_key) == len(server_key) == KEY_BYTES:
                 return PasswordKeys(salt, int(match[1]), stored_key, server_key)
     raise InvalidRequest(f"keys must be {MECHANISM}$iterations:salt$stored:server, as in a backup", pointer="/keys")
 

@@ -61,7 +61,7 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import NodeId
 from raftdoc.levels import LEVEL_MIN
-from raftdoc.limits import HTTP_HEADER_KEPT_BYTES_MAX, NS_PER_MS, OPTIONS_BYTES_MAX
+from raftdoc.limits import ACCOUNT_BYTES_MAX, HTTP_HEADER_KEPT_BYTES_MAX, NS_PER_MS, OPTIONS_BYTES_MAX
 from raftdoc.wire.http_answers import WITHOUT_BODY
 from raftdoc.wire.http_bodies import NO_BODY
 from raftdoc.wire.http_bodies import Body as Payload
@@ -126,7 +126,11 @@ class Dispatcher:
         self._retention_ms = settings.idempotency_retention_ms
         self._body_bytes_max = settings.document_bytes_max
         self._body_room = text_room(settings.document_bytes_max)
-        self._other_bytes_max = {Body.OPTIONS: OPTIONS_BYTES_MAX, Body.WRITES: settings.atomic_bytes_max}
+        self._other_bytes_max = {
+            Body.OPTIONS: OPTIONS_BYTES_MAX,
+            Body.ACCOUNT: ACCOUNT_BYTES_MAX,
+            Body.WRITES: settings.atomic_bytes_max,
+        }
         self.underway = Underway()
         self.waiting = self.underway.calls
         self._id_prefix = id_prefix

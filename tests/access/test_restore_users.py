@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from raftdoc.access.passwords import KEY_BYTES, SALT_BYTES_MAX, PasswordKeys, shown_keys
+from raftdoc.access.roles import ROLES_MAX
 from raftdoc.api.server import HttpServer
 from raftdoc.backup.access import store_access
 from raftdoc.backup.schedule import DAY_MS
@@ -18,7 +20,8 @@ from raftdoc.cli.backup_users import restore_users
 from raftdoc.cli.connection import add_connection
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import AccessDenied, OutcomeUnknown, Refused, error_of_problem
-from raftdoc.limits import OPTIONS_BYTES_MAX
+from raftdoc.document import encode_json
+from raftdoc.limits import GRANTS_BYTES_MAX, OPTIONS_BYTES_MAX
 from tests.client.scripted import Received, ScriptedServer, answer, running
 
 from .conftest import PASSWORD, Ask
@@ -31,7 +34,7 @@ async def test_a_user_who_is_refused_is_named_and_keeps_no_other_from_coming_bac
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """The administrator of a new cluster takes a place. Grants that filled a request have no room beside the keys."""
+    """The administrator of a new cluster takes a place."""
     monkeypatch.setattr("raftdoc.statemachine.access_commands.USERS_MAX", 2)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     await ask("PUT", "/v1/users/ada", {"password": PASSWORD, "roles": ["root"]})
@@ -230,3 +233,37 @@ async def test_a_copy_with_passwords_is_not_blamed_for_a_user_who_never_had_one(
     out, err = capsys.readouterr()
     assert out.startswith("0 roles, 1 user,")
     assert not err
+
+
+def grants_of_length(byte_count: int) -> list[dict[str, Any]]:
+    """Return grants that are so long once the cluster has added their collection."""
+    filter_ = {"a": ""}
+    grant: dict[str, Any] = {"database": "shop", "verbs": {"read": {"filter": filter_}}}
+    filter_["a"] = "x" * (byte_count - len(encode_json([grant | {"collection": "*"}])))
+    return [grant]
+
+
+def keys_with_salt(byte_count: int) -> str:
+    return shown_keys(PasswordKeys(bytes(byte_count), 4096, bytes(KEY_BYTES), bytes(KEY_BYTES)))
+
+
+async def test_the_largest_user_and_role_come_back(ask: Ask, arguments: argparse.Namespace, tmp_path: Path) -> None:
+    keys, roles = keys_with_salt(SALT_BYTES_MAX), [f"owner@{number:0120}" for number in range(ROLES_MAX)]
+    await ask("PUT", "/v1/users/bob", {"keys": keys, "roles": roles}, by="ada")
+    for method, path in ("PATCH", "/v1/users/bob"), ("PUT", "/v1/roles/clerk"):
+        assert (await ask(method, path, {"grants": grants_of_length(GRANTS_BYTES_MAX)}, by="ada")).status < 300
+    stored = (await ask("GET", "/v1/users/bob", by="ada")).json()["grants"]
+    role = {"name": "copy", "grants": stored}
+    user = role | {"keys": keys, "roles": roles}
+    store_access(Folder(tmp_path), {"roles": [role], "users": [user], "tokens": [], "schedules": []}, 5)
+    await restore_users(arguments, Folder(tmp_path))
+    for path in "/v1/users/copy", "/v1/roles/copy":
+        assert (await ask("GET", path, by="ada")).json()["grants"] == stored
+
+
+@pytest.mark.usefixtures("arguments")
+async def test_a_cluster_takes_no_record_that_could_not_come_back(ask: Ask) -> None:
+    for method, path in ("PUT", "/v1/users/bob"), ("PATCH", "/v1/users/ada"), ("PUT", "/v1/roles/clerk"):
+        refused = await ask(method, path, {"grants": grants_of_length(GRANTS_BYTES_MAX + 1)}, by="ada")
+        assert (refused.status, refused.json().get("limit")) == (413, GRANTS_BYTES_MAX)
+    assert (await ask("PUT", "/v1/users/bob", {"keys": keys_with_salt(SALT_BYTES_MAX + 1)}, by="ada")).status == 400

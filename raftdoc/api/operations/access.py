@@ -65,7 +65,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         access=Access.MEMBERSHIP,
         needs=ADMIN,
         preconditions=(b"if-none-match",),
-        body=Body.OPTIONS,
+        body=Body.ACCOUNT,
         request="UserSettings",
         answers=(
             Answer(201, "The user was created.", "AccessChange"),
@@ -81,7 +81,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         summary="Change a part of a user. Users may change their own password if they send the old one.",
         access=Access.MEMBERSHIP,
         needs=Audience.USERS,
-        body=Body.OPTIONS,
+        body=Body.ACCOUNT,
         request="UserSettings",
         is_body_required=False,
         answers=(Answer(200, "The user was changed.", "AccessChange"),),
@@ -123,7 +123,7 @@ ACCESS_OPERATIONS: Final[tuple[Operation, ...]] = (
         access=Access.MEMBERSHIP,
         needs=ADMIN,
         preconditions=(b"if-none-match",),
-        body=Body.OPTIONS,
+        body=Body.ACCOUNT,
         request="RoleSettings",
         answers=(
             Answer(201, "It was created.", "AccessChange"),

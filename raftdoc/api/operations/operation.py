@@ -59,6 +59,8 @@ class Body(Enum):
     """A JSON object. A missing body counts as `{}`."""
     OPTIONS = "options"
     """An OBJECT of at most OPTIONS_BYTES_MAX, without documents."""
+    ACCOUNT = "account"
+    """An OBJECT of at most ACCOUNT_BYTES_MAX: a user or a role."""
     WRITES = "writes"
     """An OBJECT with documents, up to the size of an atomic bulk."""
     DOCUMENT = "document"

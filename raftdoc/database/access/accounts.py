@@ -20,12 +20,13 @@ from raftdoc.errors import (
     InvalidQuery,
     NotFound,
     PreconditionFailed,
+    TooLarge,
     Unavailable,
     UpgradeUnfinished,
 )
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.ids import CATALOG_GROUP, Index, NodeId
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import GRANTS_BYTES_MAX, NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import is_portable
@@ -264,4 +265,14 @@ def check_filters(grants: Sequence[Grant]) -> None:
 
 
 def _encoded(grants: Sequence[Grant] | None) -> bytes | None:
-    return None if grants is None else encode_json(shown_grants(grants))
+    """Return grants as they are stored.
+
+    Raises:
+        TooLarge: a restore could not send them back.
+    """
+    if grants is None:
+        return None
+    encoded = encode_json(shown_grants(grants))
+    if len(encoded) > GRANTS_BYTES_MAX:
+        raise TooLarge("the stored form of the grants", limit=GRANTS_BYTES_MAX, came=len(encoded))
+    return encoded
