@@ -298,6 +298,16 @@ async def test_too_long_answers_are_refused_to_reads_and_never_to_writes(monkeyp
     assert len((await pair.ask(CHANGE, *CHANGES)).document) == 2 * MIB
 
 
+async def test_a_short_answer_passes_long_ones_that_fill_their_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(answerer_module, "ANSWERS_BYTES_MAX", MIB)
+    pair = Pair(lambda _, call: StoredDocument(1, 2, b"x" * call.arguments[1]))
+    asks = [pair.ask(GET, "c", length) for length in (2 * MIB, 1, MIB)]
+    long, short, refused = await asyncio.gather(*asks, return_exceptions=True)
+    assert short == StoredDocument(1, 2, b"x")
+    assert (type(long), type(refused)) == (StoredDocument, OverBudget)
+    assert "1 MiB" in str(refused)
+
+
 async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(30):
         while not condition():  # noqa: ASYNC110  # what is waited for is not told by an event

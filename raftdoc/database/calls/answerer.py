@@ -14,7 +14,7 @@ from raftdoc.database.calls.pieces import Outgoing, Piece
 from raftdoc.database.calls.values import Call, decode_call, encode_answer
 from raftdoc.errors import Draining, Fatal, OutcomeKind, OverBudget, RaftdocError
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.limits import ANSWER_PIECE_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
+from raftdoc.limits import ANSWER_PIECE_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
 from raftdoc.node.node import Node
 from raftdoc.wire.messages import AnswerPiece, AnswerTaken, CallCancelled, DatabaseCall
 
@@ -94,10 +94,11 @@ class Answerer:
         if outgoing is None:
             outgoing = self._outgoing[peer] = Outgoing()
         held_bytes = sum(each.byte_count for each in self._outgoing.values())
-        if held_bytes and held_bytes + len(answer) > ANSWERS_BYTES_MAX and not call.kind.is_write:
-            answer = encode_answer(
-                call.kind, call.request, OverBudget("too many long answers wait to be sent to other nodes")
-            )
+        # A short answer is sent at once, so it needs no room.
+        may_refuse = len(answer) > ANSWER_PIECE_BYTES and not call.kind.is_write
+        if may_refuse and held_bytes and held_bytes + len(answer) > ANSWERS_BYTES_MAX:
+            detail = f"more than {ANSWERS_BYTES_MAX // MIB} MiB of long answers would wait to be sent to other nodes"
+            answer = encode_answer(call.kind, call.request, OverBudget(detail))
         if len(answer) > ANSWER_PIECE_BYTES:
             # A caller that is gone without a message accepts nothing more, and never says so.
             left_s = max(0, call.request.deadline_ns - self._node.clock.now_ns()) / NS_PER_S

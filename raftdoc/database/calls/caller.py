@@ -12,7 +12,7 @@ from raftdoc.database.calls.pieces import Incoming, Piece
 from raftdoc.database.cancellation import WHY, Cancellation
 from raftdoc.errors import Cancelled, DeadlineExceeded, Draining, NoLeader, OutcomeUnknown, OverBudget, RaftdocError
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.limits import ANSWERS_BYTES_MAX, CALLS_BYTES_MAX, CALLS_MAX, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
+from raftdoc.limits import ANSWERS_BYTES_MAX, CALLS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
 from raftdoc.node.node import Node
 from raftdoc.wire.messages import AnswerPiece, AnswerTaken, CallCancelled, DatabaseCall
 
@@ -175,7 +175,8 @@ class Caller:
             # A feed cannot ask for less than an entry, so its answer may have any length if it is the only one.
             is_needed = waiting.is_write or (waiting.is_patient and not self._byte_count)
             if self._byte_count + message.total_bytes > ANSWERS_BYTES_MAX and not is_needed:
-                waiting.fail(OverBudget("too many long answers of other nodes are arriving"))
+                detail = f"more than {ANSWERS_BYTES_MAX // MIB} MiB of long answers would be arriving from other nodes"
+                waiting.fail(OverBudget(detail))
                 return
             waiting.reserved_bytes = message.total_bytes
             self._byte_count += message.total_bytes
