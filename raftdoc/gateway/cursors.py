@@ -164,8 +164,10 @@ class Cursors:
 
     def _keep(self, command: Command, namespace: str, fetch: Fetch, held_bytes: int) -> int:
         more = held_bytes + command.size
-        if len(self._open) >= CURSORS_MAX or self._held_bytes + more > HELD_BYTES_MAX:
-            raise OverBudget("too many cursors are open")
+        if len(self._open) >= CURSORS_MAX:
+            raise OverBudget(f"this node is at its limit of {CURSORS_MAX} open cursors")
+        if self._held_bytes + more > HELD_BYTES_MAX:
+            raise OverBudget(f"the open cursors of this node would hold more than {HELD_BYTES_MAX} bytes")
         self._held_bytes += more
         id = self._random.getrandbits(62) + 1
         self._open[id] = Cursor(

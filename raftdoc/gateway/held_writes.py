@@ -94,7 +94,7 @@ class HeldWrites:
         except NotFound:
             return []
         finally:
-            transaction.note_read(collection, wanted.filter, request)
+            self._transactions.note_read(transaction, collection, wanted.filter, request)
         if wanted.multi and (page.after is not None or len(page.documents) > ATOMIC_STEPS_MAX):
             unit = f"documents, or {LIST_BYTES_MAX // MIB} MiB of them"
             raise TooLarge("what a transaction changes", limit=ATOMIC_STEPS_MAX, unit=unit)

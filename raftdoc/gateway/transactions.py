@@ -41,7 +41,7 @@ LIFE_S_MAX: Final = 60
 TRANSACTIONS_MAX: Final = 10_000
 OF_TRANSACTIONS: Final = frozenset({"lsid", "txnNumber", "autocommit", "startTransaction"})
 HELD_BYTES_MAX: Final = 256 * MIB
-"""Of the writes of all open transactions."""
+"""Of the writes and the filters of all open transactions."""
 PENDING: Final = "/pending/"
 """In front of the position of a held write, where an error of a read points to it."""
 
@@ -114,21 +114,6 @@ class Transaction:
         """Have a command done by the commit, as if it came then by itself."""
         self.made.append((handle, {name: value for name, value in command.body.items() if name not in OF_TRANSACTIONS}))
 
-    def note_read(self, collection: str, filter: JsonValue, read: Request) -> None:
-        """Have the commit check that no document that matches has come, gone or changed since a read.
-
-        Raises:
-            TooLarge: it would have more to check than one command can.
-        """
-        since = read.oldest or read.indexes
-        self.moment_count += max(1, len(since)) + (since != read.indexes)
-        name = collection, encode_json(filter)
-        if name not in self.checks:
-            self.checks_bytes += len(name[1])
-            if len(self.checks) >= CHECKS_MAX or self.checks_bytes > ATOMIC_BATCH_BYTES_MAX:
-                raise TooLarge("what a transaction reads", limit=CHECKS_MAX, unit="different queries, or 8 MiB of them")
-            self.checks[name] = TransactionCheck(collection, None, checks.unchanged(portable_part(filter), since))
-
 
 class Transactions:
     """The open ones of this node, and those that have ended just now: one for each session."""
@@ -137,7 +122,7 @@ class Transactions:
         self._now_ns = now_ns
         self._known: dict[tuple[str, str], Transaction] = {}
         self._held_bytes = 0
-        """Of the writes of all."""
+        """Of the writes and the filters of all."""
 
     @property
     def count(self) -> int:
@@ -199,11 +184,29 @@ class Transactions:
         if transaction.byte_count + byte_count > ATOMIC_BATCH_BYTES_MAX:
             came = transaction.byte_count + byte_count
             raise TooLarge("a transaction", limit=ATOMIC_BATCH_BYTES_MAX, came=came)
-        if self._held_bytes + byte_count > HELD_BYTES_MAX:
-            raise OverBudget("the open transactions hold too many writes")
+        self._reserve(byte_count)
         transaction.writes += writes
         transaction.byte_count += byte_count
-        self._held_bytes += byte_count
+
+    def note_read(self, transaction: Transaction, collection: str, filter: JsonValue, read: Request) -> None:
+        """Have the commit check that no document that matches has come, gone or changed since a read.
+
+        Raises:
+            TooLarge: it would have more to check than one command can.
+            OverBudget: all open transactions together would hold more than a node has memory for.
+        """
+        since = read.oldest or read.indexes
+        transaction.moment_count += max(1, len(since)) + (since != read.indexes)
+        text = encode_json(filter)
+        # One that is over has no commit, and nothing would give its bytes back.
+        if transaction.is_over or (collection, text) in transaction.checks:
+            return
+        if len(transaction.checks) >= CHECKS_MAX or transaction.checks_bytes + len(text) > ATOMIC_BATCH_BYTES_MAX:
+            raise TooLarge("what a transaction reads", limit=CHECKS_MAX, unit="different queries, or 8 MiB of them")
+        check = TransactionCheck(collection, None, checks.unchanged(portable_part(filter), since))
+        self._reserve(len(text))
+        transaction.checks[collection, text] = check
+        transaction.checks_bytes += len(text)
 
     def note_commit(self, transaction: Transaction) -> None:
         """Keep no more of a transaction than that it was committed."""
@@ -238,7 +241,7 @@ class Transactions:
             ended = (name for name, each in self._known.items() if each.is_over or each.is_committed or each.failure)
             oldest = next(ended, None)
             if oldest is None:
-                raise OverBudget("too many transactions are open")
+                raise OverBudget(f"this node is at its limit of {TRANSACTIONS_MAX} open transactions")
             self._forget(oldest)
         self._known[session] = begun
         return begun
@@ -249,9 +252,14 @@ class Transactions:
             forgotten.is_over = True
             self._let_go(forgotten)
 
+    def _reserve(self, byte_count: int) -> None:
+        if self._held_bytes + byte_count > HELD_BYTES_MAX:
+            raise OverBudget(f"the open transactions of this node would hold more than {HELD_BYTES_MAX} bytes")
+        self._held_bytes += byte_count
+
     def _let_go(self, transaction: Transaction) -> None:
-        self._held_bytes -= transaction.byte_count
-        transaction.writes, transaction.checks, transaction.byte_count = [], {}, 0
+        self._held_bytes -= transaction.byte_count + transaction.checks_bytes
+        transaction.writes, transaction.checks, transaction.byte_count, transaction.checks_bytes = [], {}, 0, 0
 
 
 def encode_pending(writes: Sequence[TransactionWrite], bytes_max: int) -> bytes | None:

@@ -111,7 +111,7 @@ class Entrance(Generic[G]):
         self.connections.add(connection)
         if len(self.connections) <= self._connections_max:
             return None
-        return OverBudget("this node has reached its maximum number of connections")
+        return OverBudget(f"this node is at its limit of {self._connections_max} connections (http_connections_max)")
 
     def lost(self, connection: G) -> None:
         self.connections.discard(connection)

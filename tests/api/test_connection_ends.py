@@ -250,6 +250,7 @@ async def test_one_connection_too_many_is_told_so(connect: Connect, server: Http
     third = await connect()
     answer = await third.answer()
     assert (answer.status, answer.code, answer["Connection"]) == (503, "over_budget", "close")
+    assert "2 connections (http_connections_max)" in answer.json()["detail"]
     for wire in (first, second):
         assert (await wire.call("GET", "/livez")).status == 200
     await third.close()

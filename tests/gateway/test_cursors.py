@@ -72,7 +72,7 @@ async def test_what_a_cursor_took_is_free_when_it_has_ended(
     last: Batch | Exception = TooLarge("a batch", limit=1) if end is read_to_an_error else Batch([], is_last=True)
     for _ in range(3):
         id = await open_one(cursors, [Batch([], False, 9), Batch([], False, 1), last])
-        with pytest.raises(OverBudget, match="too many cursors"):
+        with pytest.raises(OverBudget, match=f"cursors .* {HELD_BYTES_MAX} bytes"):
             await open_one(cursors, [Batch([], False)])
         await end(cursors, clock, id)
         assert not cursors.count
@@ -83,8 +83,14 @@ async def test_what_a_cursor_holds_counts_though_its_first_batch_is_to_be_empty(
 ) -> None:
     await orders.insert_many([{"_id": number, "note": "x" * 100} for number in range(50)])
     monkeypatch.setattr("raftdoc.gateway.cursors.HELD_BYTES_MAX", 5000)
-    with pytest.raises(OperationFailure, match="too many cursors"):
+    with pytest.raises(OperationFailure, match=r"cursors .* 5000 bytes"):
         await orders.database.command("aggregate", "orders", pipeline=[], cursor={"batchSize": 0})
+
+
+async def test_one_cursor_too_many_is_told_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.gateway.cursors.CURSORS_MAX", 0)
+    with pytest.raises(OverBudget, match="limit of 0 open cursors"):
+        await open_one(Cursors(Clock(), Random(1)), [Batch([], False)])
 
 
 async def insert_three(client: Any, **options: Any) -> Any:

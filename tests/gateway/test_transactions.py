@@ -919,7 +919,9 @@ async def test_only_open_transactions_keep_another_one_from_beginning(
     monkeypatch.setattr(transactions, "TRANSACTIONS_MAX", 1)
     other = first(2) | {"lsid": {"id": bson.Binary(UUID(int=8).bytes, 4)}}
     assert (await wire.command(**first(1)))["ok"]
-    assert (await wire.command(**other))["code"] == 462
+    refused = await wire.command(**other)
+    assert refused["code"] == 462
+    assert "limit of 1 open transactions" in refused["errmsg"]
     assert (await wire.command("admin", **{end: 1}, **numbered(1)))["ok"]
     assert (await wire.command(**other))["ok"]
     assert (await wire.command("admin", commitTransaction=1, **numbered(1)))["ok"] == (end == "commitTransaction")
@@ -967,3 +969,22 @@ async def test_one_command_may_change_as_many_documents_as_the_limit_says(
             await session.abort_transaction()
         await session.with_transaction(lambda _: shop.scans.delete_many({"n": {"$lt": 3}}, session=session))
     assert await shop.scans.count_documents({}) == 2997
+
+
+@pytest.mark.parametrize("end", ["commit_transaction", "abort_transaction"])
+@pytest.mark.parametrize("method", ["find_one", "delete_one"])
+async def test_the_filters_of_a_transaction_take_room_until_it_ends(
+    client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, method: str, end: str
+) -> None:
+    monkeypatch.setattr(transactions, "HELD_BYTES_MAX", 1000)
+    read, filter_ = getattr(orders, method), {"note": "x" * 600}
+    async with client.start_session() as one, client.start_session() as other:
+        for holder, late in (one, other), (other, one):
+            await holder.start_transaction()
+            await read(filter_, session=holder)
+            await late.start_transaction()
+            with pytest.raises(OperationFailure, match=r"transactions .* 1000 bytes") as refused:
+                await read(filter_, session=late)
+            assert refused.value.code == 462
+            await late.abort_transaction()
+            await getattr(holder, end)()

@@ -165,7 +165,7 @@ class Reads:
         finally:
             if transaction is not None:
                 for name, filter_ in read_by(collection, request.body):
-                    transaction.note_read(name, filter_, command.request)
+                    self._transactions.note_read(transaction, name, filter_, command.request)
 
     async def converted(self, command: Command, texts: list[bytes]) -> list[Any]:
         """Return documents as BSON has them; many of them are encoded in a thread."""
