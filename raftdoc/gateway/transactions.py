@@ -41,7 +41,7 @@ LIFE_S_MAX: Final = 60
 TRANSACTIONS_MAX: Final = 10_000
 OF_TRANSACTIONS: Final = frozenset({"lsid", "txnNumber", "autocommit", "startTransaction"})
 HELD_BYTES_MAX: Final = 256 * MIB
-"""Of the writes and the filters of all open transactions."""
+"""Of the writes, the filters and the waiting commands of all open transactions."""
 PENDING: Final = "/pending/"
 """In front of the position of a held write, where an error of a read points to it."""
 
@@ -65,6 +65,7 @@ class Transaction:
     """By collection, as far as it was asked for."""
     made: list[tuple[Handler, Body]] = field(default_factory=list)
     """Commands that make collections and indexes, and what does them in front of the writes."""
+    made_bytes: int = 0
     is_claimed: bool = False
     """The database knows that it is on this node."""
     is_sealed: bool = False
@@ -110,10 +111,6 @@ class Transaction:
             detail = f"a transaction is of one database: this one began in {self.database}"
             raise CommandRefused(detail, ILLEGAL_OPERATION)
 
-    def make_later(self, handle: Handler, command: Command) -> None:
-        """Have a command done by the commit, as if it came then by itself."""
-        self.made.append((handle, {name: value for name, value in command.body.items() if name not in OF_TRANSACTIONS}))
-
 
 class Transactions:
     """The open ones of this node, and those that have ended just now: one for each session."""
@@ -122,7 +119,6 @@ class Transactions:
         self._now_ns = now_ns
         self._known: dict[tuple[str, str], Transaction] = {}
         self._held_bytes = 0
-        """Of the writes and the filters of all."""
 
     @property
     def count(self) -> int:
@@ -208,6 +204,19 @@ class Transactions:
         transaction.checks[collection, text] = check
         transaction.checks_bytes += len(text)
 
+    def make_later(self, transaction: Transaction, handle: Handler, command: Command) -> None:
+        """Have a command done by the commit, as if it came then by itself.
+
+        Raises:
+            OverBudget: all open transactions together would hold more than a node has memory for.
+            CommandRefused: the transaction has ended meanwhile.
+        """
+        transaction.check_open()
+        self._reserve(command.size)
+        body = {name: value for name, value in command.body.items() if name not in OF_TRANSACTIONS}
+        transaction.made.append((handle, body))
+        transaction.made_bytes += command.size
+
     def note_commit(self, transaction: Transaction) -> None:
         """Keep no more of a transaction than that it was committed."""
         self._let_go(transaction)
@@ -258,8 +267,9 @@ class Transactions:
         self._held_bytes += byte_count
 
     def _let_go(self, transaction: Transaction) -> None:
-        self._held_bytes -= transaction.byte_count + transaction.checks_bytes
-        transaction.writes, transaction.checks, transaction.byte_count, transaction.checks_bytes = [], {}, 0, 0
+        self._held_bytes -= transaction.byte_count + transaction.checks_bytes + transaction.made_bytes
+        transaction.writes, transaction.checks, transaction.made = [], {}, []
+        transaction.byte_count = transaction.checks_bytes = transaction.made_bytes = 0
 
 
 def encode_pending(writes: Sequence[TransactionWrite], bytes_max: int) -> bytes | None:

@@ -988,3 +988,20 @@ async def test_the_filters_of_a_transaction_take_room_until_it_ends(
             assert refused.value.code == 462
             await late.abort_transaction()
             await getattr(holder, end)()
+
+
+@pytest.mark.parametrize("end", ["commit_transaction", "abort_transaction"])
+async def test_a_command_that_waits_for_the_commit_takes_room_until_the_transaction_ends(
+    client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    monkeypatch.setattr(transactions, "HELD_BYTES_MAX", 3000)
+    async with client.start_session() as one, client.start_session() as other:
+        for name, holder, late in ("a", one, other), ("b", other, one):
+            create = {"create": name, "comment": "x" * 2000}
+            await holder.start_transaction()
+            await orders.database.command(create, session=holder)
+            await late.start_transaction()
+            with pytest.raises(OperationFailure, match=r"transactions .* 3000 bytes"):
+                await orders.database.command(create, session=late)
+            await late.abort_transaction()
+            await getattr(holder, end)()

@@ -207,7 +207,7 @@ class Catalog:
         found = next((info for info in await self._collections(command) if info.name == collection), None)
         if found is None:
             if (transaction := self._transactions.around(command)) is not None:
-                transaction.make_later(self.create, command)
+                self._transactions.make_later(transaction, self.create, command)
                 return {"ok": 1.0}
             if await self._make(command, collection, options):
                 return {"ok": 1.0}
@@ -317,7 +317,7 @@ class Catalog:
             if missing and not is_new:
                 await self._check_empty(command, collection)
             if missing:
-                transaction.make_later(self.create_indexes, command)
+                self._transactions.make_later(transaction, self.create_indexes, command)
             return {
                 "numIndexesBefore": before,
                 "numIndexesAfter": before + missing,

@@ -195,15 +195,16 @@ class Commits:
 
     async def _make(self, command: Command, transaction: Transaction) -> None:
         """Make the collections and indexes of a transaction, before its documents are written there."""
-        while transaction.made:
-            handle, body = transaction.made[0]
+        # A transaction that expires during a command gets an empty list.
+        while made := transaction.made:
+            handle, body = made[0]
             try:
                 await settled(handle(command.about(body).within(transaction.database)))
             except RaftdocError as error:
                 if not error.retryable:
                     self._transactions.end(command)
                 raise
-            del transaction.made[0]
+            del made[0]
 
     async def abort(self, command: Command) -> Body:
         """Make sure that a transaction is never done, also if a commit of it is still on its way.
