@@ -175,6 +175,10 @@ class ReplicaFactory:
 
 def check_fit(engine: Engine, group: GroupId, recovered: RecoveredGroup, applied_index: Index) -> None:
     """Raise StateCorrupt if the log of a group cannot continue its state."""
+    advice = (
+        "If log/ or state/ is on a volume of its own, see that the right one is mounted; otherwise remove this node's "
+        "data and replace the node"
+    )
     if applied_index < recovered.compacted_index:
         raise StateCorrupt(
             f"group {group}: the state was applied up to index {applied_index}, but the log begins after "
@@ -184,16 +188,11 @@ def check_fit(engine: Engine, group: GroupId, recovered: RecoveredGroup, applied
     if applied_index > recovered.last_index:
         raise StateCorrupt(
             f"group {group}: the state was applied up to index {applied_index}, but the log ends at "
-            f"{recovered.last_index}. If log/ or state/ is on a volume of its own, see that the right one is "
-            "mounted; otherwise remove this node's data and replace the node"
+            f"{recovered.last_index}. {advice}"
         )
     if not applied_index and any(engine.scan(*GroupKeys(group, recovered.incarnation).range())):
         # Safety: this copy was being received or removed. The log would be applied on top of it.
-        raise StateCorrupt(
-            f"group {group}: the state has only a part of its data, and no applied index. If log/ or state/ is on a "
-            "volume of its own, see that the right one is mounted; otherwise remove this node's data and replace the "
-            "node"
-        )
+        raise StateCorrupt(f"group {group}: the state has only a part of its data, and no applied index. {advice}")
 
 
 def restored_from(log: SharedLog, group: GroupId, recovered: RecoveredGroup, applied_index: Index) -> Restored:
