@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, dropwhile, islice
@@ -91,9 +92,9 @@ def separators_of(lines: Sequence[str]) -> list[str]:
     return sorted([*usual, "|"], key=lambda delimiter: _first_cut(rows[delimiter]))
 
 
-def _first_cut(rows: Sequence[Row]) -> int:
-    """Return the first line that has several cells and is not a comment, or 0 if there is none."""
-    return next((row.line for row in _without_comments(rows) if len(row.cells) > 1), 0)
+def _first_cut(rows: Sequence[Row]) -> float:
+    """Return the first line that has several cells and is not a comment, or infinity if there is none."""
+    return next((row.line for row in _without_comments(rows) if len(row.cells) > 1), math.inf)
 
 
 def _without_comments(rows: Sequence[Row]) -> Iterator[Row]:

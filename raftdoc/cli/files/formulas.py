@@ -32,6 +32,8 @@ STYLED: Final = re.compile(rb'<(?:\w+:)?c\b(?=[^>]*\bs="(\d+)")[^>]*\br="([A-Z]+
 # In a format: a language, the section for texts, and the dashes and blanks between digits.
 DECORATION: Final = re.compile(r'^\[\$-\w+\]|;@$|"[- ]+"|\\?[- ]')
 PADDING: Final = re.compile(r"0[0#]{1,254}")
+# Merged cells whose last row is not their first one.
+MERGED_ROWS: Final = re.compile(rb'mergeCell\s+ref="([A-Z]+(\d+):[A-Z]+(?!\2")\d+)"')
 PLACE: Final = re.compile(rb'\br="(\w+)"')
 TEXT: Final = re.compile(rb'\bt="str"')
 
@@ -51,6 +53,8 @@ class Gaps(NamedTuple):
     """The column and the row of each negative number, which may be shown as a date."""
     padded: tuple[tuple[bytes, bytes, int], ...] = ()
     """The column, the row and the number of digits of each cell with a format such as `00000`."""
+    merged: str | None = None
+    """The first cells that are merged over several rows, such as A2:A3."""
 
 
 def gaps_in(workbook: bytes, sheet: str) -> Gaps:
@@ -79,7 +83,8 @@ def _gaps_in(workbook: bytes, sheet: str) -> Gaps:
         # Styles that are missing or damaged must not hide the other gaps.
         with suppress(KeyError, *STRICTER):
             padded = _padded(ElementTree.fromstring(archive.read(parts[STYLES])), cells)
-    return Gaps(_first_without_result(book, cells), _errors(cells), tuple(NEGATIVE.findall(cells)), padded)
+    merged = first[1].decode() if (first := MERGED_ROWS.search(cells)) else None
+    return Gaps(_first_without_result(book, cells), _errors(cells), tuple(NEGATIVE.findall(cells)), padded, merged)
 
 
 def _padded(styles: ElementTree.Element, cells: bytes) -> tuple[tuple[bytes, bytes, int], ...]:

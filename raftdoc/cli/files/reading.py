@@ -263,7 +263,7 @@ class _Files:
                 text, options.table.delimiter, header=options.table.header, is_tabs=kind == "tsv", notes=self._notes
             )
         with open_input(name) as self._source:
-            rows = text_rows(text_of(self._source.file, encoding), dialect)
+            rows = text_rows(text_of(self._source.file, encoding), dialect, self._notes)
             layout = self._survey.look_over(rows, look, is_comma_likely=dialect.delimiter == ";")
         return _Plan(kind, encoding, dialect, layout=layout)
 

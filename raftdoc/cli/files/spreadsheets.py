@@ -53,7 +53,7 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
         if not is_panic(error):
             raise
         raise BadFile(f"the spreadsheet cannot be read ({error}): save it as .xlsx or CSV UTF-8") from None
-    place, errors, negative, padded = gaps_in(data, name)
+    place, errors, negative, padded, merged = gaps_in(data, name)
     if place:
         raise BadFile(
             f"the formula in {place} of the sheet {name} has no result in the file: open it with a spreadsheet "
@@ -69,6 +69,11 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
         notes.guess(f"read numbers in the sheet {name}{file_name} with the leading zeros of their format: {example}")
     if errors:
         notes.guess(f"read {counted(len(errors), 'error')} in the sheet {name}{file_name} as null, such as {errors[0]}")
+    if merged:
+        notes.guess(
+            f"the sheet {name}{file_name} has merged cells, such as {merged}: only their first row gets the value. "
+            "If each row needs it, unmerge and fill them (in pandas, write with merge_cells=False)"
+        )
     # A table may begin further to the right.
     left = min((column for cells in rows for column, cell in enumerate(cells) if cell != ""), default=0)
     return name, [Row(number, [_value(cell) for cell in cells[left:]]) for number, cells in enumerate(rows, 1)]

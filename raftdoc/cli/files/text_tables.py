@@ -39,8 +39,8 @@ def dialect_of(
     return detect(sample_of(table), default="\t" if is_tabs else ",", notes=notes)
 
 
-def text_rows(file: io.BufferedReader, dialect: Dialect) -> Iterator[Row]:
-    """Yield the rows of a text.
+def text_rows(file: io.BufferedReader, dialect: Dialect, notes: Notes | None = None) -> Iterator[Row]:
+    """Yield the rows of a text. `notes` gets the first row that may be several.
 
     Raises:
         BadFile: names the line.
@@ -56,10 +56,22 @@ def text_rows(file: io.BufferedReader, dialect: Dialect) -> Iterator[Row]:
     reader = csv.reader(lines, delimiter=dialect.delimiter, skipinitialspace=dialect.has_blanks, strict=True)
     try:
         for cells in reader:
+            if notes is not None and skipped + reader.line_num > line and _may_be_rows(cells, dialect.delimiter):
+                file_name = f" of {notes.file}" if notes.file else ""
+                notes.guess(
+                    f"a quote in line {line}{file_name} makes one cell of several lines with separators. "
+                    "If these lines are rows of their own, write the file as CSV or JSON"
+                )
+                notes = None
             yield Row(line, cells)
             line = skipped + reader.line_num + 1
     except csv.Error as error:
         raise BadFile(f"line {line}: {error}") from None
+
+
+def _may_be_rows(cells: list[str], delimiter: str) -> bool:
+    """Return whether quotes may have joined rows. Between tabs or bars, jq, psql and sqlite3 write a quote as it is."""
+    return delimiter in "\t|" and any(delimiter in cell and "\n" in cell for cell in cells)
 
 
 def _without_fences(lines: Iterator[str], begins_row: Callable[[int], bool]) -> Iterator[str]:

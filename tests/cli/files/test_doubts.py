@@ -65,3 +65,14 @@ def test_names_with_zero_bytes_are_refused(tmp_path: Path, encoding: str) -> Non
     with pytest.raises(BadFile, match="--encoding"):
         read(path)
     assert read(path, encoding=encoding) == [{"Имя": "x", "b": "y"}]
+
+
+def test_a_bar_that_cuts_only_what_looks_like_a_comment_is_no_separator(tmp_path: Path) -> None:
+    assert read(written(tmp_path, "a.csv", '"#","P>|z|"\n"1","0.5"\n')) == [{"#": "1", "P>|z|": "0.5"}]
+
+
+@pytest.mark.parametrize("mark", ["\t", "|"])
+@pytest.mark.parametrize(("rows", "count"), [('1~"Hi\n2~nail 5"\n', 1), ('1~"two\nlines"\n', 0), ('1~"a~b"\n', 0)])
+def test_the_import_tells_once_of_quotes_that_may_join_rows(tmp_path: Path, mark: str, rows: str, count: int) -> None:
+    path = written(tmp_path, "a.csv", f"n~text\n{rows * 2}".replace("~", mark))
+    assert ["line 2 " in guess and "one cell" in guess for guess in noted(path).guesses] == [True] * count

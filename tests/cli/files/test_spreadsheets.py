@@ -420,3 +420,15 @@ def test_a_column_with_numbers_and_texts_of_digits_is_named(tmp_path: Path, cell
 def test_a_cell_of_an_ods_keeps_the_value_of_its_type(tmp_path: Path, kind: str, attribute: str, value: object) -> None:
     cell = f'<table:table-cell office:value-type="{kind}" office:{attribute}><text:p>007</text:p></table:table-cell>'
     assert read(written(tmp_path, "a.ods", open_document(cell)), columns=["v"]) == [{"v": value}]
+
+
+@pytest.mark.parametrize(("cells", "count"), [("A2:A3", 1), ("A2:B2", 0)])
+def test_the_import_tells_of_cells_that_are_merged_over_rows(tmp_path: Path, cells: str, count: int) -> None:
+    plain = workbook(sales=[["city", "kind", "n"], ["Bonn", "", "#1"], ["", "ink", "#2"]])
+    merged = f'</sheetData><mergeCells><mergeCell ref="{cells}"/></mergeCells>'.encode()
+    path = tmp_path / "a.xlsx"
+    with zipfile.ZipFile(io.BytesIO(plain)) as archive, zipfile.ZipFile(path, "w") as copy:
+        for name in archive.namelist():
+            copy.writestr(name, archive.read(name).replace(b"</sheetData>", merged))
+    assert [each["city"] for each in read(path)] == ["Bonn", None]
+    assert [cells in guess for guess in noted(path).guesses] == [True] * count
