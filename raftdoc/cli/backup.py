@@ -251,9 +251,9 @@ def _ways_around(archive: Archive, listing: Listing, damaged: Manifest) -> list[
 async def _bring_back(arguments: argparse.Namespace, archive: Archive, name: str, progress: Progress) -> Restored:
     from raftdoc.cli.backup_restoring import restore
     from raftdoc.cli.new_database import NewDatabase
-    from raftdoc.client.client import AsyncClient
+    from raftdoc.cli.telling_client import TellingClient
 
-    async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
+    async with TellingClient(urls_of(arguments), options_of(arguments)) as client:
         return await restore(archive, arguments.at, NewDatabase(client, name), progress, parts=arguments.parts)
 
 
@@ -272,7 +272,7 @@ def _put_back(arguments: argparse.Namespace, archive: Archive) -> int:
     """Put single documents back into the living database."""
     from raftdoc.backup.manifest import shown_time
     from raftdoc.cli.backup_restoring import newest_of, put_back, tell_of_doubts
-    from raftdoc.client.client import AsyncClient
+    from raftdoc.cli.telling_client import TellingClient
     from raftdoc.client.errors import RaftdocError
 
     listing = archive.listing()
@@ -291,7 +291,7 @@ def _put_back(arguments: argparse.Namespace, archive: Archive) -> int:
     written: list[str] = []
 
     async def write() -> None:
-        async with AsyncClient(urls_of(arguments), options_of(arguments)) as client:
+        async with TellingClient(urls_of(arguments), options_of(arguments)) as client:
             for name, record in found.items():
                 assert record is not None, name
                 try:

@@ -129,13 +129,14 @@ class Batch(list["Record"]):
 
 async def _copy(arguments: argparse.Namespace, progress: Progress) -> None:
     from raftdoc.cli.new_database import NewDatabase
+    from raftdoc.cli.telling_client import TellingClient
     from raftdoc.client.client import AsyncClient
     from raftdoc.client.errors import LoginRequired
 
     there = for_other_cluster(arguments, arguments.to) if arguments.to else arguments
     async with (
         AsyncClient(urls_of(arguments), options_of(arguments)) as source,
-        AsyncClient(urls_of(there), options_of(there)) as target,
+        TellingClient(urls_of(there), options_of(there)) as target,
     ):
         await _check_login(target, there)
         new, until = NewDatabase(target, arguments.name), _until_signal if arguments.follow else None

@@ -26,7 +26,7 @@ from raftdoc.cli.connection import add_connection, options_of, refusal, unavaila
 from raftdoc.cli.files.bad_file import BadFile, Unclear
 from raftdoc.cli.files.names import FORMATS, STANDARD, TYPES, is_standard_input
 from raftdoc.cli.import_runs import CannotGoOn, Policy
-from raftdoc.errors import shown
+from raftdoc.errors import InvalidName, shown
 
 if TYPE_CHECKING:
     from raftdoc.cli.files.notes import Notes
@@ -135,6 +135,9 @@ def run(arguments: argparse.Namespace) -> int:
         require_input()
     if arguments.dry_run:
         require_output()
+    elif fault := _fault_of_names(arguments):
+        complain(fault, "nothing was created")
+        return EXIT_BAD_NEWS
     notes = Notes()
     with ExitStack() as stack:
         try:
@@ -152,6 +155,18 @@ def run(arguments: argparse.Namespace) -> int:
         told = len(notes.guesses)
         stack.callback(lambda: complain(*notes.guesses[told:]))
         return _show(source, notes, arguments.skip) if arguments.dry_run else _create(arguments, source, notes)
+
+
+def _fault_of_names(arguments: argparse.Namespace) -> str | None:
+    """Return why a name is not valid. The cluster would refuse a collection only after it has created the database."""
+    from raftdoc.document import parse_name
+
+    try:
+        parse_name(arguments.database)
+        parse_name(arguments.collection)
+    except InvalidName as error:
+        return f"{error.code}: {error}"
+    return None
 
 
 def _show(source: Reading, notes: Notes, skip: int) -> int:
@@ -227,10 +242,10 @@ def _next_step(arguments: argparse.Namespace, tally: Tally) -> str:
 
 async def _send(arguments: argparse.Namespace, source: Reading, tally: Tally) -> None:
     from raftdoc.cli.import_sending import Import
-    from raftdoc.client.client import AsyncClient
+    from raftdoc.cli.telling_client import TellingClient
     from raftdoc.client.options import CallOptions
 
-    async with AsyncClient(urls_of(arguments), options_of(arguments), CallOptions(timeout_s=60)) as client:
+    async with TellingClient(urls_of(arguments), options_of(arguments), CallOptions(timeout_s=60)) as client:
         work = Import(
             client,
             arguments.database,

@@ -26,9 +26,7 @@ class Progress:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._is_shown:
-            sys.stderr.write("\r\x1b[K")
-            sys.stderr.flush()
+        clear_line()
 
     def say(self, text: str) -> None:
         """Show what is done now, where that has no number."""
@@ -43,6 +41,13 @@ class Progress:
             self._next_s = now_s + INTERVAL_S
             sys.stderr.write(f"\r\x1b[K{line(self._unit, count, share, now_s - self._started_s)}")
             sys.stderr.flush()
+
+
+def clear_line() -> None:
+    """Take the progress off the terminal, so that a message does not stand behind it."""
+    if sys.stderr.isatty():
+        sys.stderr.write("\r\x1b[K")
+        sys.stderr.flush()
 
 
 def line(unit: str, count: int, share: float | None, elapsed_s: float) -> str:

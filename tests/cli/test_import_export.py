@@ -605,3 +605,35 @@ def test_ids_that_the_nodes_take_do_not_stop_a_drop(
     path.write_text('{"_id":1}\n{"_id":1}\n{"_id":"1"}\n{"_id":true}\n{}\n{}\n')
     code, _ = imported(raftdoc_cluster, "taken", path, "--drop", *options)
     assert (code, count(client, "taken")) == (0, 5)
+
+
+@pytest.mark.parametrize("names", [("unborn", "x y"), ("x y", "rows")])
+def test_an_import_with_a_bad_name_creates_no_database_and_advises_no_retry(
+    raftdoc_cluster: LocalCluster,
+    client: Client,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    names: tuple[str, str],
+) -> None:
+    assert main(["import", "--url", raftdoc_cluster.urls[0], *names, str(lines(tmp_path / "a.ndjson", 1))]) == 1
+    assert not client.drop_database("unborn")
+    fault, outcome = capsys.readouterr().err.splitlines()
+    assert "invalid_name: 'x y'" in fault
+    assert outcome == "raftdoc: nothing was created"
+
+
+@pytest.mark.parametrize(("silence_s", "told"), [(0, 1), (3600, 0)])
+def test_an_import_says_once_that_its_writes_wait(
+    raftdoc_cluster: LocalCluster,
+    client: Client,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    silence_s: float,
+    told: int,
+) -> None:
+    monkeypatch.setattr("raftdoc.cli.telling_client.SILENCE_S_MAX", silence_s)
+    assert main(["import", "--url", raftdoc_cluster.urls[0], DATABASE, "late", str(lines(tmp_path / "a.json", 2))]) == 0
+    assert capsys.readouterr().err.count("still waiting") == told
+    assert count(client, "late") == 2
