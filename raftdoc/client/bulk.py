@@ -198,6 +198,15 @@ def _done(request: Request, result: OperationResult) -> Done:
     return Done(result, matched=int(is_change), modified=int(is_change and result.modified))
 
 
+def refusals_text(body: dict[str, Any]) -> str:
+    """Return the message for the answer to an update that some documents have refused."""
+    text = f"{body['refused']} documents did not take the update, {body['modified']} did"
+    match body.get("errors"):
+        case [{"_id": id, "error": {"detail": detail}}, *_]:
+            return f"{text}; the first is {id!r}: {detail}"
+    return text
+
+
 def _done_alone(answer: Answer, request: Request, read: Read) -> Done:
     """Return what an operation by a filter did."""
     body: dict[str, Any] = answer.object()
@@ -207,7 +216,7 @@ def _done_alone(answer: Answer, request: Request, read: Read) -> Done:
     upserted_id, refused = body.get("upserted_id"), body.get("refused")
     error = None
     if refused:
-        detail = f"{refused} documents did not take the update, {modified} did"
+        detail = refusals_text(body)
         outcome = "applied" if matched > refused else "not_applied"
         error = {"code": "update_refused", "detail": detail, "retryable": False, "outcome": outcome, **body}
     status = answer.status if upserted_id is None else 201

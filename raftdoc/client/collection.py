@@ -10,7 +10,7 @@ from typing import Any, Final, Generic, Literal, TypeAlias, cast
 from uuid import UUID
 
 from raftdoc.client.batches import Line
-from raftdoc.client.bulk import BulkWrite
+from raftdoc.client.bulk import BulkWrite, refusals_text
 from raftdoc.client.call import NDJSON, Answer, key_of_part, path_of, query_of
 from raftdoc.client.caller import Caller
 from raftdoc.client.copies import copied
@@ -627,7 +627,7 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         if body.get("refused"):
             refused = answer.checked(body, "refused", int)
             raise BulkWriteError(
-                f"{refused} documents did not take the update, {modified} did",
+                refusals_text(body),
                 status=answer.status,
                 problem=body,
                 outcome="applied" if matched > refused else "not_applied",

@@ -157,6 +157,15 @@ def test_one_document_by_its_id(raftdoc_database: Database) -> None:
 
 
 @pytest.mark.processes
+def test_an_update_that_some_documents_refuse_names_the_first_and_its_reason(raftdoc_database: Database) -> None:
+    docs = raftdoc_database.collection("c")
+    docs.insert_many([{"_id": "a", "qty": 1}, {"_id": "b", "qty": "many"}])
+    with pytest.raises(errors.BulkWriteError, match=r"1 did; the first is 'b': .*\$inc") as caught:
+        docs.update_many({}, {"$inc": {"qty": 1}})
+    assert caught.value.outcome == "applied"
+
+
+@pytest.mark.processes
 def test_updates_and_deletions_by_filter(raftdoc_database: Database) -> None:
     docs = raftdoc_database.collection("c")
     docs.insert_many([{"_id": n, "qty": n, "state": "new"} for n in range(6)])
