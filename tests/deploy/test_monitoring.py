@@ -23,6 +23,7 @@ PROMTOOL = shutil.which("promtool")
 OF_PROMETHEUS = {"job", "instance"}
 SAMPLE = re.compile(r"(\w+)(?:\{(.*)\})? ")
 LABEL = re.compile(r'(\w+)="')
+needs_promtool = pytest.mark.skipif(PROMTOOL is None, reason="needs promtool, which comes with Prometheus")
 
 
 def alerts() -> dict[str, str]:
@@ -77,7 +78,7 @@ def test_panels_do_not_cover_each_other() -> None:
     assert max(x for x, _ in cells) < 24
 
 
-@pytest.mark.skipif(PROMTOOL is None, reason="needs promtool, which comes with Prometheus")
+@needs_promtool
 def test_prometheus_accepts_the_alerts_and_the_panels(tmp_path: Path) -> None:
     assert PROMTOOL is not None
     rules = [{"record": f"panel:{number}", "expr": text} for number, text in enumerate(panels().values())]
@@ -89,19 +90,44 @@ def test_prometheus_accepts_the_alerts_and_the_panels(tmp_path: Path) -> None:
         assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.skipif(PROMTOOL is None, reason="needs promtool, which comes with Prometheus")
-def test_the_first_internal_error_of_an_operation_raises_the_alert(tmp_path: Path) -> None:
+def check_values(folder: Path, series: dict[str, str], expression: str, by_minute: dict[int, int]) -> None:
+    """Let Prometheus compute an expression from series with one sample a minute. An empty result counts as 0."""
     assert PROMTOOL is not None
-    # A node has no counter for a status until it has answered with it.
-    series = {"series": 'raftdoc_http_requests_total{operation="get",status="500"}', "values": "_x20 1x20 2x20"}
-    question = f"count({alerts()['RaftdocInternalErrors']}) or vector(0)"
+    question = f"({expression}) or vector(0)"
     cases = [
-        {"expr": question, "eval_time": f"{minute}m", "exp_samples": [{"labels": "{}", "value": count}]}
-        for minute, count in {10: 0, 22: 1, 35: 0, 43: 1, 55: 0}.items()
+        {"expr": question, "eval_time": f"{minute}m", "exp_samples": [{"labels": "{}", "value": value}]}
+        for minute, value in by_minute.items()
     ]
-    file = tmp_path / "test.yaml"
-    file.write_text(
-        yaml.safe_dump({"tests": [{"interval": "1m", "input_series": [series], "promql_expr_test": cases}]})
-    )
+    given = [{"series": name, "values": values} for name, values in series.items()]
+    file = folder / "test.yaml"
+    file.write_text(yaml.safe_dump({"tests": [{"interval": "1m", "input_series": given, "promql_expr_test": cases}]}))
     done = subprocess.run([PROMTOOL, "test", "rules", file], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@needs_promtool
+def test_the_first_internal_error_of_an_operation_raises_the_alert(tmp_path: Path) -> None:
+    # A node has no counter for a status until it has answered with it.
+    series = {'raftdoc_http_requests_total{operation="get",status="500"}': "_x20 1x20 2x20"}
+    check_values(tmp_path, series, f"count({alerts()['RaftdocInternalErrors']})", {10: 0, 22: 1, 35: 0, 43: 1, 55: 0})
+
+
+@needs_promtool
+@pytest.mark.parametrize(
+    ("alert", "panel"),
+    [("RaftdocGroupWithoutLeader", "Groups without a leader A"), ("RaftdocDiskFull", "Nodes with a full disk A")],
+)
+def test_a_fault_still_shows_while_its_node_refuses_the_scraper(tmp_path: Path, alert: str, panel: str) -> None:
+    # The fault begins in minute 1, the scrapes fail from minute 2 on, and all is well in minute 60.
+    node = '{job="raftdoc",instance="n1"}'
+    removed = '{job="raftdoc",instance="n2"}'
+    series = {
+        f"up{node}": "1 1 0x57 1",
+        f"raftdoc_cluster_groups{node}": "1 1 stale _x57 1",
+        f"raftdoc_groups_led{node}": "1 0 stale _x57 1",
+        f"raftdoc_disk_full{node}": "0 1 stale _x57 0",
+        f"up{removed}": "_x30 1 stale",
+        f"raftdoc_disk_full{removed}": "_x30 1 stale",
+    }
+    for expression in (f"count({alerts()[alert]})", panels()[panel]):
+        check_values(tmp_path, series, expression, {0: 0, 1: 1, 2: 1, 59: 1, 60: 0})

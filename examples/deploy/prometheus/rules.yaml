@@ -8,19 +8,25 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: Read the end of its log. Exit codes 65, 74 and 78 need a person; docs/operations.md explains them.
+          description: >-
+            Read the end of its log. Exit codes 65, 74 and 78 need a person; docs/operations.md explains them.
+            If it runs, ask `raftdoc diagnostics health --secret-file FILE`: it may be cut off, or its disk may be full.
 
-      # Each group of the cluster has a leader on one of the nodes.
+      # Each group of the cluster has a leader on one of the nodes. In a cluster with users, nodes without a majority
+      # refuse the scraper after `access_grace_ms`: the alert has to go on without their metrics.
       - alert: RaftdocGroupWithoutLeader
-        expr: sum by (job) (raftdoc_groups_led) < max by (job) (raftdoc_cluster_groups)
+        expr: |
+          sum by (job) (raftdoc_groups_led) < max by (job) (raftdoc_cluster_groups)
+          or max by (job) (up{job="raftdoc"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: A database has no leader, and takes no writes
-          description: "`raftdoc status` names it. Start the missing nodes: a majority has to be there."
+          summary: A database has no leader and takes no writes, or Prometheus cannot read the metrics of its leader
+          description: "`raftdoc status --secret-file FILE` names it. Start the missing nodes: a majority has to be there."
 
+      # A full node can refuse the scraper too. Its last answer counts while it is among the targets.
       - alert: RaftdocDiskFull
-        expr: raftdoc_disk_full == 1
+        expr: last_over_time(raftdoc_disk_full[7d]) == 1 and on (job, instance) up
         labels: {severity: critical}
         annotations:
           summary: The disk of {{ $labels.instance }} is full, and it refuses writes
@@ -82,7 +88,6 @@ groups:
           summary: "{{ $labels.instance }} cannot use its new certificates, and keeps the old ones"
           description: Its log says why.
 
-      # The counter of an operation appears with its first error, which `increase` does not count.
       - alert: RaftdocBackgroundWorkFails
         expr: increase(raftdoc_background_failures_total[10m]) > 0
         labels: {severity: warning}
@@ -90,6 +95,7 @@ groups:
           summary: "Background work fails on {{ $labels.instance }}"
           description: "`raftdoc diagnostics health` names the database. It is a bug: the log of the node has the traceback."
 
+      # The counter of an operation appears with its first error, which `increase` does not count.
       - alert: RaftdocInternalErrors
         expr: |
           sum by (job, instance, operation) (
