@@ -11,7 +11,7 @@ from world import World
 from raftdoc.database.access.accounts import UserChange
 from raftdoc.database.access.gate import Credential
 from raftdoc.database.callers import Callers
-from raftdoc.errors import Unavailable
+from raftdoc.errors import NoLeader, Unavailable
 from raftdoc.ids import CATALOG_GROUP, NodeId
 
 
@@ -109,3 +109,14 @@ async def test_a_full_node_does_not_call_a_token_invalid_that_it_may_have_missed
         assert token is not None
         with pytest.raises(Unavailable, match="the disk of this node is full"):
             gate.admit(Credential(secret=token), "127.0.0.1", request.deadline_ns)
+
+
+async def test_a_full_node_that_lets_nobody_in_names_its_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World() as world:
+        gate = world.database("n3").access
+        await fill_n3(world)
+        await world.database("n1").create_database(world.request(), "other", {})
+        monkeypatch.setattr(gate, "_grace_ms", 1000)
+        await let_pass(2)
+        with pytest.raises(NoLeader, match="this node has a full disk"):
+            gate.is_informed()

@@ -175,7 +175,9 @@ class Gate:
         """
         told_ms = self._told_ms()
         if told_ms is not None and told_ms > self._grace_ms:
-            raise NoLeader("this node has lost the others, and may not know who was locked out since: ask another one")
+            is_full = self._node.staleness.lack_of_room(self._node.replicas[CATALOG_GROUP]) is not None
+            cause = "has a full disk" if is_full else "has lost the others"
+            raise NoLeader(f"this node {cause}, and may not know who was locked out since: ask another one")
         return self._is_recent(told_ms)
 
     def _admit(self, credential: Credential, address: str) -> Caller | Awaitable[Caller]:
