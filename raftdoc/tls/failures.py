@@ -55,7 +55,10 @@ def explain(error: BaseException, *, trust: str) -> str:
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
         return "the other end shows no certificate"
     if isinstance(error, ConnectionError) and not str(error):
-        return "the other end closed the connection in the handshake; it may not accept the certificate of this one"
+        return (
+            "the other end closed the connection in the handshake; unless it was stopping, "
+            "it may not accept the certificate of this one"
+        )
     return _words(reason) or str(error) or type(error).__name__
 
 
