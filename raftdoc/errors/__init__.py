@@ -32,6 +32,7 @@
     ├── AccessDenied                    403  the user may not do this
     ├── NotFound                        404  database, collection, document, file, request, group, node, user, role, ...
     ├── Conflict                        409  document, database options
+    │   ├── Cancelled                   409  an administrator has cancelled the request
     │   ├── OnePartOnly                 409  it does not work in a database with several parts
     │   ├── Unfinished                  409  the database is being restored
     │   ├── UnfinishedOutput            409  an $out has broken off, or cannot be finished like this

@@ -1,5 +1,7 @@
-"""The node: one loop, many replicas, one fsync per turn. It carries out what the cores decide, and decides nothing
-itself.
+"""The node: one loop, many replicas, one fsync per turn. It carries out what the cores decide about consensus.
+
+The node itself decides whether too much waits for another write (`admission`), when it flushes the state and cuts the
+log (`maintenance`), and which replica stops if digests differ (`digests`).
 
 The duties of the host of a Node:
 

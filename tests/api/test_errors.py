@@ -179,3 +179,8 @@ def test_the_table_has_no_class_that_its_parent_covers() -> None:
     for cls, status in STATUS.items():
         parents = [above for above in cls.__mro__[1:] if above in STATUS]
         assert not parents or STATUS[parents[0]] != status or cls is errors.Fatal, cls
+
+
+def test_the_tree_in_the_docstring_names_every_error() -> None:
+    named = (errors.__doc__ or "").split()
+    assert [cls.__name__ for cls in CATALOGUE.values() if cls.__name__ not in named] == []

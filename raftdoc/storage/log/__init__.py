@@ -2,8 +2,8 @@
 
 The caller's duties:
 
-1. Call `append`, `durable` and the readers on one loop thread. One other thread at a time calls `write`, with the
-   frames in the order of the appends. `release` may run in a third thread.
+1. Call `append`, `durable` and the readers on one loop thread. One thread at a time calls `write`, with the frames in
+   the order of the appends; it may be the loop's. `release` may run in another thread.
 2. Send nothing that depends on a frame before `write` has returned for it (P1-P3). Then call `durable`.
 3. Write `compacted` in a record only up to the index that the state has durably (P8). `release` deletes nothing before
    that record is durable.
