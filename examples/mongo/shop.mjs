@@ -13,8 +13,16 @@ const app = express();
 
 app.use(express.json());
 
+app.param("id", (request, response, next, id) => {
+  if (!ObjectId.isValid(id)) return response.status(400).json({ error: "id must have 24 hexadecimal digits" });
+  next();
+});
+
 app.get("/products", async (request, response) => {
   const { search = "", page = 0 } = request.query;
+  if (!/^\d{1,6}$/.test(page)) {
+    return response.status(400).json({ error: "page must be a whole number from 0 to 999999" });
+  }
   // A customer types a text such as "c++", not a pattern.
   const pattern = String(search).replace(/[$()*+.?[\\\]^{|}]/g, "\\$&");
   const found = products.find({ name: { $regex: pattern, $options: "i" } });
@@ -51,7 +59,8 @@ app.get("/report", async (request, response) => {
 });
 
 app.use((error, request, response, next) => {
-  response.status(error.code === 11000 ? 409 : 500).json({ error: error.message });
+  // Express gives its own errors a status, such as 400 for a body that is not JSON.
+  response.status(error.code === 11000 ? 409 : (error.status ?? 500)).json({ error: error.message });
 });
 
 await client.connect();

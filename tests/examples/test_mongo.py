@@ -20,6 +20,13 @@ from tests.cli.dev_process import DevProcess, free_port
 pytestmark = pytest.mark.processes
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "mongo"
 URI = re.compile(r"mongodb://\S+")
+BAD_REQUESTS: list[tuple[str, str, Any]] = [
+    *(("GET", f"/products?page={page}", None) for page in ("-1", "x", "0.01", "9" * 30, "0&page=1")),
+    ("POST", "/products", "no object"),
+    ("POST", "/products/x/orders", {"count": 1}),
+    ("DELETE", "/products/x", None),
+    ("DELETE", "/products/%", None),
+]
 
 
 @pytest.fixture
@@ -69,6 +76,8 @@ def test_the_textbook_program_runs(cluster: DevProcess, program: Path) -> None:
             for search, count in (("c%2B%2B", 1), ("(", 1), (".", 0), ("%5C", 0), ("a&search=b", 0)):
                 status, found = call(port, "GET", f"/products?search={search}")
                 assert (status, len(found)) == (200, count)
+            assert [len(call(port, "GET", f"/products?page={page}")[1]) for page in (0, 1)] == [2, 0]
+            assert [call(port, *request)[0] for request in BAD_REQUESTS] == [400] * len(BAD_REQUESTS)
             for body in (None, {}, *({"count": count} for count in (-5, 0, 0.5, "1"))):
                 assert call(port, "POST", f"/products/{made['id']}/orders", body)[0] == 400
             status, ordered = call(port, "POST", f"/products/{made['id']}/orders", {"count": 2})
