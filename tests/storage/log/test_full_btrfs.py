@@ -42,6 +42,8 @@ CANNOT_MOUNT = 77
 
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("mkfs.btrfs"), reason="needs root and mkfs.btrfs")
 def test_allocated_space_can_be_written_when_btrfs_is_full(tmp_path: Path) -> None:
+    if subprocess.run(["unshare", "-m", "true"], capture_output=True, check=False).returncode:
+        pytest.skip("root may not mount here, as in most containers")
     command = ["unshare", "-m", "bash", "-c", MOUNT, sys.executable, FILL]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     if done.returncode == CANNOT_MOUNT:
