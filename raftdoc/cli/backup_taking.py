@@ -123,16 +123,23 @@ def _now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def _date_of(answer: Answer) -> int:
+    return int(parsedate_to_datetime(answer.fields["Date"]).timestamp() * 1000)
+
+
 def _time_of(answer: Answer, asked_ms: int) -> int:
     """Return the time of the state in an answer that has just come. `asked_ms` is by the clock of this machine.
 
     The `Date` of the answer names only the second, and a busy node sets it late. It must not stand for the state: a
     backup of all documents would lack what was deleted after its own time. So the clock of this machine counts if it
     fits, and else the end of that second.
+
+    Safety: the state can be much older than the answer, which may have waited for a link between nodes. It is only
+    sure to have what was written before the question. Later records move the end of a backup by their own times.
     """
-    date_ms = int(parsedate_to_datetime(answer.fields["Date"]).timestamp() * 1000)
+    date_ms = _date_of(answer)
     fits = date_ms <= _now_ms() and asked_ms < date_ms + 2 * SECOND_MS
-    return max(asked_ms, date_ms) if fits else date_ms + SECOND_MS
+    return asked_ms if fits else date_ms + SECOND_MS
 
 
 class Taking:
@@ -411,6 +418,9 @@ class Taking:
         # A temporary collection may live for a shorter time than it takes to read the indexes of all others.
         by_age = sorted(found, key=lambda info: info["id"], reverse=True)
         stored = await self._stored(by_age[:YOUNG_COLLECTIONS]) | await self._stored(by_age[YOUNG_COLLECTIONS:])
+        # No record tells of these. An index that deletes documents must not come back for a time before it was there.
+        created = [ms for each in stored.values() for ms in (each.created_ms, *(each.expiring_since_ms or {}).values())]
+        time_ms = max(time_ms, min(max(created, default=0), _date_of(answer)))
         shared = SharedCollections(() if known is None else known.collections)
         return End(state, positions, time_ms, shared.share(stored[info["name"]] for info in found), self._changes)
 

@@ -405,3 +405,36 @@ async def test_a_backup_asks_the_leader_for_the_state_so_that_a_node_that_is_beh
 
     await Taking(cast(AsyncClient, Routed(0)), "shop").end()
     assert routes == {"shop"}
+
+
+class _Late:
+    """A cluster that is asked at 1.5 s, and whose answer leaves it at 9 s. It has a collection that expires."""
+
+    def __init__(self, collection_ms: int, index_ms: int) -> None:
+        self.now_ms = 1500
+        info = {"name": "c", "id": 1, "options": {}, "document_count": 0, "document_bytes": 0, "digest": ""}
+        self._body = {
+            "group": 7,
+            "changes": False,
+            "created_ms": 0,
+            "collections": [info | {"created_ms": collection_ms}],
+            "indexes": [{"name": "at_1", "expire_after_s": 1, "created_ms": index_ms}],
+        }
+
+    async def call(self, *_: Any, **__: Any) -> Answer:
+        self.now_ms = 9100
+        return Answer(200, {"Raftdoc-Index": "7:0", "Date": formatdate(9, usegmt=True)}, orjson.dumps(self._body))
+
+
+@pytest.mark.parametrize(
+    ("collection_ms", "index_ms", "end_ms"),
+    [(0, 0, 1500), (4000, 0, 4000), (0, 5000, 5000), (0, 60_000, 9000)],
+    ids=["nothing new", "new collection", "new expiry", "time ahead"],
+)
+async def test_a_backup_does_not_claim_the_time_for_which_its_state_was_under_way(
+    monkeypatch: pytest.MonkeyPatch, collection_ms: int, index_ms: int, end_ms: int
+) -> None:
+    """It lacks what was written meanwhile."""
+    cluster = _Late(collection_ms, index_ms)
+    monkeypatch.setattr(backup_taking, "_now_ms", lambda: cluster.now_ms)
+    assert (await Taking(cast(AsyncClient, cluster), "shop").end()).time_ms == end_ms
