@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_S
@@ -14,6 +14,9 @@ from raftdoc.raft import RoleChange
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.telemetry.metrics import Registry
+
+if TYPE_CHECKING:
+    from raftdoc.node.node import Node
 
 log = logging.getLogger("raftdoc.node")
 
@@ -78,8 +81,13 @@ class NodeMetrics:
         )
         info.bind(filesystem=filesystem).value = 1
 
-    def watch_groups(self, replicas: Mapping[GroupId, Replica], wall_skew_ms: Callable[[], int]) -> None:
-        registry = self._registry
+    def watch_node(self, node: Node) -> None:
+        registry, replicas = self._registry, node.replicas
+        registry.gauge(
+            "raftdoc_disk_hung",
+            "1 while the disk has not finished a write for seconds, else 0.",
+            lambda: node.health.is_disk_hung,
+        )
         registry.gauge("raftdoc_groups", "Raft groups that have a replica on this node.", lambda: len(replicas))
         registry.gauge(
             "raftdoc_groups_led", "Raft groups led by this node.", lambda: sum(r.is_leader for r in replicas.values())
@@ -87,12 +95,12 @@ class NodeMetrics:
         registry.gauge(
             "raftdoc_apply_lag_entries",
             "Committed entries that are not applied yet, in the group that has most of them.",
-            lambda: max((r.core.commit_index - r.machine.applied_index for r in replicas.values()), default=0),
+            lambda: max((_lag(node, r) for r in replicas.values()), default=0),
         )
         registry.gauge(
             "raftdoc_wall_clock_skew_seconds",
             "How far this node's wall clock is ahead of the median of all nodes; above 10 s it avoids leading.",
-            lambda: wall_skew_ms() / 1000,
+            lambda: node.wall_skew_ms() / 1000,
         )
         registry.gauge(
             "raftdoc_idempotency_records",
@@ -122,3 +130,13 @@ class NodeMetrics:
 
 def _statistic(engine: Engine, name: str) -> int:
     return engine.statistics()[name]
+
+
+def _lag(node: Node, replica: Replica) -> int:
+    """Return how many committed entries a replica has not applied."""
+    core = replica.core
+    committed = core.commit_index
+    # The commit index stands still while no entries arrive, as before a snapshot. A new copy is meant to be behind.
+    if core.leader is not None and core.configuration.is_voter(node.node):
+        committed = max(committed, node.staleness.applied_index(core.leader, replica.group) or committed)
+    return committed - replica.machine.applied_index

@@ -132,7 +132,7 @@ class Runtime:
         self._directory = self._assembly.directory
         metrics = self._assembly.metrics
         metrics.watch_disk(self._log, self._engine, filesystem_of(data.path))
-        metrics.watch_groups(self.node.replicas, self.node.wall_skew_ms)
+        metrics.watch_node(self.node)
         self._http = HttpServer(
             self._assembly.database, _http_settings(settings), self._registry, on_fatal, self._certificates.http
         )

@@ -20,9 +20,11 @@ from raftdoc.testing import LocalCluster
 from .deployment import DEPLOY, documents
 
 PROMTOOL = shutil.which("promtool")
-OF_PROMETHEUS = {"job", "instance"}
+OF_PROMETHEUS = {"job", "instance", "alertname"}
 SAMPLE = re.compile(r"(\w+)(?:\{(.*)\})? ")
 LABEL = re.compile(r'(\w+)="')
+N1, N2 = 'job="raftdoc",instance="n1"', 'job="raftdoc",instance="n2"'
+CRITICAL = 'count(ALERTS{severity="critical",alertstate="firing"})'
 needs_promtool = pytest.mark.skipif(PROMTOOL is None, reason="needs promtool, which comes with Prometheus")
 
 
@@ -100,7 +102,8 @@ def check_values(folder: Path, series: dict[str, str], expression: str, by_minut
     ]
     given = [{"series": name, "values": values} for name, values in series.items()]
     file = folder / "test.yaml"
-    file.write_text(yaml.safe_dump({"tests": [{"interval": "1m", "input_series": given, "promql_expr_test": cases}]}))
+    test = {"interval": "1m", "input_series": given, "promql_expr_test": cases}
+    file.write_text(yaml.safe_dump({"rule_files": [str(DEPLOY / "prometheus" / "rules.yaml")], "tests": [test]}))
     done = subprocess.run([PROMTOOL, "test", "rules", file], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -131,3 +134,50 @@ def test_a_fault_still_shows_while_its_node_refuses_the_scraper(tmp_path: Path, 
     }
     for expression in (f"count({alerts()[alert]})", panels()[panel]):
         check_values(tmp_path, series, expression, {0: 0, 1: 1, 2: 1, 59: 1, 60: 0})
+
+
+@needs_promtool
+def test_a_disk_that_hangs_is_critical_also_while_its_node_refuses_the_scraper(tmp_path: Path) -> None:
+    series = {
+        f"up{{{N1}}}": "1x20",
+        f"up{{{N2}}}": "1x4 0x14 1",
+        f"raftdoc_disk_hung{{{N2}}}": "0 1x3 stale _x14 0",
+    }
+    check_values(tmp_path, series, CRITICAL, {1: 0, 2: 1, 19: 1, 20: 0})
+
+
+@needs_promtool
+def test_a_dropped_database_raises_no_alert_through_a_node_that_has_missed_the_drop(tmp_path: Path) -> None:
+    series = {
+        f"raftdoc_groups_led{{{N1}}}": "1x30",
+        f"raftdoc_cluster_groups{{{N1}}}": "1x30",
+        f"raftdoc_groups_led{{{N2}}}": "0x30",
+        f"raftdoc_cluster_groups{{{N2}}}": "2x30",
+        f'raftdoc_backup_until_seconds{{{N2},database="shop"}}': "0x30",
+        f'raftdoc_backup_verified_until_seconds{{{N2},database="shop"}}': "-200000x30",
+    }
+    for expression in ("count(ALERTS)", panels()["Groups without a leader A"]):
+        check_values(tmp_path, series, expression, {30: 0})
+
+
+@needs_promtool
+def test_late_backups_stay_late_while_no_node_leads_or_answers(tmp_path: Path) -> None:
+    # No node leads from minute 25 on, none answers from minute 30 on, and all is well in minute 60.
+    series = {
+        f"up{{{N1}}}": "1x29 0x29 1",
+        f"raftdoc_groups_led{{{N1}}}": "3x24 0x4 stale _x29 2",
+        f'raftdoc_backup_until_seconds{{{N1},database="shop"}}': "0x29 stale _x29 3600",
+        f'raftdoc_backup_until_seconds{{{N1},database="dropped"}}': "0x22 stale",
+    }
+    late = 'count(ALERTS{alertname="RaftdocBackupLate",alertstate="firing"})'
+    check_values(tmp_path, series, late, {10: 0, 22: 2, 24: 1, 29: 1, 30: 1, 59: 1, 60: 0})
+
+
+@needs_promtool
+def test_the_alerts_watch_the_metrics_file_of_backup_keep(tmp_path: Path) -> None:
+    labels = '{job="node",instance="nas",database="shop"}'
+    series = {
+        f"raftdoc_backup_until_seconds{labels}": "0x20",
+        f"raftdoc_backup_verified_until_seconds{labels}": "-200000x20",
+    }
+    check_values(tmp_path, series, "count(ALERTS)", {20: 2})

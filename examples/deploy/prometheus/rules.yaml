@@ -14,9 +14,11 @@ groups:
 
       # Each group of the cluster has a leader on one of the nodes. In a cluster with users, nodes without a majority
       # refuse the scraper after `access_grace_ms`: the alert has to go on without their metrics.
+      # A node that is full or cut off still counts dropped databases. It leads nothing, so only leaders are asked.
       - alert: RaftdocGroupWithoutLeader
         expr: |
-          sum by (job) (raftdoc_groups_led) < max by (job) (raftdoc_cluster_groups)
+          sum by (job) (raftdoc_groups_led) < max by (job) (raftdoc_cluster_groups and raftdoc_groups_led > 0)
+          or sum by (job) (raftdoc_groups_led) == 0
           or max by (job) (up{job="raftdoc"}) == 0
         for: 1m
         labels: {severity: critical}
@@ -31,6 +33,15 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} is full, and it refuses writes
           description: Enlarge the volume, or delete documents or databases.
+
+      # RaftdocSlowDisk sees only the writes that have ended.
+      - alert: RaftdocDiskHangs
+        expr: last_over_time(raftdoc_disk_hung[7d]) == 1 and on (job, instance) up
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of {{ $labels.instance }} hangs, and the node stores nothing new
+          description: Look at its volume, and at the log of its kernel.
 
       - alert: RaftdocOverloaded
         expr: histogram_quantile(0.999, sum by (job, instance, le) (rate(raftdoc_loop_lag_seconds_bucket[5m]))) > 0.05
@@ -54,7 +65,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is {{ $value }} log entries behind, and not ready"
-          description: It has too little processor time, or its disk is too slow.
+          description: Its processor, disk or network is too slow, its disk is full, or it waits for a snapshot.
 
       - alert: RaftdocPeerUnreachable
         expr: raftdoc_peer_connected == 0
@@ -121,16 +132,31 @@ groups:
           summary: "{{ $labels.instance }} has little room for idempotency keys that are not UUIDv7"
           description: At 8 GiB such writes are refused. Use UUIDv7 keys, or shorten `idempotency_retention_ms`.
 
+      # A node that leads nothing while others do may have missed the end of a schedule, so it does not count.
+      # While no node answers, an alert that has begun goes on. A new one could be about a schedule that has ended.
       - alert: RaftdocBackupLate
-        expr: time() - max without (instance) (raftdoc_backup_until_seconds) > 900
+        expr: |
+          time() - max without (instance) (
+            raftdoc_backup_until_seconds
+              unless on (job, instance) (raftdoc_groups_led == 0 and on (job) raftdoc_groups_led > 0)
+            or last_over_time(raftdoc_backup_until_seconds[7d])
+              and on (job, database) ALERTS{alertname="RaftdocBackupLate"}
+              and on (job) max by (job) (up) == 0
+          ) > 900
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "The backups of {{ $labels.database }} are {{ $value | humanizeDuration }} behind"
-          description: "`GET /v1/backups` says why. So much would be lost with the cluster."
+          description: >-
+            `GET /v1/backups` says why. So much would be lost with the cluster.
+            If `every` of the schedule is longer than 15 minutes, raise the bound.
 
       - alert: RaftdocBackupNotVerified
-        expr: time() - max without (instance) (raftdoc_backup_verified_until_seconds) > 2 * 86400
+        expr: |
+          time() - max without (instance) (
+            raftdoc_backup_verified_until_seconds
+              unless on (job, instance) (raftdoc_groups_led == 0 and on (job) raftdoc_groups_led > 0)
+          ) > 2 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
