@@ -75,6 +75,8 @@ WITH_OLD: Final = frozenset({"update", "replace", "delete"})
 """The operations that have a document before them."""
 IMAGES: Final = {"fullDocument": ["default", *LATE_IMAGES], "fullDocumentBeforeChange": ["off", *EARLY_IMAGES]}
 """All that these options can be."""
+SHOWN_BYTES: Final = 1024
+"""What an event that waits for its client takes beside its documents, about."""
 TICKS: Final = 1 << 31
 """Of a second, in the second number of a timestamp, which some drivers read with a sign."""
 
@@ -147,7 +149,16 @@ class ChangeStream:
                 documents.append(document)
                 byte_count += its_bytes
         is_last = self._is_over and not self._left
-        return Batch(documents, is_last, more={"postBatchResumeToken": self._token})
+        held_bytes = sum(SHOWN_BYTES + shown.byte_count for shown in self._left)
+        return Batch(documents, is_last, held_bytes, {"postBatchResumeToken": self._token}, self._let_go)
+
+    def _let_go(self) -> None:
+        """Forget the events that wait. The next batch reads them from the change log again."""
+        # Safety: the last one is only a token or an `invalidate`, which no token leads to. Alone, it stays.
+        if len(self._left) > 1:
+            self._since = self._opened(self._token)
+            self._left.clear()
+            self._is_over = False
 
     async def _ask(self, command: Command, wait_ms: int) -> Told:
         """Return what comes next in the feed.

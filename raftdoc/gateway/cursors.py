@@ -39,6 +39,8 @@ class Batch(NamedTuple):
     """Of documents that the cursor holds for the next batches."""
     more: dict[str, Any] | None = None
     """Other members of the answer's cursor."""
+    let_go: Callable[[], None] | None = None
+    """Frees `held_bytes`, if the cursor can read these documents again."""
 
 
 Fetch = Callable[[Command, int | None], Awaitable[Batch]]
@@ -103,7 +105,7 @@ class Cursors:
             batch = Batch([], is_last=False, held_bytes=held_bytes)
         else:
             batch = await fetch(command, FIRST_BATCH if size is None else size)
-        id = 0 if batch.is_last else self._keep(command, namespace, fetch, batch.held_bytes)
+        id = 0 if batch.is_last else self._keep(command, namespace, fetch, self._settle(batch))
         return _answer("firstBatch", batch, id, namespace)
 
     async def go_on(self, command: Command, id: int, namespace: str, size: int | None) -> dict[str, Any]:
@@ -134,8 +136,9 @@ class Cursors:
         if batch.is_last:
             self._close(id)
         elif id in self._open:
-            self._held_bytes += batch.held_bytes - cursor.held_bytes
-            cursor.held_bytes = batch.held_bytes
+            self._held_bytes -= cursor.held_bytes
+            cursor.held_bytes = self._settle(batch)
+            self._held_bytes += cursor.held_bytes
         return _answer("nextBatch", batch, 0 if batch.is_last else id, namespace)
 
     def kill(self, command: Command, ids: Collection[int]) -> tuple[list[int], list[int]]:
@@ -161,6 +164,16 @@ class Cursors:
     def _find(self, command: Command, id: int) -> Cursor | None:
         cursor = self._open.get(id)
         return cursor if cursor is not None and cursor.user == _user(command) else None
+
+    def _settle(self, batch: Batch) -> int:
+        """Return how many bytes a cursor holds after a batch. If room is short, it frees what it can read again.
+
+        One large write comes to all change streams at once. That must neither end them nor keep other cursors out.
+        """
+        if batch.let_go is not None and self._held_bytes + batch.held_bytes > HELD_BYTES_MAX // 2:
+            batch.let_go()
+            return 0
+        return batch.held_bytes
 
     def _keep(self, command: Command, namespace: str, fetch: Fetch, held_bytes: int) -> int:
         more = held_bytes + command.size

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from pymongo.errors import OperationFailure
+from world import World
 
 from raftdoc.errors import OverBudget, TooLarge
+from raftdoc.gateway.change_streams import ChangeStream
 from raftdoc.gateway.command import Command, Session
+from raftdoc.gateway.commands.reads import Reads, _Held
 from raftdoc.gateway.cursors import BATCH_BYTES, HELD_BYTES_MAX, IDLE_S_MAX, Batch, Cursors
 from raftdoc.limits import DOCUMENT_BYTES_MAX, MONGO_DOCUMENT_BYTES_MAX, NS_PER_S
 
@@ -125,3 +128,53 @@ async def test_a_batch_that_a_busy_node_refused_is_there_when_it_is_asked_for_ag
 def test_a_batch_is_never_longer_than_one_of_mongodb() -> None:
     """Some drivers take no longer answer than a document can be. Numbers take up to six times as long in BSON."""
     assert 6 * (BATCH_BYTES + DOCUMENT_BYTES_MAX) < MONGO_DOCUMENT_BYTES_MAX
+
+
+async def test_a_pipeline_holds_only_the_documents_that_it_counts() -> None:
+    class Plain:
+        async def converted(self, _: Command, texts: list[bytes]) -> list[bytes]:
+            return texts
+
+    documents = [b'{"_id":1}', b'{"_id":2}', b'{"_id":3}']
+    batch = await _Held(cast(Reads, Plain()), documents, None).fetch(command(), 2)
+    assert batch.held_bytes == sum(map(len, documents)) == 9
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.parametrize("has_room", [True, False])
+async def test_a_stream_keeps_events_only_within_the_room_and_tells_each_once(
+    world: World, orders: Any, monkeypatch: pytest.MonkeyPatch, parts: int, has_room: bool
+) -> None:
+    streams: list[ChangeStream] = []
+
+    def noted(*arguments: Any) -> ChangeStream:
+        streams.append(ChangeStream(*arguments))
+        return streams[-1]
+
+    monkeypatch.setattr("raftdoc.gateway.commands.reads.ChangeStream", noted)
+    monkeypatch.setattr("raftdoc.gateway.cursors.HELD_BYTES_MAX", HELD_BYTES_MAX if has_room else 2000)
+    await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+    async with await orders.watch(batch_size=1) as early:
+        token = early.resume_token
+        await orders.insert_many([{"_id": number, "note": "x" * 2000} for number in range(9)])
+        await orders.drop()
+        async with await orders.watch(batch_size=1, resume_after=token) as resumed:
+            for stream, kept in zip((early, resumed), streams, strict=True):
+                events = [await stream.next()]
+                assert bool(kept._left) == has_room
+                events += [await stream.next() for _ in range(10)]
+                assert sorted(event["documentKey"]["_id"] for event in events[:9]) == [*range(9)]
+                assert [event["operationType"] for event in events[9:]] == ["drop", "invalidate"]
+
+
+async def test_events_that_streams_keep_leave_half_of_the_room_to_other_cursors() -> None:
+    cursors = Cursors(Clock(), Random(1))
+    freed: list[int] = []
+
+    async def fetch(_: Command, __: int | None) -> Batch:
+        return Batch([], False, HELD_BYTES_MAX // 4, let_go=lambda: freed.append(cursors.count))
+
+    for _ in range(5):
+        await cursors.open(command(), NAMESPACE, fetch, None)
+    assert freed == [2, 3, 4]
+    await open_one(cursors, [Batch([], False)])

@@ -379,22 +379,19 @@ class _Held:
         self._reads = reads
         self._reader = reader
         self._documents = documents
-        self._at = 0
 
     async def fetch(self, command: Command, size: int | None) -> Batch:
         caller = command.request.caller
         if caller is not None and self._reader is not None and not caller.rights.are_those_of(self._reader.rights):
             raise AccessDenied("what you may read has changed: send the query again")
-        start = stop = self._at
-        byte_count = 0
-        end = len(self._documents) if size is None else min(len(self._documents), start + size)
-        while stop < end and (byte_count < BATCH_BYTES or stop == start):
+        stop = byte_count = 0
+        end = len(self._documents) if size is None else min(len(self._documents), size)
+        while stop < end and byte_count < BATCH_BYTES:
             byte_count += len(self._documents[stop])
             stop += 1
-        batch = await self._reads.converted(command, self._documents[start:stop])
-        self._at = stop
-        held = sum(map(len, self._documents[stop:]))
-        return Batch(batch, stop == len(self._documents), held)
+        batch = await self._reads.converted(command, self._documents[:stop])
+        del self._documents[:stop]
+        return Batch(batch, not self._documents, sum(map(len, self._documents)))
 
 
 def _one_batch(namespace: str, documents: list[Any]) -> Body:
