@@ -11,7 +11,7 @@ import orjson
 from raftdoc.cluster.directory import Directory, database_machine
 from raftdoc.database.access.permits import sight_of
 from raftdoc.database.places import Places
-from raftdoc.database.requests import Page, Request
+from raftdoc.database.requests import UNKNOWN_AGE_MS, Page, Request
 from raftdoc.database.router import Router
 from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import Moved, NotFound, NotHosted, StalenessNotMet
@@ -236,12 +236,26 @@ class Reads:
                     raise error
                 await self._node.wait_applied(other, index, request.deadline_ns)
         if request.consistency == "stale":
+            if request.min_index:
+                await self._check_name(request, database, replica.group)
             self.check_here(replica)
             self._check_staleness(request, replica)
         else:
             replica = await self._router.read_barrier(replica.group, request.deadline_ns)
         self._note(request, replica)
         return replica
+
+    async def _check_name(self, request: Request, database: str, group: GroupId) -> None:
+        """Make sure that a group still belongs to the database of this name, as of the token of a stale read.
+
+        Raises:
+            NotFound: it does not. `Places.in_newest` then looks for the database that has the name now.
+        """
+        if max(named for named, _ in request.min_index) >= self._directory.catalog.next_group:
+            # Safety: the token is of a database that this node has not heard of, which may have taken the name.
+            await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
+        if self._directory.database_of(group) != database:
+            raise NotFound("database", database)
 
     async def find(self, request: Request, database: str) -> Replica:
         """Return this node's replica of a database, or of the part of it that the request is for. If this node does not
@@ -285,7 +299,7 @@ class Reads:
                 f"this node's data may be older than the {limit_ms} ms that the request allows; its age: {known}",
                 retry_after_ms=100,
             )
-        request.staleness_ms = staleness_ms
+        request.staleness_ms = UNKNOWN_AGE_MS if staleness_ms is None else staleness_ms
 
     def _note(self, request: Request, replica: Replica) -> None:
         replica.served_us += READ_US

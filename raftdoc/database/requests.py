@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from raftdoc.access.caller import Caller
 from raftdoc.database.cancellation import Cancellation
@@ -19,6 +19,8 @@ from raftdoc.statemachine.outcome import ChangesInfo, Idempotency, Outcome, Stor
 Consistency = Literal["linearizable", "stale", "snapshot"]
 """`snapshot`: linearizable, and in a database with parts all of the answer is as of one moment."""
 OperationState = Literal["running", "done", "failed"]
+UNKNOWN_AGE_MS: Final = 1 << 62
+"""The staleness of a state whose age is not known. It exceeds every other, so no fresh part of an answer hides it."""
 
 
 class Pin(NamedTuple):

@@ -12,7 +12,7 @@ from urllib.parse import quote
 import orjson
 
 from raftdoc.api.protocol.exchange import JSON, Call, Response
-from raftdoc.database.requests import Request
+from raftdoc.database.requests import UNKNOWN_AGE_MS, Request
 from raftdoc.document import DocumentId
 from raftdoc.statemachine.outcome import Outcome
 
@@ -45,7 +45,7 @@ def state_fields(request: Request) -> str:
             fields += f"Raftdoc-Leader: {request.leader}\r\n"
     else:
         fields = "Raftdoc-Index: " + ",".join(f"{group}:{index}" for group, index in indexes) + "\r\n"
-    if request.staleness_ms is not None:
+    if request.staleness_ms is not None and request.staleness_ms != UNKNOWN_AGE_MS:
         fields += f"Raftdoc-Staleness: {request.staleness_ms}ms\r\n"
     if request.violations is not None:
         count, first = request.violations

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import orjson
 
-from raftdoc.database.requests import Request
+from raftdoc.database.requests import UNKNOWN_AGE_MS, Request
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk_writes import BulkItem
@@ -152,7 +152,7 @@ class Client:
             self._complete(invoked, "fail", None, error=code_of(answer))
             return False
         read: Read = answer.value
-        if read.staleness_ms is not None:
+        if read.staleness_ms is not None and read.staleness_ms != UNKNOWN_AGE_MS:
             self._world.acknowledged.check_staleness(read.group, read.index, asked_ns, read.staleness_ms)
             self._world.count("staleness_checked")
         self._saw(read.group, read.index)
