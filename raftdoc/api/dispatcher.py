@@ -59,7 +59,7 @@ from raftdoc.errors import (
     UnsupportedVersion,
     UpgradeUnfinished,
 )
-from raftdoc.ids import NodeId
+from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.limits import ACCOUNT_BYTES_MAX, HTTP_HEADER_KEPT_BYTES_MAX, NS_PER_MS, OPTIONS_BYTES_MAX
 from raftdoc.wire.http_answers import WITHOUT_BODY
@@ -94,6 +94,7 @@ class Dispatcher:
         id_prefix: str,
         elsewhere: Callable[[str], Sequence[str]],
         refuse_unfinished: Callable[[str], None],
+        renamed_at: Callable[[GroupId], Index | None],
         level: Callable[[], int],
         readiness: Callable[[], Sequence[str]],
         gate: Gate,
@@ -138,6 +139,7 @@ class Dispatcher:
         self._refusals = RefusalLog()
         self._forwarding = Forwarding(node, now_ns, elsewhere)
         self._refuse_unfinished = refuse_unfinished
+        self._renamed_at = renamed_at
 
     def cancel(self) -> None:
         """Give up every call that still waits; their connections end without an answer."""
@@ -220,7 +222,8 @@ class Dispatcher:
         origin = call.fields.get(b"origin")
         if origin is not None:
             fields += self._guests.fields(call, origin.decode("latin-1"))
-        fields = f"{fields}{state_fields(call.request)}X-Request-Id: {call.request_id or self._name(call)}\r\n"
+        state = state_fields(call.request, self._renamed_at)
+        fields = f"{fields}{state}X-Request-Id: {call.request_id or self._name(call)}\r\n"
         if self._audit is not None:
             self._audit.note(call, status)
         took_ns = self._now_ns() - call.started_ns

@@ -77,6 +77,7 @@ class HttpServer:
             id_prefix=secrets.token_hex(4),
             elsewhere=backend.elsewhere,
             refuse_unfinished=backend.refuse_unfinished,
+            renamed_at=backend.renamed_at,
             level=lambda: backend.level,
             readiness=backend.readiness,
             gate=backend.access,

@@ -21,7 +21,7 @@ from raftdoc.backup.schedule import SECOND_MS
 from raftdoc.backup.target import Target
 from raftdoc.backup.writer import BackupWriter, time_in
 from raftdoc.cli.commands import complain
-from raftdoc.client.options import CallOptions
+from raftdoc.client.options import CATALOG, CallOptions
 from raftdoc.document.place import spans
 from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.query.rules.rules import SPREADING
@@ -464,6 +464,8 @@ class Taking:
             places = [HOME, *[str(span.lo) for span in spans(len(parts))]] if parts else [WHOLE]
             self._places = dict(zip(map(str, [info["group"], *parts]), places, strict=True))
         indexes = [each.partition(":") for each in answer.fields["Raftdoc-Index"].split(",")]
+        # The token of a renamed database also names the catalog.
+        indexes = [each for each in indexes if each[0] != CATALOG]
         if any(group not in self._places for group, _, _ in indexes):
             raise InvalidRequest(f"another database has got the name {self._database}", code="database_replaced")
         return {self._places[group]: ((int(index) + 1) << REVISION_ORDINAL_BITS) - 1 for group, _, index in indexes}

@@ -46,7 +46,7 @@ from raftdoc.client.errors import (
 )
 from raftdoc.client.exchange import KEY_REUSED
 from raftdoc.client.operations import DeleteOne, InsertOne, Operation, ReplaceOne, Update, UpdateOne, request_of
-from raftdoc.client.options import CallOptions
+from raftdoc.client.options import CATALOG, CallOptions
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import Document, DocumentId, Json, as_dict, encode
 from raftdoc.wire.id_lists import id_lists
@@ -204,7 +204,8 @@ class Question:
                 self._check(path, details, error.as_of)
             raise
         index = answer.fields.get("Raftdoc-Index", "")
-        run.moment_count += index.count(",")
+        # The token of a renamed database also names the catalog, which has no documents.
+        run.moment_count += index.count(",") - index.count(f",{CATALOG}:")
         self._check(path, details, index)
         return answer
 

@@ -74,7 +74,7 @@ from raftdoc.database.writes.bulk_writes import BulkWrites
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
 from raftdoc.errors import InvalidRequest, NoLeader, NotFound, RaftdocError, Unfinished
-from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId, Term
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId, Term
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.limits import LIST_BYTES_MAX
 from raftdoc.node.node import Node
@@ -366,6 +366,10 @@ class Database:
         # Until they know, leaders take writes under the old name, which may soon be that of another database.
         await self._status.spread(outcome.entry_index, request.deadline_ns)
         return outcome, info
+
+    def renamed_at(self, group: GroupId) -> Index | None:
+        """Return the index in the catalog's log of the last rename of a group's database, or None if there was none."""
+        return self._node.renamed_at.get(group)
 
     def home_of(self, database: str) -> GroupId | None:
         """Return the home group of a database, as this node knows it. A later database of this name has another one."""

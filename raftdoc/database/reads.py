@@ -251,10 +251,14 @@ class Reads:
         Raises:
             NotFound: it does not. `Places.in_newest` then looks for the database that has the name now.
         """
-        if max(named for named, _ in request.min_index) >= self._directory.catalog.next_group:
-            # Safety: the token is of a database that this node has not heard of, which may have taken the name.
+        directory = self._directory
+        if any(
+            named >= directory.catalog.next_group or directory.database_of(named) in directory.unfinished
+            for named, _ in request.min_index
+        ):
+            # Safety: this node has not heard of that database, or of the end of its restore. It may have the name now.
             await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
-        if self._directory.database_of(group) != database:
+        if directory.database_of(group) != database:
             raise NotFound("database", database)
 
     async def find(self, request: Request, database: str) -> Replica:

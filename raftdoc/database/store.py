@@ -22,7 +22,7 @@ from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId
 from raftdoc.errors import Conflict, NotFound, RaftdocError
-from raftdoc.ids import GroupId
+from raftdoc.ids import GroupId, Index
 from raftdoc.query.reads.answers import Work, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_find
@@ -130,6 +130,9 @@ class CatalogStore(Protocol):
         Raises:
             Unfinished: it is.
         """
+
+    def renamed_at(self, group: GroupId, /) -> Index | None:
+        """Return the index in the catalog's log of the last rename of a group's database, or None if there was none."""
 
     def home_of(self, database: str, /) -> GroupId | None:
         """Return the home group of a database, as this node knows it. A later database of this name has another one."""

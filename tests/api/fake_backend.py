@@ -457,6 +457,9 @@ class FakeBackend:
     def output_lease(self, request: Request, database: str, collection: str) -> Any:
         return FreeLease()
 
+    def renamed_at(self, group: GroupId) -> Index | None:
+        return None
+
     def home_of(self, database: str) -> GroupId | None:
         found = self.written.get(database)
         return None if found is None else found.info.group

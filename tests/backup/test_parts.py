@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from itertools import count
 from pathlib import Path
 from typing import Any
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -90,6 +91,25 @@ def test_what_was_there_comes_back_in_any_number_of_parts(
     assert _contents(client["shop-then"]) == before
     (info,) = [info for info in client.databases() if info.name == "shop-then"]
     assert info.options == {"parts": 4}, "as many as the earlier one had"
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+def test_the_token_of_a_renamed_database_serves_backups_copies_and_transactions(
+    cluster: LocalCluster, client: Client, run: Callable[..., None], tmp_path: Path, parts: int
+) -> None:
+    name = f"renamed-{parts}"
+    client.create_database("draft", {"parts": parts})["c"].insert_many([{"_id": number} for number in range(9)])
+    body, fields = f'{{"to": "{name}"}}'.encode(), {"Content-Type": "application/json"}
+    urlopen(Request(f"{cluster.urls[0]}/v1/dbs/draft/rename", body, fields)).close()
+    with urlopen(f"{cluster.urls[0]}/v1/dbs/{name}/collections") as answer:
+        assert ",0:" in answer.headers["Raftdoc-Index"]
+    run("backup", "create", name, str(tmp_path))
+    client[name].transaction(lambda txn: txn["c"].put("count", {"n": txn["c"].count_documents({})}))
+    run("backup", "create", name, str(tmp_path))
+    run("backup", "restore", name, str(tmp_path), "--as", f"{name}-back")
+    run("copy", name, f"{name}-copy")
+    assert client[name]["c"].get("count") == {"_id": "count", "n": 9}
+    assert _contents(client[f"{name}-back"]) == _contents(client[f"{name}-copy"]) == _contents(client[name])
 
 
 def test_one_part_becomes_several(client: Client, run: Callable[..., None], tmp_path: Path) -> None:

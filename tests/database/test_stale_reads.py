@@ -9,6 +9,7 @@ import pytest
 from world import World
 
 from raftdoc.api.protocol.answers import state_fields
+from raftdoc.api.protocol.request_fields import indexes_of
 from raftdoc.database.requests import Request
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.statemachine.outcome import StoredDocument
@@ -32,11 +33,13 @@ async def read(world: World, on: str, token: tuple[tuple[GroupId, Index], ...]) 
 
 
 @pytest.mark.parametrize("parts", [1, 2])
-@pytest.mark.parametrize("way", ["created", "renamed"])
+@pytest.mark.parametrize("way", ["created", "renamed", "restored"])
 async def test_a_token_keeps_a_read_from_the_earlier_database_of_a_name(way: str, parts: int) -> None:
     async with World() as world:
         database = world.database("n1")
-        await world.create("next")
+        await database.create_database(world.request(), "next", {"parts": parts})
+        if way == "restored":
+            await database.note_restore(world.request(), "next", {"of": "shop"}, None)
         await database.create_database(world.request(), "shop", {"parts": parts})
         assert await read(world, "n3", (await put(world, "shop", OLD)).indexes) == OLD
         for other in world.ids[:2]:
@@ -44,13 +47,13 @@ async def test_a_token_keeps_a_read_from_the_earlier_database_of_a_name(way: str
         replicas = world.node("n1").replicas.values()
         await world.until("the others lead", lambda: all(each.core.leader in ("n1", "n2") for each in replicas))
         await database.rename_database(world.request(), "shop", "before")
-        rename = world.request()
-        if way == "renamed":
-            await database.rename_database(rename, "next", "shop")
-        else:
+        if way == "created":
             await database.create_database(world.request(), "shop", {})
-        write = await put(world, "shop", NEW)
-        reading = asyncio.ensure_future(read(world, "n3", rename.indexes + write.indexes))
+        else:
+            await database.rename_database(world.request(), "next", "shop")
+        fields = state_fields(await put(world, "shop", NEW), database.renamed_at)
+        token = indexes_of("token", fields.splitlines()[0].removeprefix("Raftdoc-Index: ").encode())
+        reading = asyncio.ensure_future(read(world, "n3", token))
         for _ in range(TURNS):
             await asyncio.sleep(0)
         world.hub.heal()
@@ -75,4 +78,5 @@ async def test_an_answer_has_an_age_only_if_each_of_its_parts_has_one(
         monkeypatch.setattr(node.staleness, "staleness_ms", lambda replica, _: age_ms if replica.group == last else 5)
         request = replace(world.request(), consistency="stale")
         await world.database("n1").collections(request, "shop")
-        assert [line for line in state_fields(request).splitlines() if "Staleness" in line] == told
+        fields = state_fields(request, world.database("n1").renamed_at)
+        assert [line for line in fields.splitlines() if "Staleness" in line] == told

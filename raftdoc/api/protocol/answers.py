@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from email.utils import formatdate
 from functools import lru_cache
 from typing import Any, Final
@@ -14,6 +14,7 @@ import orjson
 from raftdoc.api.protocol.exchange import JSON, Call, Response
 from raftdoc.database.requests import UNKNOWN_AGE_MS, Request
 from raftdoc.document import DocumentId
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.statemachine.outcome import Outcome
 
 DATES_KEPT: Final = 4096
@@ -30,7 +31,7 @@ def json_response(value: Mapping[str, Any], status: int = 200, fields: str = "")
     return Response(status, JSON + fields, orjson.dumps(value))
 
 
-def state_fields(request: Request) -> str:
+def state_fields(request: Request, renamed_at: Callable[[GroupId], Index | None]) -> str:
     """Return the header lines that say which state answered: token, leader, staleness."""
     indexes = request.indexes
     if not indexes:
@@ -38,13 +39,15 @@ def state_fields(request: Request) -> str:
     if request.oldest and request.oldest != indexes:
         # A group that was read more than once stands there twice: with the newest state and with the oldest.
         indexes = (*indexes, *[each for each in request.oldest if each not in indexes])
+    group, index = indexes[-1]
+    # Safety: a node that has missed the rename would read another database of this name, and wait for nothing.
+    rename = f",{CATALOG_GROUP}:{at}" if (at := renamed_at(group)) else ""
     if len(indexes) == 1:
-        ((group, index),) = indexes
-        fields = f"Raftdoc-Index: {group}:{index}\r\n"
+        fields = f"Raftdoc-Index: {group}:{index}{rename}\r\n"
         if request.leader is not None:
             fields += f"Raftdoc-Leader: {request.leader}\r\n"
     else:
-        fields = "Raftdoc-Index: " + ",".join(f"{group}:{index}" for group, index in indexes) + "\r\n"
+        fields = "Raftdoc-Index: " + ",".join(f"{group}:{index}" for group, index in indexes) + f"{rename}\r\n"
     if request.staleness_ms is not None and request.staleness_ms != UNKNOWN_AGE_MS:
         fields += f"Raftdoc-Staleness: {request.staleness_ms}ms\r\n"
     if request.violations is not None:

@@ -23,6 +23,7 @@ from raftdoc.database.writes.bulk_writes import BulkResult, encode_items, permit
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import encode_json, id_text
 from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, TransactionConflict
+from raftdoc.ids import CATALOG_GROUP
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.checks import CheckKind
 from raftdoc.statemachine.outcome import Idempotency, Outcome
@@ -128,7 +129,7 @@ class Transactions:
         for position, (_, _, (kind, _, argument)) in enumerate(checks):
             if kind != CheckKind.SINCE:
                 continue
-            owners = {self._places.owner(group) for group, _ in argument}
+            owners = {self._places.owner(group) for group, _ in argument if group != CATALOG_GROUP}
             # A read of a missing database has no token. Its check fails at apply.
             if owners and not owners & {None, database}:
                 other = min((name for name in owners if name and sees(request, name)), default="another one")
