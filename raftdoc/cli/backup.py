@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftdoc.cli.backup_scheduling import add_arguments
@@ -95,7 +94,7 @@ def add_parser(commands: Subparsers) -> None:
         "--metrics", metavar="FILE", type=named_path, help="write metrics for Prometheus' node exporter there"
     )
     key = actions.add_parser("key", help="make a key to encrypt backups with", allow_abbrev=False)
-    key.add_argument("file", type=Path)
+    key.add_argument("file", type=named_path)
     create.add_argument("--full", action="store_true", help="all documents, not only what has changed")
     restore.add_argument(
         "--at", metavar="TIME", type=_moment, help="as it was then (default: the end of the last backup)"
@@ -125,7 +124,7 @@ def add_parser(commands: Subparsers) -> None:
     attend = actions.add_parser("attend")
     for action in actions.choices.values():
         if action not in (key, attend, scheduling):
-            action.add_argument("--key-file", metavar="FILE", type=Path, help="key of encrypted backups")
+            action.add_argument("--key-file", metavar="FILE", type=named_path, help="key of encrypted backups")
 
 
 def _moment(text: str) -> int:

@@ -178,10 +178,11 @@ class Keeping:
             )
 
     async def _store_access(self) -> None:
-        access = self._access()
+        # Both at once: the users may change while the place is slow.
+        access, now_ms = self._access(), _now_ms()
         if access is not None and access is not self._stored_access:
             await self._check_place()
-            await asyncio.to_thread(store_access, self._archive.target, access, _now_ms())
+            await asyncio.to_thread(store_access, self._archive.target, access, now_ms)
             self._stored_access = access
 
     async def _go_on(self, chain: Chain | None) -> Chain:

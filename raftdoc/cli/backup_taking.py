@@ -36,6 +36,8 @@ END_TIMEOUT_S: Final = 300.0
 """One moment over all parts needs a quick answer of every leader. Busy ones may need many tries."""
 ENDS_MAX: Final = 10
 """How many states are asked for at most, if collections are dropped all the time."""
+LATER_ENDS_MAX: Final = 3
+"""How often a later state is asked for at most, if indexes with expiry are created all the time."""
 YOUNG_COLLECTIONS: Final = 16
 """The indexes of so many collections are read and checked before those of the older ones."""
 INFOS_MAX: Final = 10
@@ -140,6 +142,12 @@ def _time_of(answer: Answer, asked_ms: int) -> int:
     date_ms = _date_of(answer)
     fits = date_ms <= _now_ms() and asked_ms < date_ms + 2 * SECOND_MS
     return asked_ms if fits else date_ms + SECOND_MS
+
+
+def _expiries(end: Manifest | End | None) -> set[tuple[int, str, int]]:
+    """Return the collection, the name and the time of creation of each index that deletes documents."""
+    collections = () if end is None else end.collections
+    return {(each.id, name, ms) for each in collections for name, ms in (each.expiring_since_ms or {}).items()}
 
 
 class Taking:
@@ -314,11 +322,11 @@ class Taking:
         """
         from raftdoc.client.errors import RaftdocError
 
-        lost_s = 0.0
+        lost_s, node = 0.0, await self._chosen()
         while True:
             # The first answer comes at once, but a busy machine may need its time for that.
-            silent_s = CALL_TIMEOUT_S
-            async with aclosing(self._pieces(until)) as pieces:
+            silent_s, reached = CALL_TIMEOUT_S, None
+            async with aclosing(self._pieces(until, node)) as pieces:
                 while True:
                     try:
                         # Not line by line: to wait takes longer than to read a document.
@@ -344,8 +352,13 @@ class Taking:
                             self.token = token
                         yield record
                         self.token = token
+                    if until and node is not None and lines and self.token == reached:
+                        # The leader has the end. A follower that is cut off would need 20 seconds to give up.
+                        node, self._is_chosen = None, False
+                        break
+                    reached = self.token
 
-    async def _pieces(self, until: str) -> AsyncGenerator[list[bytes] | None, None]:
+    async def _pieces(self, until: str, node: str | None) -> AsyncGenerator[list[bytes] | None, None]:
         """Yield the lines of one stream as they come: what there is at once, or the word that there is nothing.
 
         None: a part of a long line has come, so the stream is not silent.
@@ -359,7 +372,7 @@ class Taking:
             "GET",
             f"{self._path}/changes?{begin}",
             self._options,
-            node=await self._chosen(),
+            node=node,
             database=self._database,
             accept=NDJSON,
             silence_s=CALL_TIMEOUT_S,
@@ -392,6 +405,16 @@ class Taking:
 
     async def end(self, known: Manifest | End | None = None) -> End:
         """Return the state that the database has now. What is known of the same moment is not asked again."""
+        end = await self._whole_end(known)
+        for _ in range(LATER_ENDS_MAX):
+            if all(created_ms <= end.time_ms for _, _, created_ms in _expiries(end) - _expiries(known)):
+                break
+            # Safety: indexes are read after the state. In a restore, a later one would delete documents of that state.
+            known, end = end, await self._whole_end(end)
+        return end
+
+    async def _whole_end(self, known: Manifest | End | None) -> End:
+        """Return a state whose collections have stayed until their indexes were read."""
         from raftdoc.client.errors import NotFound
 
         for _ in range(ENDS_MAX - 1):
@@ -403,10 +426,23 @@ class Taking:
                 # It was dropped since it was listed. In a later state it is not there any more.
         return await self._end(known)
 
+    async def _state(self) -> tuple[Answer, int]:
+        """Return the list of collections, and the time of the question.
+
+        Ask once more after a slow answer: it may have later rules than the question, and no record tells of those.
+        """
+        for _ in range(2):
+            asked_ms = _now_ms()
+            answer = await self._get(f"{self._path}/collections", self._options_of_end)
+            answered_ms = _now_ms()
+            if answered_ms - asked_ms <= SECOND_MS:
+                return answer, _time_of(answer, asked_ms)
+        # Only a quick answer tells whether the clock of this machine fits. This one waits for no other node.
+        quick = await self._get("/livez", self._options)
+        return answer, _time_of(quick, answered_ms) - (answered_ms - asked_ms)
+
     async def _end(self, known: Manifest | End | None) -> End:
-        asked_ms = _now_ms()
-        answer = await self._get(f"{self._path}/collections", self._options_of_end)
-        time_ms = _time_of(answer, asked_ms)
+        answer, time_ms = await self._state()
         positions = await self.positions_of(answer)
         found = orjson.loads(answer.body)["collections"]
         state, digests = answer.fields["Raftdoc-Index"], [(info["id"], info["digest"]) for info in found]
@@ -418,8 +454,8 @@ class Taking:
         # A temporary collection may live for a shorter time than it takes to read the indexes of all others.
         by_age = sorted(found, key=lambda info: info["id"], reverse=True)
         stored = await self._stored(by_age[:YOUNG_COLLECTIONS]) | await self._stored(by_age[YOUNG_COLLECTIONS:])
-        # No record tells of these. An index that deletes documents must not come back for a time before it was there.
-        created = [ms for each in stored.values() for ms in (each.created_ms, *(each.expiring_since_ms or {}).values())]
+        # No record tells of a new collection.
+        created = [each.created_ms for each in stored.values()]
         time_ms = max(time_ms, min(max(created, default=0), _date_of(answer)))
         shared = SharedCollections(() if known is None else known.collections)
         return End(state, positions, time_ms, shared.share(stored[info["name"]] for info in found), self._changes)

@@ -459,3 +459,22 @@ async def test_a_crash_of_the_writer_does_not_hide_a_missing_file_for_a_day(
     keeping = Keeping(cast(AsyncClient, None), archive, Schedule(), status)
     await keeping._write()
     assert keeping._owes_proof == is_damaged
+
+
+async def test_a_copy_of_the_users_does_not_claim_the_time_for_which_the_place_was_slow(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_ms = 1000
+
+    class Slow(Folder):
+        def files(self, *args: Any) -> Any:
+            nonlocal now_ms
+            now_ms += 8000
+            return super().files(*args)
+
+    SmallArchive(Folder(tmp_path)).add(0, 1)
+    archive, access = SmallArchive(Slow(tmp_path)), {"users": [{"name": "ada"}]}
+    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: now_ms)
+    keeping = Keeping(cast(AsyncClient, None), archive, Schedule(), Status(until_ms=1), access=lambda: access)
+    await keeping._store_access()
+    assert access_at(archive.target, None)[0]["time_ms"] == 1000

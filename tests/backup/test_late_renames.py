@@ -21,10 +21,10 @@ def test_a_backup_by_hand_begins_again(
 ) -> None:
     read = Taking._pieces
 
-    async def rename_on_the_way(self: Taking, until: str) -> AsyncGenerator[list[bytes], None]:
+    async def rename_on_the_way(self: Taking, until: str, node: str | None) -> AsyncGenerator[list[bytes], None]:
         """End the first stream behind its first document, so that the node cannot have read ahead."""
         monkeypatch.undo()
-        async with aclosing(read(self, until)) as pieces:
+        async with aclosing(read(self, until, node)) as pieces:
             async for lines in pieces:
                 if found := [line for line in lines if b'"orders"' in line]:
                     await self._client["shop"]["tmp"].rename("articles")

@@ -17,10 +17,11 @@ from raftdoc.backup.manifest import MANIFEST, ArchiveFault, Manifest
 from raftdoc.backup.target import Folder
 from raftdoc.backup.tidying import prune
 from raftdoc.cli import backup_taking
-from raftdoc.cli.backup_taking import BEHIND_MAX, Taking, follower_of
+from raftdoc.cli.backup_taking import BEHIND_MAX, End, Taking, follower_of
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import NotFound, RaftdocError
+from raftdoc.client.options import CallOptions
 from raftdoc.ids import REVISION_ORDINAL_BITS
 
 from .archives import Failing, SmallArchive
@@ -408,10 +409,12 @@ async def test_a_backup_asks_the_leader_for_the_state_so_that_a_node_that_is_beh
 
 
 class _Late:
-    """A cluster that is asked at 1.5 s, and whose answer leaves it at 9 s. It has a collection that expires."""
+    """A cluster that is first asked at 1.5 s. Its first answers with a state take 8 s each, and indexes take 1 s."""
 
-    def __init__(self, collection_ms: int, index_ms: int) -> None:
+    def __init__(self, late_count: int, *, collection_ms: int = 0, index_ms: int = 0) -> None:
         self.now_ms = 1500
+        self.state_count = 0
+        self._late_count = late_count
         info = {"name": "c", "id": 1, "options": {}, "document_count": 0, "document_bytes": 0, "digest": ""}
         self._body = {
             "group": 7,
@@ -421,20 +424,70 @@ class _Late:
             "indexes": [{"name": "at_1", "expire_after_s": 1, "created_ms": index_ms}],
         }
 
-    async def call(self, *_: Any, **__: Any) -> Answer:
-        self.now_ms = 9100
-        return Answer(200, {"Raftdoc-Index": "7:0", "Date": formatdate(9, usegmt=True)}, orjson.dumps(self._body))
+    async def call(self, _: str, path: str, options: CallOptions, **__: Any) -> Answer:
+        if options.consistency == "snapshot":
+            self.state_count += 1
+            self.now_ms += 8000 if self.state_count <= self._late_count else 0
+        elif path.endswith("/indexes"):
+            self.now_ms += 1000
+        fields = {"Raftdoc-Index": f"7:{self.state_count}", "Date": formatdate(self.now_ms // 1000, usegmt=True)}
+        return Answer(200, fields, orjson.dumps(self._body))
+
+    async def end_ms(self, monkeypatch: pytest.MonkeyPatch, ahead_ms: int = 0) -> int:
+        monkeypatch.setattr(backup_taking, "_now_ms", lambda: self.now_ms + ahead_ms)
+        return (await Taking(cast(AsyncClient, self), "shop").end()).time_ms
 
 
 @pytest.mark.parametrize(
     ("collection_ms", "index_ms", "end_ms"),
-    [(0, 0, 1500), (4000, 0, 4000), (0, 5000, 5000), (0, 60_000, 9000)],
+    [(0, 0, 9500), (12_000, 0, 12_000), (0, 13_000, 18_500), (60_000, 0, 17_000)],
     ids=["nothing new", "new collection", "new expiry", "time ahead"],
 )
 async def test_a_backup_does_not_claim_the_time_for_which_its_state_was_under_way(
     monkeypatch: pytest.MonkeyPatch, collection_ms: int, index_ms: int, end_ms: int
 ) -> None:
-    """It lacks what was written meanwhile."""
-    cluster = _Late(collection_ms, index_ms)
-    monkeypatch.setattr(backup_taking, "_now_ms", lambda: cluster.now_ms)
-    assert (await Taking(cast(AsyncClient, cluster), "shop").end()).time_ms == end_ms
+    """It lacks what was written meanwhile. The questions are at 1.5 s, 9.5 s and, for a new expiry, 18.5 s."""
+    assert await _Late(2, collection_ms=collection_ms, index_ms=index_ms).end_ms(monkeypatch) == end_ms
+
+
+@pytest.mark.parametrize("ahead_ms", [-60_000, 6000, 60_000])
+async def test_a_writer_with_a_wrong_clock_does_not_claim_that_time_either(
+    monkeypatch: pytest.MonkeyPatch, ahead_ms: int
+) -> None:
+    cluster = _Late(2)
+    assert (await cluster.end_ms(monkeypatch, ahead_ms), cluster.state_count) == (10_000, 2)
+
+
+@pytest.mark.parametrize(("late_count", "end_ms"), [(0, 1500), (1, 9500)])
+async def test_a_late_state_is_asked_for_again_because_its_rules_may_be_later_than_the_question(
+    monkeypatch: pytest.MonkeyPatch, late_count: int, end_ms: int
+) -> None:
+    cluster = _Late(late_count)
+    assert (await cluster.end_ms(monkeypatch), cluster.state_count) == (end_ms, late_count + 1)
+
+
+@pytest.mark.parametrize("index_ms", [2000, 60_000], ids=["after the state", "time ahead"])
+async def test_a_backup_ends_after_its_indexes_with_expiry_were_created(
+    monkeypatch: pytest.MonkeyPatch, index_ms: int
+) -> None:
+    cluster = _Late(0, index_ms=index_ms)
+    assert (await cluster.end_ms(monkeypatch), cluster.state_count) == (2500, 2)
+
+
+@pytest.mark.parametrize(("tokens", "wanted"), [("aaa", ["n2", None]), ("a", ["n2"]), ("abc", ["n2"])])
+async def test_a_backup_leaves_a_follower_that_comes_no_nearer_to_the_end(tokens: str, wanted: list[Any]) -> None:
+    nodes = []
+
+    class CutOff:
+        async def call(self, *_: Any, **__: Any) -> Answer:
+            return Answer(200, {}, orjson.dumps(_cluster(n1=1, n2=1)))
+
+        async def stream(self, *_: Any, node: str | None, **__: Any) -> AsyncIterator[bytes]:
+            nodes.append(node)
+            for token in tokens:
+                yield f'{{"op":"token","at":"0:1","token":"{token}"}}\n'.encode()
+            yield b'{"op":"end","at":"0:2","token":"z"}\n'
+
+    taking = Taking(cast(AsyncClient, CutOff()), "shop", token="a")
+    assert [each async for each in taking.records_until(End("7:2", {}, 0, ()))] == []
+    assert (nodes, taking.token) == (wanted, "z")

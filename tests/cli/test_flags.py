@@ -83,6 +83,8 @@ def test_a_second_flag_replaces_the_first_as_in_the_first_release_but_warns(
         "backup prune shop '' --keep 1d",
         "backup restore shop '' --only orders/1",
         "backup restore-users ''",
+        "backup verify backups --key-file ''",
+        "backup key ''",
         "backup keep shop backups --metrics ''",
         "cert issue --node n1 --replace --dir ''",
     ],
