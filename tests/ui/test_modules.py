@@ -277,6 +277,23 @@ def test_a_tsv_file_has_tabs_in_case_of_doubt(run: Any, text: str, fields: list[
     assert run("core/tables.js", "(m, text) => m.readRows(text, 'a.tsv')[1].fields", text) == fields
 
 
+def test_a_point_that_may_stand_between_thousands_is_not_taken_for_a_decimal_point(run: Any) -> None:
+    read = """async (m, text, isTyped) => {
+        const {write} = await import("/ui/core/json.js");
+        try { return write(m.documentsOf(m.readRows(text), isTyped).at(-1).get("a")) } catch (e) { return e.message }
+    }"""
+    for text in (
+        "a;b\n15;x\n1.200;y",
+        'a,b\n15,"0,25"\n1.200,3',
+        "a\tb\n15\t1.234,50 €\n1.200\t",
+        'a,b\n1,"1,250"\n1.200,',
+    ):
+        assert run("core/tables.js", read, text, True).startswith("Line 3: 1.200 in the column a may be 1200 or 1.2.")
+        assert run("core/tables.js", read, text, False) == '"1.200"'
+    for text in ("a,b\n1.200,x", "a;b\n0.125;x\n1.200;y", 'a,b\n1.200,"[1,2]"', 'a,b,c\n1.200,"1,200",0.25'):
+        assert run("core/tables.js", read, text, True) == "1.200"
+
+
 def test_a_column_of_a_table_has_one_kind_of_value(run: Any) -> None:
     read = """async (m, text) => {
         const {write} = await import("/ui/core/json.js");

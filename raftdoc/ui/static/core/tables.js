@@ -8,13 +8,18 @@ const PADDED_FRACTION = /\.\d+0$/;
 /** So would 1 and 1.0. */
 const WHOLE_NUMBERS = [/^-?\d+$/, /\.0$/];
 const EXACT_CHARACTERS = 16;
+const POINT_OR_THOUSAND = /^-?[1-9]\d{0,2}\.\d{3}$/;
+const COMMA_OR_THOUSAND = /^\D*[1-9]\d{0,2},\d{3}\D*$/;
+const NUMBER_WITH_POINT = /^-?\d+\.\d+$/;
+/** It may have a sign and a unit: -1.234,50 €. */
+const NUMBER_WITH_COMMA = /^[^\d[{]{0,5}\d[\d.\s]*,\d+\D{0,10}$/;
 /** The more certain ones come first: texts and numbers have commas in them. @type {Record<string, string>} */
 const SEPARATORS = { ";": "semicolon", "\t": "tab", ",": "comma", "|": "bar" };
 const SAMPLE_LINES = 30;
 const SAMPLE_CHARACTERS = 1_000_000;
 const QUOTED_FIELD = /(?<=(?:^|[;\t,|\n]) ?)(?:"[^"]*(?:"|$))+/g;
 
-/** @typedef {{fields: string[], line: number}} Row */
+/** @typedef {{fields: string[], line: number, separator: string}} Row */
 
 /**
  * Split a text into rows of fields: quotes, line breaks in quotes, and the separator that the first lines show,
@@ -63,7 +68,7 @@ export function readRows(given, fileName = "") {
       continue;
     }
     if (text[at] === separator) fields.push("");
-    rows.push({ fields, line: first });
+    rows.push({ fields, line: first, separator });
     fields = [];
     first = ++line;
     at++;
@@ -113,6 +118,7 @@ export function documentsOf([head, ...rows], isTyped) {
   const hasId = (/** @type {RegExp} */ form) => rows.some(({ fields }) => form.test(fields[idAt] ?? ""));
   const areIdsPadded = hasId(PADDED_FRACTION) || WHOLE_NUMBERS.every(hasId);
   const isValue = names.map((_, index) => isTyped && !(index === idAt && areIdsPadded) && isOfValues(rows, index));
+  checkThousands(rows, names, isValue);
   return rows.map(({ fields }) => {
     const document = new Map();
     for (const [index, field] of fields.entries()) if (field !== "") put(document, paths[index], isValue[index] ? parse(field) : field);
@@ -143,6 +149,31 @@ function checkNames(names, line) {
  */
 function isOfValues(rows, index) {
   return rows.every(({ fields }) => !fields[index] || (VALUE.test(fields[index]) && keepsDigits(fields[index])));
+}
+
+/**
+ * Refuse 1.200 where it may mean 1200: semicolons or decimal commas suggest that, and its column has no other fraction.
+ *
+ * @param {Row[]} rows
+ * @param {string[]} names
+ * @param {boolean[]} isValue for each column
+ */
+function checkThousands(rows, names, isValue) {
+  for (const [index, name] of names.entries()) {
+    const withPoint = isValue[index] ? rows.filter(({ fields }) => fields[index]?.includes(".")) : [];
+    if (!withPoint.length || !withPoint.every(({ fields }) => POINT_OR_THOUSAND.test(fields[index]))) continue;
+    const { fields, line, separator } = withPoint[0];
+    if (separator !== ";" && !mayHaveDecimalComma(rows)) return;
+    const text = fields[index];
+    throw new Error(`Line ${line}: ${text} in the column ${name} may be ${text.replace(".", "")} or ${Number(text)}. Read numbers as texts, or use raftdoc import with --infer and --decimal.`);
+  }
+}
+
+/** Beside a number such as 0.25, the comma of 1,200 stands between thousands. @param {Row[]} rows */
+function mayHaveDecimalComma(rows) {
+  const has = (/** @type {(field: string) => boolean} */ fits) => rows.some(({ fields }) => fields.some(fits));
+  const hasPoint = has((field) => NUMBER_WITH_POINT.test(field) && !POINT_OR_THOUSAND.test(field));
+  return has((field) => NUMBER_WITH_COMMA.test(field) && !(hasPoint && COMMA_OR_THOUSAND.test(field)));
 }
 
 /** Return whether a number has every digit of its text. @param {string} text */
