@@ -25,6 +25,10 @@ UTF_16: Final = (1200).to_bytes(2, "little")
 ENCRYPTED: Final = re.compile(
     "EncryptedPackage".encode("utf-16-le") + rb"|\x09\x08\x10\x00\x00\x06\x05\x00.{12,16}\x2f\x00", re.DOTALL
 )
+# In an .xls, a full record with the text that a formula gives: the length of the text, and whether it is in UTF-16.
+FULL_RESULT: Final = re.compile(rb"\x07\x02[\x1f\x20]\x20(..)([\x00\x01])", re.DOTALL)
+RESULT_BYTES_MAX: Final = 8221
+"""So much of a text fits into that record."""
 
 
 def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tuple[str, list[Row]]:
@@ -42,8 +46,7 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
             f"this is a spreadsheet: to read it, run pip install 'raftdoc[excel]', or save it as CSV UTF-8{advice}"
         ) from None
     try:
-        data = with_plain_cells(data)
-        book = python_calamine.load_workbook(io.BytesIO(data))
+        book = python_calamine.load_workbook(io.BytesIO(with_plain_cells(data)))
         name, rows = _chosen(book, sheet, notes)
     except (python_calamine.CalamineError, OverflowError) as error:
         if ENCRYPTED.search(data):
@@ -64,9 +67,19 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
             f"{lost} of the sheet {name} has a date before 1900, or a negative time, which would be read wrongly: "
             "save the sheet as CSV UTF-8"
         )
+    if cut := _first_cut_row(rows, data):
+        raise BadFile(
+            f"a formula in row {cut} of the sheet {name} gives a long text, whose end would be lost: "
+            "save the workbook as .xlsx"
+        )
     file_name = f" of {notes.file}" if notes.file else ""
     if example := _pad(rows, padded):
         notes.guess(f"read numbers in the sheet {name}{file_name} with the leading zeros of their format: {example}")
+    if (early := _first_early_date(rows)) and not _is_open_document(data):
+        notes.guess(
+            f"read dates before March 1900 in the sheet {name}{file_name} as Excel counts them, such as {early}. "
+            "If LibreOffice shows the day before, save the workbook there as .ods"
+        )
     if errors:
         notes.guess(f"read {counted(len(errors), 'error')} in the sheet {name}{file_name} as null, such as {errors[0]}")
     if merged:
@@ -85,6 +98,31 @@ def _marked_as_unicode(data: bytes) -> bytes:
     Since Excel 97 all texts are Unicode. JExcelApi names the code page 1252 anyway, and the reader would believe it.
     """
     return CODE_PAGE.sub(lambda found: found[1] + UTF_16, data) if data.startswith(OLD_EXCEL_MAGIC) else data
+
+
+def _is_open_document(data: bytes) -> bool:
+    """Return whether a file is an .ods, which has its dates as texts. Its archive begins with its media type."""
+    return b"opendocument" in data[:100]
+
+
+def _first_early_date(rows: list[list[Any]]) -> str | None:
+    """Return the first date before March 1900, with its row. Excel has a 29th of February then, LibreOffice has not."""
+    for number, cells in enumerate(rows, 1):
+        for cell in cells:
+            if isinstance(cell, datetime.date) and (cell.year, cell.month) < (1900, 3):
+                return f"{cell:%Y-%m-%d} in row {number}"
+    return None
+
+
+def _first_cut_row(rows: list[list[Any]], data: bytes) -> int | None:
+    """Return the first row of an .xls with a cut text. The reader takes only the first record of a formula's result."""
+    results = FULL_RESULT.findall(data) if data.startswith(OLD_EXCEL_MAGIC) else []
+    lengths = [(int.from_bytes(whole, "little"), RESULT_BYTES_MAX // (1 + ord(is_wide))) for whole, is_wide in results]
+    if cut := {kept for whole, kept in lengths if whole > kept}:
+        for number, cells in enumerate(rows, 1):
+            if any(isinstance(cell, str) and len(cell.encode("utf-16-le")) // 2 in cut for cell in cells):
+                return number
+    return None
 
 
 def _first_time(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes]]) -> str | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import struct
 import zipfile
+from collections.abc import Iterable
 from pathlib import Path
 from xml.sax.saxutils import quoteattr
 
@@ -187,6 +188,15 @@ def test_a_date_before_1900_is_not_taken_for_a_time_of_day(tmp_path: Path, days:
         read(written(tmp_path, "people.xlsx", workbook(people=rows)))
 
 
+@pytest.mark.parametrize(("days", "day"), [("2", "1900-01-02"), ("59.5", "1900-02-28")])
+def test_a_date_that_programs_count_differently_gets_a_note(tmp_path: Path, days: str, day: str) -> None:
+    """Day 2 is the 1st of January for LibreOffice, and the 2nd for Excel. From day 61 on they agree."""
+    rows = [["_id", "at"], ["#1", "@61"], ["#2", f"@{days}"]]
+    assert noted(written(tmp_path, "a.xlsx", workbook(s=rows[:2]))).guesses == []
+    (note,) = noted(written(tmp_path, "b.xlsx", workbook(s=rows))).guesses
+    assert f"{day} in row 3" in note
+
+
 def test_a_duration_that_python_cannot_hold_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "a.xlsx"
     with zipfile.ZipFile(io.BytesIO(workbook(s=[["took"], ["@1e10"]]))) as book, zipfile.ZipFile(path, "w") as changed:
@@ -230,8 +240,8 @@ def test_a_date_gets_the_type_that_is_asked_for(tmp_path: Path) -> None:
     assert dates == ["2024-03-05T00:00:00Z", "2024-03-05T10:30:00Z", "2024-03-06T00:00:00Z"]
 
 
-def old_workbook(texts: list[str], code_page: int) -> bytes:
-    """Return an .xls of Excel 97 with one column."""
+def old_workbook(texts: list[str], code_page: int, more: Iterable[tuple[int, bytes]] = ()) -> bytes:
+    """Return an .xls of Excel 97 with one column. `more` has the kinds and bodies of further records of its sheet."""
 
     def record(kind: int, body: bytes = b"") -> bytes:
         return struct.pack("<HH", kind, len(body)) + body
@@ -246,19 +256,31 @@ def old_workbook(texts: list[str], code_page: int) -> bytes:
     book += record(strings, struct.pack("<II", len(texts), len(texts)) + shared)
     book += record(sheet, struct.pack("<IHBBc", 1024, 0, 1, 0, b"s")) + record(end)
     book = book.ljust(1024, b"\0") + record(begin, struct.pack("<HH12x", 0x600, 16))
-    book += b"".join(record(cell, struct.pack("<H4xI", row, row)) for row in range(len(texts))) + record(end)
-    # The container has sectors of 512 bytes: one for their chains, one for the directory, and eight for the book.
+    book += b"".join(record(cell, struct.pack("<H4xI", row, row)) for row in range(len(texts)))
+    book += b"".join(record(*each) for each in more) + record(end)
+    # The container has sectors of 512 bytes: one for their chains, one for the directory, and 32 for the book.
     head = struct.pack("<16x5H6x10i", 62, 3, 0xFFFE, 9, 6, 0, 1, 1, 0, 4096, -2, 0, -2, 0, 0)
-    chains = struct.pack("<10i", -3, -2, *range(3, 10), -2)
-    directory = entry("Root Entry", 5, 1, -2, 0) + entry("Workbook", 2, -1, 2, 4096)
+    chains = struct.pack("<34i", -3, -2, *range(3, 34), -2)
+    directory = entry("Root Entry", 5, 1, -2, 0) + entry("Workbook", 2, -1, 2, 32 * 512)
     start = (bytes.fromhex("d0cf11e0a1b11ae1") + head).ljust(512, b"\xff") + chains.ljust(512, b"\xff")
-    return start + directory.ljust(512, b"\0") + book.ljust(4096, b"\0")
+    return start + directory.ljust(512, b"\0") + book.ljust(32 * 512, b"\0")
 
 
 @pytest.mark.parametrize("code_page", [1200, 1252, 932])
 def test_texts_of_an_xls_are_unicode_whatever_code_page_it_names(tmp_path: Path, code_page: int) -> None:
     path = written(tmp_path, "a.xls", old_workbook(["name", "Zoë", "東京"], code_page))
     assert read(path) == [{"name": "Zoë"}, {"name": "東京"}]
+
+
+@pytest.mark.parametrize(("letter", "encoding", "fitting"), [("ä", "latin-1", 8221), ("Ω", "utf-16-le", 4110)])
+def test_the_text_of_a_formula_in_an_xls_is_not_cut(tmp_path: Path, letter: str, encoding: str, fitting: int) -> None:
+    one = letter.encode(encoding)
+    is_wide = bytes([len(one) - 1])
+    formula = (0x06, struct.pack("<H10xH6xHBH", 1, 0xFFFF, 3, 0x1E, 1))
+    whole, begun = ((0x207, struct.pack("<H", count) + is_wide + one * fitting) for count in (fitting, fitting + 1))
+    assert read(written(tmp_path, "a.xls", old_workbook(["n"], 1200, [formula, whole]))) == [{"n": letter * fitting}]
+    with pytest.raises(BadFile, match="a formula in row 2 of the sheet s gives a long text"):
+        read(written(tmp_path, "b.xls", old_workbook(["n"], 1200, [formula, begun, (0x3C, is_wide + one)])))
 
 
 @pytest.mark.parametrize("name", ["a.xls", "a.xlsx"])
