@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
+from enum import Enum
 from typing import Any, Generic, TypeAlias, TypeVar
 from uuid import UUID
 
@@ -179,6 +180,9 @@ def _refuse_no_numbers(value: object) -> None:
     elif isinstance(value, list | tuple):
         for element in value:
             _refuse_no_numbers(element)
+    elif isinstance(value, Enum) and not isinstance(value, str | int):
+        # orjson writes the value of such a member.
+        _refuse_no_numbers(value.value)
 
 
 def encode_document(document: object) -> bytes:

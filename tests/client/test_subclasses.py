@@ -7,6 +7,7 @@ from enum import Enum
 
 import pytest
 
+from raftdoc.client.errors import InvalidUse
 from raftdoc.client.values import encode
 
 
@@ -36,3 +37,12 @@ def test_a_member_of_an_enum_that_is_a_number_is_sent_as_that_number() -> None:
             return member
 
     assert encode([Size.SMALL]) == b"[1]"
+
+
+@pytest.mark.parametrize("value", [float("inf"), float("nan"), (0, float("inf"))])
+def test_an_infinite_number_in_an_enum_does_not_become_null(value: object) -> None:
+    class Limit(Enum):
+        NONE = value
+
+    with pytest.raises(InvalidUse, match="is not a JSON number"):
+        encode({"limit": Limit.NONE})
