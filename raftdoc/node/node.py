@@ -411,13 +411,14 @@ class Node:
 
         Safety: if the clock jumps by which the others' are known, they seem to be ahead until they are heard again.
         """
-        return min(self.time_ms(), self.clock.wall_ms())
+        return self.staleness.confirmed_ms(self.clock.raw_ns(), min(self.time_ms(), self.clock.wall_ms()))
 
     def passed_time_ms(self) -> int:
         """Return a time that has passed, also if only one other clock is known and one of the two is wrong."""
         wall_ms = self.clock.wall_ms()
         majority_ms = self.staleness.majority_wall_ms(self._now_ns(), wall_ms)
-        return majority_ms if abs(wall_ms - majority_ms) > WALL_CLOCK_SKEW_MS_MAX else wall_ms
+        time_ms = majority_ms if abs(wall_ms - majority_ms) > WALL_CLOCK_SKEW_MS_MAX else wall_ms
+        return self.staleness.confirmed_ms(self.clock.raw_ns(), time_ms)
 
     def wall_skew_ms(self) -> int:
         """Return how far the wall clock is ahead of the median of all nodes."""
@@ -496,7 +497,7 @@ class Node:
         self._touched = {}
         for replica in touched:
             if replica.proposals.is_due:
-                replica.propose(self.entry_time_ms(), now_ns, self.level)
+                self._propose_queued(replica, now_ns)
             if replica.reads.asking:
                 self._context += 1
                 replica.ask(self._context, now_ns)
@@ -504,6 +505,15 @@ class Node:
         self._apply(touched, now_ns)
         if self.snapshots is not None and self.snapshots.turn(now_ns):
             self.wake()
+
+    def _propose_queued(self, replica: Replica, now_ns: int) -> None:
+        time_ms = self.entry_time_ms()
+        is_early = self.clock.wall_ms() - time_ms > WALL_CLOCK_SKEW_MS_MAX
+        if is_early and self.staleness.awaits_clocks(now_ns, self.clock.raw_ns()):
+            # If the sleep was real, the earlier time would refuse new keys (`key_ahead`). The next tick tries again.
+            replica.proposals.is_due = False
+        else:
+            replica.propose(time_ms, now_ns, self.level)
 
     def _board(self) -> None:
         """Add the work that is not urgent to this turn, whose log frame and messages are sent anyway."""
@@ -527,7 +537,7 @@ class Node:
                 pong = self.staleness.pong(peer, message, self.replicas.values(), now_ns, self.clock.wall_ms())
                 self._outbox.put(peer, group, pong)
             elif kind is Pong:
-                self.staleness.heard(peer, message, now_ns)
+                self.staleness.heard(peer, message, now_ns, self.clock.raw_ns())
             elif kind is ReplicaLoads:
                 self.loads.heard(peer, message)
                 self._hand_over_if_full(peer, now_ns)

@@ -13,7 +13,7 @@ from statistics import median_low
 
 from raftdoc.errors import Unavailable
 from raftdoc.ids import GroupId, Index, NodeId
-from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS, PEER_SILENCE_MS_MAX
+from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS, PEER_SILENCE_MS_MAX, WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.node.replica import Replica
 from raftdoc.wire.messages import Ping, Pong
 
@@ -34,6 +34,8 @@ class Staleness:
         """How far each peer's wall clock is ahead of the clock of this node that is never set."""
         self._lost_ahead_ms: dict[NodeId, int] = {}
         """The same of the peers whose link broke, in the order in which that happened."""
+        self._raw_ahead_ms: dict[NodeId, int] = {}
+        """The same of both kinds of peers, against the clock that stands still while this machine sleeps."""
         self._applied: dict[NodeId, dict[GroupId, Index]] = {}
         self._lacked: dict[GroupId, tuple[Index, int]] = {}
         """An index that a voter had applied before this node, and when it said so."""
@@ -69,7 +71,7 @@ class Staleness:
                     self._fresh_ns[replica.group] = now_ns
         return Pong(ping.sent_ns, wall_ms, tuple(commits))
 
-    def heard(self, peer: NodeId, pong: Pong, now_ns: int) -> None:
+    def heard(self, peer: NodeId, pong: Pong, now_ns: int, raw_ns: int) -> None:
         """Note an answer: its commits count as of the time this node sent the question."""
         flight_ms = (now_ns - pong.sent_ns) // NS_PER_MS
         if flight_ms < 0:
@@ -77,6 +79,7 @@ class Staleness:
         if flight_ms <= PEER_SILENCE_MS_MAX:
             # The estimate may be wrong by half of the flight, and that is long if one of the two nodes hung.
             self._wall_ahead_ms[peer] = pong.wall_ms + flight_ms // 2 - now_ns // NS_PER_MS
+            self._raw_ahead_ms[peer] = pong.wall_ms + flight_ms // 2 - raw_ns // NS_PER_MS
             self._lost_ahead_ms.pop(peer, None)
         self._answered_ns[peer] = now_ns
         self._leads[peer] = frozenset(group for group, _ in pong.commits)
@@ -154,22 +157,40 @@ class Staleness:
         if len(others_ms) < 2:
             return 0
         ahead_ms = wall_ms - now_ns // NS_PER_MS
-        middle_ms = median_low([ahead_ms, *others_ms])
+        middle_ms = median_low([ahead_ms, *others_ms.values()])
         return (ahead_ms if peer is None else self._wall_ahead_ms.get(peer, middle_ms)) - middle_ms
 
     def majority_wall_ms(self, now_ns: int, wall_ms: int) -> int:
         """Return the latest time that most of the known wall clocks have reached: of two clocks, the earlier one."""
         now_ms = now_ns // NS_PER_MS
-        return median_low([wall_ms, *(now_ms + ahead_ms for ahead_ms in self._others_ahead_ms())])
+        return median_low([wall_ms, *(now_ms + ahead_ms for ahead_ms in self._others_ahead_ms().values())])
 
-    def _others_ahead_ms(self) -> list[int]:
+    def confirmed_ms(self, raw_ns: int, time_ms: int) -> int:
+        """Return a time of this node without a long sleep that the other clocks have not confirmed.
+
+        A machine can be wrong about how long it has slept. All that it knows of the others is then wrong alike.
+        """
+        others_ms = [raw_ns // NS_PER_MS + self._raw_ahead_ms[peer] for peer in self._others_ahead_ms()]
+        middle_ms = median_low([time_ms, *others_ms])
+        return middle_ms if len(others_ms) >= 2 and time_ms - middle_ms > WALL_CLOCK_SKEW_MS_MAX else time_ms
+
+    def awaits_clocks(self, now_ns: int, raw_ns: int) -> bool:
+        """Return whether a peer may still confirm a long sleep of this machine."""
+        slept_ms = (now_ns - raw_ns) // NS_PER_MS
+        return any(
+            slept_ms + ahead_ms - self._raw_ahead_ms[peer] > WALL_CLOCK_SKEW_MS_MAX and peer not in self.silent()
+            for peer, ahead_ms in self._wall_ahead_ms.items()
+        )
+
+    def _others_ahead_ms(self) -> dict[NodeId, int]:
         """Return the other clocks that count. If the living ones could tie, the one that was lost last decides.
 
         However old that knowledge is, it cannot move the median beyond the two living clocks in the middle.
         """
-        others_ms = list(self._wall_ahead_ms.values())
+        others_ms = dict(self._wall_ahead_ms)
         if len(others_ms) % 2 and self._lost_ahead_ms:
-            others_ms.append(next(reversed(self._lost_ahead_ms.values())))
+            last = next(reversed(self._lost_ahead_ms))
+            others_ms[last] = self._lost_ahead_ms[last]
         return others_ms
 
     def _settle(self, replica: Replica) -> None:
