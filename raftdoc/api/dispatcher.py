@@ -51,6 +51,7 @@ from raftdoc.errors import (
     Fatal,
     InvalidRequest,
     MethodNotAllowed,
+    NotFound,
     NotHosted,
     NotReady,
     OutcomeKind,
@@ -59,7 +60,7 @@ from raftdoc.errors import (
     UnsupportedVersion,
     UpgradeUnfinished,
 )
-from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.limits import ACCOUNT_BYTES_MAX, HTTP_HEADER_KEPT_BYTES_MAX, NS_PER_MS, OPTIONS_BYTES_MAX
 from raftdoc.wire.http_answers import WITHOUT_BODY
@@ -95,6 +96,7 @@ class Dispatcher:
         elsewhere: Callable[[str], Sequence[str]],
         refuse_unfinished: Callable[[str], None],
         renamed_at: Callable[[GroupId], Index | None],
+        catalog_index: Callable[[], Index],
         level: Callable[[], int],
         readiness: Callable[[], Sequence[str]],
         gate: Gate,
@@ -140,6 +142,7 @@ class Dispatcher:
         self._forwarding = Forwarding(node, now_ns, elsewhere)
         self._refuse_unfinished = refuse_unfinished
         self._renamed_at = renamed_at
+        self._catalog_index = catalog_index
 
     def cancel(self) -> None:
         """Give up every call that still waits; their connections end without an answer."""
@@ -465,6 +468,9 @@ class Dispatcher:
             return self._bug(call, error)
 
     def _problem(self, call: Call, error: RaftdocError) -> Response:
+        if isinstance(error, NotFound) and error.what == "database":
+            # Safety: else the next stale read of a session could find the database again, on a node that is behind.
+            call.request.indexes = tuple({**dict(call.request.indexes), CATALOG_GROUP: self._catalog_index()}.items())
         request_id = call.request_id or self._name(call)
         response = problem_response(error, node=self._node, request_id=request_id, is_of_page=PAGE in call.fields)
         self._refusals.note(call, response.status, error)

@@ -78,6 +78,7 @@ class HttpServer:
             elsewhere=backend.elsewhere,
             refuse_unfinished=backend.refuse_unfinished,
             renamed_at=backend.renamed_at,
+            catalog_index=backend.catalog_index,
             level=lambda: backend.level,
             readiness=backend.readiness,
             gate=backend.access,

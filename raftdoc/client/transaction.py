@@ -199,7 +199,7 @@ class Question:
             if self._pending and _is_of_held_write(error):
                 # The query was not done, and not every part was asked: there is nothing to check.
                 run.refusal = run.refusal or error
-            elif isinstance(error, NotFound | InvalidRequest) and error.as_of is not None:
+            elif isinstance(error, NotFound | InvalidRequest) and error.as_of and _names_documents(error.as_of):
                 # The function may take that for an answer: there is nothing, or an expression fails at a document.
                 self._check(path, details, error.as_of)
             raise
@@ -226,6 +226,11 @@ class Question:
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
     ) -> AsyncIterator[bytes]:
         raise InvalidUse("a transaction reads pages, no streams")
+
+
+def _names_documents(token: str) -> bool:
+    """Return whether a token names a group that a commit can check. That of a missing database names the catalog."""
+    return any(part.partition(":")[0] != CATALOG for part in token.split(","))
 
 
 def _is_of_held_write(error: RaftdocError) -> bool:

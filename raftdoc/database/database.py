@@ -371,6 +371,10 @@ class Database:
         """Return the index in the catalog's log of the last rename of a group's database, or None if there was none."""
         return self._node.renamed_at.get(group)
 
+    def catalog_index(self) -> Index:
+        """Return the index up to which this node has applied the catalog's log."""
+        return self._node.replicas[CATALOG_GROUP].machine.applied_index
+
     def home_of(self, database: str) -> GroupId | None:
         """Return the home group of a database, as this node knows it. A later database of this name has another one."""
         record = self._directory.database(database)

@@ -258,7 +258,7 @@ class Reads:
         ):
             # Safety: this node has not heard of that database, or of the end of its restore. It may have the name now.
             await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
-        if directory.database_of(group) != database:
+        if directory.database_of(group) != database or directory.database(database) is None:
             raise NotFound("database", database)
 
     async def find(self, request: Request, database: str) -> Replica:

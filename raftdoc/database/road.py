@@ -236,10 +236,10 @@ class Road:
 
     async def _place(self, request: Request, database: str, *, is_doubted: bool) -> Place:
         """Return where a request is served."""
-        if request.part is None:
-            return await self._places.find(database, deadline_ns=request.deadline_ns, is_doubted=is_doubted)
         record = await self._places.record(database, deadline_ns=request.deadline_ns, is_doubted=is_doubted)
-        if request.part not in (record.group, *record.parts):
+        if request.part is None and not record.parts:
+            return self._places.of(record.group)
+        if request.part is None or request.part not in (record.group, *record.parts):
             # It is of an earlier database of this name.
             raise NotFound("database", database)
         return self._places.of(request.part)

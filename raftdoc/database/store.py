@@ -134,6 +134,10 @@ class CatalogStore(Protocol):
     def renamed_at(self, group: GroupId, /) -> Index | None:
         """Return the index in the catalog's log of the last rename of a group's database, or None if there was none."""
 
+    def catalog_index(self) -> Index:
+        """Return the index up to which this node has applied the catalog's log."""
+        ...
+
     def home_of(self, database: str, /) -> GroupId | None:
         """Return the home group of a database, as this node knows it. A later database of this name has another one."""
         ...

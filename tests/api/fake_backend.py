@@ -460,6 +460,9 @@ class FakeBackend:
     def renamed_at(self, group: GroupId) -> Index | None:
         return None
 
+    def catalog_index(self) -> Index:
+        return Index(1)
+
     def home_of(self, database: str) -> GroupId | None:
         found = self.written.get(database)
         return None if found is None else found.info.group

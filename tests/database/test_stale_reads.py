@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from broken_requests import ORDERS, SHOP, Ask, Client
 from world import World
 
 from raftdoc.api.protocol.answers import state_fields
@@ -80,3 +81,84 @@ async def test_an_answer_has_an_age_only_if_each_of_its_parts_has_one(
         await world.database("n1").collections(request, "shop")
         fields = state_fields(request, world.database("n1").renamed_at)
         assert [line for line in fields.splitlines() if "Staleness" in line] == told
+
+
+GET, PUT, COUNT = (
+    Ask("GET", f"{ORDERS}/docs/x"),
+    Ask("PUT", f"{ORDERS}/docs/x", OLD),
+    Ask("POST", f"{ORDERS}/count", {}),
+)
+GET_FILE = Ask("GET", f"{SHOP}/files/f")
+PUT_FILE, DELETE_FILE = GET_FILE._replace(method="PUT", body=b"text"), GET_FILE._replace(method="DELETE")
+WHOLE = Ask("PUT", ORDERS, {"whole": True})
+
+
+async def status_behind(
+    parts: int, before: list[Ask], missed: list[Ask], ask: Ask, *, nodes: int = 3, **fields: str
+) -> int:
+    """Return the status of a stale read on a node that has missed some requests, with the token of the last one.
+
+    Of four nodes, that is the one without a replica.
+    """
+    async with World(nodes) as world:
+        _, shop = await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+        *others, last = sorted(world.ids, key=lambda id: id not in shop.replicas)
+        ahead, behind = Client(world, others[0]), Client(world, last)
+        for each in before:
+            assert (await ahead.send(each)).status < 300
+        await behind.send(ask)
+        for other in others:
+            world.hub.cut(last, other)
+        replicas = world.node(others[0]).replicas.values()
+        await world.until("the others lead", lambda: all(each.core.leader in others for each in replicas))
+        token = [await ahead.send(each, **fields) for each in missed][-1]["Raftdoc-Index"]
+        asyncio.get_running_loop().call_later(0.1, world.hub.heal)
+        answer = await behind.send(ask, Raftdoc_Consistency="stale", Raftdoc_Min_Index=token)
+        for client in ahead, behind:
+            await client.server.close(drain_s=0)
+        return answer.status
+
+
+@pytest.mark.parametrize(("missed", "ask"), [([WHOLE, PUT], GET), ([WHOLE, PUT], COUNT)])
+async def test_a_part_that_lacks_a_new_collection_does_not_hide_a_write_to_home(missed: list[Ask], ask: Ask) -> None:
+    assert await status_behind(2, [], missed, ask) == 200
+
+
+@pytest.mark.parametrize(
+    ("parts", "write", "missed", "ask"),
+    [
+        (1, PUT, [Ask("DELETE", SHOP), GET], GET),
+        (2, PUT, [Ask("POST", f"{SHOP}/rename", {"to": "other"}), PUT], GET),
+        (2, PUT, [Ask("DELETE", ORDERS)] * 2, GET),
+        (1, PUT_FILE, [DELETE_FILE, DELETE_FILE], GET_FILE),
+        (2, PUT, [Ask("DELETE", ORDERS), Ask("POST", f"{ORDERS}/delete", {"filter": {"v": 1}})], GET),
+    ],
+)
+async def test_what_an_answer_has_called_missing_does_not_come_back(
+    parts: int, write: Ask, missed: list[Ask], ask: Ask
+) -> None:
+    assert await status_behind(parts, [write], missed, ask) == 404
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        Ask(
+            "POST", f"{ORDERS}/bulk?atomic=true", [{"delete": {"_id": "x"}}, *[{"insert": {"_id": id}} for id in "abc"]]
+        ),
+        Ask("POST", f"{ORDERS}/aggregate", {"pipeline": [{"$match": {"v": 2}}, {"$out": "orders"}]}),
+        Ask("DELETE", ORDERS),
+    ],
+)
+async def test_the_token_of_a_retry_includes_what_the_first_attempt_did_in_parts(write: Ask) -> None:
+    assert await status_behind(2, [PUT], [write, write], GET, Idempotency_Key="k") == 404
+
+
+async def test_a_read_that_waits_for_a_peer_follows_the_name_to_a_database_with_parts() -> None:
+    missed = [Ask("DELETE", SHOP), Ask("PUT", SHOP, {"parts": 2}), PUT]
+    assert await status_behind(1, [], missed, GET, nodes=4) == 200
+
+
+def test_a_token_names_the_last_rename_of_any_of_its_groups() -> None:
+    request = Request(0, indexes=((GroupId(1), Index(5)), (GroupId(2), Index(6))))
+    assert state_fields(request, {GroupId(1): Index(9)}.get) == "Raftdoc-Index: 1:5,2:6,0:9\r\n"

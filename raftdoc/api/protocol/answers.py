@@ -40,8 +40,9 @@ def state_fields(request: Request, renamed_at: Callable[[GroupId], Index | None]
         # A group that was read more than once stands there twice: with the newest state and with the oldest.
         indexes = (*indexes, *[each for each in request.oldest if each not in indexes])
     group, index = indexes[-1]
+    at = renamed_at(group) if len(indexes) == 1 else max(renamed_at(each) or 0 for each, _ in indexes)
     # Safety: a node that has missed the rename would read another database of this name, and wait for nothing.
-    rename = f",{CATALOG_GROUP}:{at}" if (at := renamed_at(group)) else ""
+    rename = f",{CATALOG_GROUP}:{at}" if at else ""
     if len(indexes) == 1:
         fields = f"Raftdoc-Index: {group}:{index}{rename}\r\n"
         if request.leader is not None:

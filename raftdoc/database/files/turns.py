@@ -131,6 +131,13 @@ class Turns:
         found, _ = await find_files(self._store, request, database, body)
         return [each.file for each in found if each.file is not None]
 
+    async def present(self, request: Request, database: str, name: str, limit: int = 1) -> list[StoredFile]:
+        """Return the versions by which a write is judged. If it is refused, its token names the state that had them."""
+        asked = self.step(request)
+        versions = await self.versions(asked, database, name, limit)
+        request.take_in(asked)
+        return versions
+
     async def change(
         self,
         request: Request,
@@ -215,7 +222,7 @@ class Turns:
     ) -> Written:
         number = xxh3_64_intdigest(name.encode()) % TURNS
         turn = await get(self._store, self.step(request), database, UPKEEP, number)
-        present = await self.versions(self.step(request), database, name, VERSIONS_MAX + 1)
+        present = await self.present(request, database, name, VERSIONS_MAX + 1)
         if file is not None and (turn is None or not present):
             await self.make_collections(request, database)
         if not present and file is None:
@@ -245,6 +252,8 @@ class Turns:
                 # The turn is written first, and was still free. So the index would refuse the next attempt too.
                 raise
             raise _Overtaken(error) from None
+        # The commit is later than the look at the versions.
+        request.indexes = request.oldest = ()
         request.take_in(asked)
         if done.replayed and key is not None:
             # The same request was here at the same time, and was quicker.

@@ -109,7 +109,7 @@ class Uploads:
         self, request: Request, database: str, name: str, condition: Condition, identify: Identify | None
     ) -> None:
         """Refuse a file before its bytes come, unless the same request may have stored it before."""
-        versions = await self._turns.versions(self._turns.step(request), database, name)
+        versions = await self._turns.present(request, database, name)
         try:
             condition(versions[0] if versions else None)
         except PreconditionFailed:

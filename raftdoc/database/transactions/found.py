@@ -195,6 +195,7 @@ class FoundChanges:
                 attempt += 1
         except NotFound:
             if not plan.wanted.upsert:
+                request.take_in(reading)
                 raise
             return None
 

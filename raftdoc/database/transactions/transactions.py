@@ -130,7 +130,7 @@ class Transactions:
             if kind != CheckKind.SINCE:
                 continue
             owners = {self._places.owner(group) for group, _ in argument if group != CATALOG_GROUP}
-            # A read of a missing database has no token. Its check fails at apply.
+            # A read of a missing database names no such group. Its check fails at apply.
             if owners and not owners & {None, database}:
                 other = min((name for name in owners if name and sees(request, name)), default="another one")
                 detail = f"since must come from an answer of database {database}, not of {other}"
