@@ -232,6 +232,18 @@ def test_a_table_as_excel_saves_it_keeps_its_letters(
     assert goods.get("bag") == {"_id": "bag", "name": "Größe"}
 
 
+def test_a_file_that_would_be_misread_cannot_be_imported(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    dialog = page.get_by_role("dialog")
+    for name, data in {"a.ndjson": b'// goods\n{"a":1}\n', "a.csv": b"city\nK\xf6ln\nZ\xc3\xbcrich\n"}.items():
+        with page.expect_file_chooser() as chooser:
+            page.get_by_role("button", name="Import", exact=True).click()
+        chooser.value.set_files({"name": name, "mimeType": "text/plain", "buffer": data})
+        expect(dialog.get_by_text("This file cannot be read.")).to_be_visible()
+        expect(dialog.get_by_role("button", name="Import")).to_be_disabled()
+        dialog.get_by_role("button", name="Cancel").click()
+
+
 def test_what_is_typed_while_a_document_is_saved_stays(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods?id=%22pen%22")
     text = text_of(page)

@@ -324,6 +324,55 @@ def test_a_table_in_which_something_would_be_left_out_is_refused(run: Any, text:
     assert run("core/tables.js", read, text) == fault
 
 
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r", "\r\r\n"])
+def test_the_end_of_a_line_is_no_part_of_a_cell_unless_it_is_in_quotes(run: Any, end: str) -> None:
+    read = "(m, text) => m.readRows(text).map((row) => [row.line, ...row.fields])"
+    text = end.join(["a;b", "1;x", '"2;";"y\r"', "3;", ""])
+    assert run("core/tables.js", read, text) == [[1, "a", "b"], [2, "1", "x"], [3, "2;", "y\r"], [5, "3", ""]]
+
+
+@pytest.mark.parametrize(
+    ("text", "fault"),
+    [
+        ("7,ink\n8,pen\n", "Line 1: 7 looks like data"),
+        ("ink;1,50\npen;2\ncap;3\nmap;4\n", "Line 1: 1,50 looks like data"),
+        ("2024-03-05,ink\n2024-03-06,pen\n", "Line 1: 2024-03-05 looks like data"),
+        ("2.5,3.5\n", "Line 1: 2.5 looks like data"),
+        ("a,b,c\n1,2,3\n4,5", "Line 3 ends before the column c."),
+        ("a,b\n1,two\nlines\n", "Line 3 ends before the column b."),
+        ("Goods\na;b\n1;2\n", "The first line has one name, but most lines have a semicolon."),
+        ("last;first|n\nDoe;J|1\n", "A semicolon or a bar may separate the columns."),
+        ("tags.0,tags.1\nx,y\n", "Line 1: tags.0 may be an element of a list."),
+    ],
+)
+def test_a_table_of_a_doubtful_shape_is_refused(run: Any, text: str, fault: str) -> None:
+    read = "(m, text) => { try { return m.documentsOf(m.readRows(text), true) } catch (e) { return e.message } }"
+    assert str(run("core/tables.js", read, text)).startswith(fault)
+
+
+@pytest.mark.parametrize("text", ["city,2024,01,2024-03\nUlm,5,6,7", "2024-03-05\n7", "a,b,,\n1,2", "sep=,\na\nx;y"])
+def test_periods_as_names_and_columns_without_names_raise_no_doubt(run: Any, text: str) -> None:
+    assert run("core/tables.js", "(m, text) => m.documentsOf(m.readRows(text), true).length", text) == 1
+
+
+@pytest.mark.parametrize(
+    ("data", "encoding", "told"),
+    [
+        ("Köln\n".encode("cp1252") + "Zürich".encode(), "windows-1252", "Line 2 seems to be in UTF-8"),
+        ("a\nZürich".encode("cp850"), "windows-1252", "Line 2 is not in this encoding."),
+        ("a\n東京".encode("shift_jis")[:-1], "shift_jis", "Line 2 is not in this encoding."),
+        ("Crèvecœur\n5 €".encode("cp1252"), "windows-1252", "fits"),
+        ("Київ\nНі".encode("cp1251"), "windows-1251", "fits"),
+        ("北京\n茅台".encode("gbk"), "gbk", "fits"),
+    ],
+)
+def test_an_encoding_must_fit_all_lines(run: Any, data: bytes, encoding: str, told: str) -> None:
+    check = """(m, bytes, encoding) => {
+        try { return m.checkEncoding(new Uint8Array(bytes).buffer, encoding) ?? "fits" } catch (e) { return e.message }
+    }"""
+    assert run("core/file-text.js", check, list(data), encoding).startswith(told)
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_file_in_unicode_is_read_as_it_is(run: Any, encoding: str) -> None:
     read = "(m, bytes) => m.unicodeText(new Uint8Array(bytes).buffer)"

@@ -14,6 +14,12 @@ export const ENCODINGS = /** @type {const} */ ({
 });
 
 const WORD_MAX = 40;
+/** A decoder gives these for bytes that its encoding does not have. */
+const NO_CHARACTER = /[\x80-\x9f\ufffd]/;
+/** Two letters of another encoding can be valid UTF-8 by chance, but they rarely give one of these. */
+const LIKELY_UTF8 = /[\xa0-\u017f\u2000-\u20ff]|[^\x00-\x7f]{2}/;
+/** In these, many whole words are valid UTF-8. */
+const MULTIBYTE = ["shift_jis", "gbk", "euc-kr"];
 
 /** @typedef {keyof typeof ENCODINGS} Encoding */
 
@@ -48,6 +54,20 @@ function checked(hasZeros, text) {
 /** @param {ArrayBuffer} data @param {Encoding} encoding */
 export function textIn(data, encoding) {
   return new TextDecoder(encoding).decode(data);
+}
+
+/**
+ * Refuse an encoding that does not fit all lines: the user has seen only one word.
+ *
+ * @param {ArrayBuffer} data
+ * @param {Encoding} encoding
+ */
+export function checkEncoding(data, encoding) {
+  const linesIn = (/** @type {string} */ name) => new TextDecoder(name).decode(data).split(/\r{0,2}\n|\r/);
+  const mixed = MULTIBYTE.includes(encoding) ? -1 : linesIn("utf-8").findIndex((line) => LIKELY_UTF8.test(line) && !NO_CHARACTER.test(line));
+  if (mixed >= 0) throw new Error(`Line ${mixed + 1} seems to be in UTF-8, but other lines are not. Choose another encoding, or find them with raftdoc import.`);
+  const unfit = linesIn(encoding).findIndex((line) => NO_CHARACTER.test(line));
+  if (unfit >= 0) throw new Error(`Line ${unfit + 1} is not in this encoding. Choose another one, or use raftdoc import, which knows more of them.`);
 }
 
 /** The first word that the encoding decides about. @param {string} text */

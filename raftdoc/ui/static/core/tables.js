@@ -17,7 +17,13 @@ const NUMBER_WITH_COMMA = /^[^\d[{]{0,5}\d[\d.\s]*,\d+\D{0,10}$/;
 const SEPARATORS = { ";": "semicolon", "\t": "tab", ",": "comma", "|": "bar" };
 const SAMPLE_LINES = 30;
 const SAMPLE_CHARACTERS = 1_000_000;
-const QUOTED_FIELD = /(?<=(?:^|[;\t,|\n]) ?)(?:"[^"]*(?:"|$))+/g;
+const QUOTED_FIELD = /(?<=(?:^|[;\t,|\r\n]) ?)(?:"[^"]*(?:"|$))+/g;
+/** Old programs of Macintosh write CR only. On Windows, a file in text mode turns CR LF into CR CR LF. */
+const LINE_END = /\r{0,2}\n|\r/;
+const LINE_END_MAX = 3;
+/** A number, and a date. */
+const DATA_FORMS = [/^-?\d+(?:[.,]\d{3})*(?:[.,]\d+)?$/, /^\d{1,4}([-./])\d\d?\1\d{1,4}(?:$|[ T]\d)/];
+const YEAR_OR_MONTH = /^(?:(?:19|20)\d\d|0\d)$/;
 
 /** @typedef {{fields: string[], line: number, separator: string}} Row */
 
@@ -30,11 +36,10 @@ const QUOTED_FIELD = /(?<=(?:^|[;\t,|\n]) ?)(?:"[^"]*(?:"|$))+/g;
  * @returns {Row[]}
  */
 export function readRows(given, fileName = "") {
-  // Old programs of Macintosh end lines with CR only, and have LF within fields.
-  const text = (/^[^\r\n]*\r(?!\r*\n)/.test(given) ? given.replace(/\r(?!\n)/g, "\n") : given).replace(/^\ufeff/, "");
-  const named = /^sep=(.)\r?\n/.exec(text);
+  const text = given.replace(/^\ufeff/, "");
+  const named = new RegExp(`^sep=(.)(?:${LINE_END.source})`).exec(text);
   const begin = named ? named[0].length : 0;
-  const sample = text.slice(begin, SAMPLE_CHARACTERS).replace(QUOTED_FIELD, '""').split("\n").filter((each) => each.trim()).slice(0, SAMPLE_LINES);
+  const sample = text.slice(begin, SAMPLE_CHARACTERS).replace(QUOTED_FIELD, '""').split(LINE_END).filter((each) => each.trim()).slice(0, SAMPLE_LINES);
   const separator = named?.[1] ?? separatorOf(sample, /\.tsv$/i.test(fileName));
   const laterNames = sample[0]?.split(separator).slice(1) ?? [];
   const hasBlanks = laterNames.length > 0 && laterNames.every((name) => name.startsWith(" "));
@@ -51,18 +56,18 @@ export function readRows(given, fileName = "") {
     const quoted = line;
     if (isQuoted) {
       for (at++; at < text.length; at++) {
-        if (text[at] === "\n") line++;
         if (text[at] !== '"') field += text[at];
         else if (text[at + 1] === '"') field += text[at++];
         else break;
       }
       if (at >= text.length) throw new Error(`Line ${quoted}: a quotation mark has no end.`);
+      line += field.split(LINE_END).length - 1;
       at++;
     }
     const behind = at;
-    while (at < text.length && text[at] !== separator && text[at] !== "\n") field += text[at++];
+    while (at < text.length && text[at] !== separator && text[at] !== "\n" && text[at] !== "\r") field += text[at++];
     if (isQuoted && text.slice(behind, at).trim()) throw new Error(`Line ${quoted}: text follows the quotation mark that ends this field in line ${line}.`);
-    fields.push(text[at] === separator ? field : field.replace(/\r$/, ""));
+    fields.push(field);
     if (text[at] === separator && at + 1 < text.length) {
       at++;
       continue;
@@ -71,7 +76,7 @@ export function readRows(given, fileName = "") {
     rows.push({ fields, line: first, separator });
     fields = [];
     first = ++line;
-    at++;
+    at += LINE_END.exec(text.slice(at, at + LINE_END_MAX))?.[0].length ?? 1;
   }
   // Excel writes rows of separators for what was deleted.
   return rows.filter((row) => row.fields.some((field) => field.trim()));
@@ -87,9 +92,14 @@ function separatorOf(lines, isTsv) {
   const width = (/** @type {string} */ separator, line = lines[0] ?? "") => line.split(separator).length;
   const inNames = Object.keys(SEPARATORS).filter((each) => width(each) > 1);
   if (isTsv && (inNames.includes("\t") || !inNames.length)) return "\t";
+  const belowTitle = !inNames.length && Object.keys(SEPARATORS).find((each) => 2 * lines.filter((line) => width(each, line) > 1).length > lines.length);
+  if (belowTitle) {
+    const advice = `If it is a title, use raftdoc import. If the table has one column, add a first line: sep=${belowTitle === "," ? ";" : ","}`;
+    throw new Error(`The first line has one name, but most lines have a ${SEPARATORS[belowTitle]}. ${advice}`);
+  }
   const fitting = inNames.filter((each) => 2 * lines.filter((line) => width(each, line) === width(each)).length > lines.length);
-  // A bar is rarely a separator, and often part of a text.
-  const found = fitting.length > 1 ? fitting.filter((each) => each !== "|") : fitting;
+  // A bar is rarely a separator, and often part of a text. But between bars, texts may have semicolons.
+  const found = fitting.length > 1 && !fitting.includes(";") ? fitting.filter((each) => each !== "|") : fitting;
   if (found.length > 1) {
     const advice = found[0] === "\t" ? "If it is a tab, end the name of the file with .tsv. Else add a first line: sep=," : "Name it in a new first line: sep=;";
     throw new Error(`A ${found.map((each) => SEPARATORS[each]).join(" or a ")} may separate the columns. ${advice}`);
@@ -108,10 +118,13 @@ function separatorOf(lines, isTsv) {
 export function documentsOf([head, ...rows], isTyped) {
   if (!head) return [];
   const names = head.fields.map((name) => name.trim());
+  checkIsNoData(names, head.line, rows.slice(0, SAMPLE_LINES));
   checkNames(names, head.line);
   for (const { fields, line } of rows) {
     const stray = fields.findIndex((field, index) => field !== "" && !names[index]);
     if (stray >= 0) throw new Error(`Line ${line}: ${JSON.stringify(fields[stray])} stands in column ${stray + 1}, which has no name in line ${head.line}.`);
+    const missing = names.slice(fields.length).find(Boolean);
+    if (missing) throw new Error(`Line ${line} ends before the column ${missing}. Correct it. If it is a comment, delete it or use raftdoc import.`);
   }
   const paths = names.map(pathOf);
   const idAt = names.indexOf("_id");
@@ -139,6 +152,24 @@ function checkNames(names, line) {
   if (twice !== undefined) throw new Error(`Line ${line}: there are two columns with the name ${twice}.`);
   const both = known.find((name) => known.some((other) => other.startsWith(`${name}.`)));
   if (both !== undefined) throw new Error(`Line ${line}: ${both} cannot be a value and have members.`);
+  const listed = known.find((name) => pathOf(name).includes("0", 1));
+  if (listed !== undefined) throw new Error(`Line ${line}: ${listed} may be an element of a list. Rename the column, or use raftdoc import, which makes lists.`);
+}
+
+/**
+ * Refuse a number above numbers, and a date above dates: a table without names would lose its first row.
+ *
+ * @param {string[]} names
+ * @param {number} line
+ * @param {Row[]} below
+ */
+function checkIsNoData(names, line, below) {
+  for (const [index, name] of names.entries()) {
+    const form = DATA_FORMS.find((each) => each.test(name));
+    if (!form || YEAR_OR_MONTH.test(name)) continue;
+    if (below.length && !below.some(({ fields }) => form.test(fields[index]?.trim() ?? ""))) continue;
+    throw new Error(`Line ${line}: ${name} looks like data, not like the name of a column. Add a line of names, or use raftdoc import with --columns or --header.`);
+  }
 }
 
 /**

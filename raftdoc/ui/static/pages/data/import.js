@@ -3,7 +3,7 @@
 import * as api from "../../core/api.js";
 import { shellWord } from "../../core/copy.js";
 import { freshId, h } from "../../core/dom.js";
-import { ENCODINGS, tellingWord, textIn, unicodeText } from "../../core/file-text.js";
+import { checkEncoding, ENCODINGS, tellingWord, textIn, unicodeText } from "../../core/file-text.js";
 import { bytes, count, things } from "../../core/format.js";
 import { idText, parse, plain, write } from "../../core/json.js";
 import { documentsOf, readRows } from "../../core/tables.js";
@@ -74,8 +74,9 @@ async function offerFile(place, file, done) {
   const data = await file.arrayBuffer();
   const inUnicode = unicodeText(data);
   const encoding = h("select", { id: freshId("encoding"), onchange: () => draw() }, Object.entries(ENCODINGS).map(([value, name]) => h("option", { value }, name)));
-  const textOf = () => inUnicode ?? textIn(data, /** @type {import("../../core/file-text.js").Encoding} */ (encoding.value));
-  const isTable = /\.(csv|tsv)$/i.test(file.name) || !/^\s*[[{]/.test(textOf().slice(0, 1000));
+  const chosen = () => /** @type {import("../../core/file-text.js").Encoding} */ (encoding.value);
+  const textOf = () => inUnicode ?? textIn(data, chosen());
+  const isTable = /\.(csv|tsv)$/i.test(file.name) || !(/\.(json|ndjson|jsonl)$/i.test(file.name) || /^\s*[[{]/.test(textOf().slice(0, 1000)));
   const word = h("strong");
   const isTyped = h("input", { type: "checkbox", id: freshId("typed"), checked: true, onchange: () => draw() });
   const replaces = h("input", { type: "checkbox", id: freshId("replaces") });
@@ -91,12 +92,14 @@ async function offerFile(place, file, done) {
     try {
       const text = textOf();
       word.textContent = tellingWord(text);
+      if (inUnicode === null) checkEncoding(data, chosen());
       lines = isTable ? documentsOf(readRows(text, file.name), isTyped.checked).map(write) : linesOf(text);
       told.textContent = lines.length ? `${things(lines.length, "document")} for ${place.name}. The first one:` : "There is nothing in this file.";
       example.replaceChildren(...(lines.length ? [jsonView(parse(lines[0]))] : []));
     } catch (error) {
       lines = [];
       told.textContent = "This file cannot be read.";
+      example.replaceChildren();
       trouble.replaceChildren(problemBox(error));
     }
     start.disabled = !lines.length;
@@ -151,6 +154,7 @@ async function offerFile(place, file, done) {
  * @param {string} text
  */
 function linesOf(text) {
+  if (/^\s*[^\s[{]/.test(text)) throw new Error("JSON must begin with { or [. raftdoc import also reads JSON with comments.");
   if (/^\s*\[/.test(text)) return parse(text).map(write);
   const lines = text.split(/\r?\n/).filter((line) => line.trim());
   try {
