@@ -13,7 +13,8 @@ import re
 import uuid
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from enum import Enum
+from typing import Any, Final, TypeGuard
 
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 UUID_SUBTYPE: Final = "04"
@@ -21,14 +22,14 @@ PATTERN_FLAGS: Final = {re.IGNORECASE: "i", re.MULTILINE: "m", re.DOTALL: "s", r
 LISTING: Final = frozenset({"$in", "$nin", "$all"})
 
 
-def tagged(value: object) -> dict[str, Any]:
-    """Return the object that a value is sent as.
+def tagged(value: object) -> dict[str, Any] | str:
+    """Return the JSON form of a value that orjson does not write itself.
 
     Raises:
         TypeError: the value has no JSON form; the message names its type.
     """
     if isinstance(value, datetime.datetime):
-        if value.tzinfo is None:
+        if value.tzinfo is None or value.utcoffset() is None:
             raise TypeError(f"{value!r} has no time zone")
         moment = value
         # In UTC, the first and the last hours of the calendar may be in a year that Python does not have.
@@ -41,9 +42,11 @@ def tagged(value: object) -> dict[str, Any]:
     if isinstance(value, decimal.Decimal):
         if value.is_nan():
             raise TypeError(f"{value!r} is not a number")
-        return {"$numberDecimal": str(value)}
+        # A subclass may print itself rounded.
+        return {"$numberDecimal": decimal.Decimal.__str__(value)}
     if isinstance(value, uuid.UUID):
-        return _binary(value.bytes, UUID_SUBTYPE)
+        # Only a subclass comes here, such as that of asyncpg. It must find what an equal UUID has stored.
+        return str(uuid.UUID(int=value.int))
     if isinstance(value, re.Pattern):
         return _pattern(value)
     raise TypeError(f"{type(value).__name__} has no JSON type")
@@ -77,12 +80,17 @@ def with_listed_patterns(value: Any, *, is_listed: bool = False) -> Any:
 def with_tagged_uuids(value: Any) -> Any:
     """Return a value in which each UUID is the object that stands for it: JSON would make it a string."""
     if isinstance(value, uuid.UUID):
-        return tagged(value)
+        return _binary(value.bytes, UUID_SUBTYPE)
     if isinstance(value, Mapping):
         return {name: with_tagged_uuids(member) for name, member in value.items()}
     if isinstance(value, list | tuple):
         return [with_tagged_uuids(element) for element in value]
-    return value
+    return with_tagged_uuids(value.value) if stands_for_value(value) else value
+
+
+def stands_for_value(value: object) -> TypeGuard[Enum]:
+    """Return whether this is a member of an Enum that orjson writes as its `value`."""
+    return isinstance(value, Enum) and not isinstance(value, str | int)
 
 
 def read_typed(value: Any) -> Any:

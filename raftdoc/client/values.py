@@ -7,14 +7,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
-from enum import Enum
 from typing import Any, Generic, TypeAlias, TypeVar
 from uuid import UUID
 
 import orjson
 
 from raftdoc.client.errors import InvalidUse
-from raftdoc.client.typed import tagged, with_listed_patterns, with_tagged_uuids
+from raftdoc.client.typed import stands_for_value, tagged, with_listed_patterns, with_tagged_uuids
 
 Json: TypeAlias = Any
 """A value of JSON: None, bool, int, float, str, list, dict; tagged scalars are dicts with one member."""
@@ -167,7 +166,7 @@ def _plain(value: Any) -> Any:
         return {str.__str__(name) if isinstance(name, str) else name: _plain(member) for name, member in value.items()}
     if isinstance(value, list | tuple):
         return [_plain(element) for element in value]
-    return value
+    return _plain(value.value) if stands_for_value(value) else value
 
 
 def _refuse_no_numbers(value: object) -> None:
@@ -180,8 +179,7 @@ def _refuse_no_numbers(value: object) -> None:
     elif isinstance(value, list | tuple):
         for element in value:
             _refuse_no_numbers(element)
-    elif isinstance(value, Enum) and not isinstance(value, str | int):
-        # orjson writes the value of such a member.
+    elif stands_for_value(value):
         _refuse_no_numbers(value.value)
 
 

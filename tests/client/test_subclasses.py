@@ -1,9 +1,12 @@
-"""A subclass of dict or list is sent as its user sees it."""
+"""An instance of a subclass, or a member of an Enum, is sent as the value that it has for its user."""
 
 from __future__ import annotations
 
 from collections import OrderedDict, UserList
+from datetime import datetime, tzinfo
+from decimal import Decimal
 from enum import Enum
+from uuid import UUID
 
 import pytest
 
@@ -46,3 +49,32 @@ def test_an_infinite_number_in_an_enum_does_not_become_null(value: object) -> No
 
     with pytest.raises(InvalidUse, match="is not a JSON number"):
         encode({"limit": Limit.NONE})
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_a_subclass_of_uuid_is_sent_as_the_uuid_that_it_equals(typed: bool) -> None:
+    assert encode(type("Id", (UUID,), {})(int=5), typed=typed) == encode(UUID(int=5), typed=typed)
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_a_member_of_an_enum_is_sent_as_its_value_would_be(typed: bool) -> None:
+    order = OrderedDict(a=1, b=1)
+    order.move_to_end("a")
+
+    class Known(Enum):
+        ID = UUID(int=5)
+        ORDER = order
+
+    for member in Known:
+        assert encode(member, typed=typed) == encode(member.value, typed=typed)
+
+
+def test_a_decimal_that_prints_itself_rounded_keeps_its_digits() -> None:
+    money = type("Money", (Decimal,), {"__str__": lambda self: f"{self:.2f}"})
+    assert encode(money("1.005")) == b'{"$numberDecimal":"1.005"}'
+
+
+def test_a_time_whose_zone_has_no_offset_is_not_taken_for_local_time() -> None:
+    unknown = type("Unknown", (tzinfo,), {"utcoffset": lambda *_: None})
+    with pytest.raises(InvalidUse, match="has no time zone"):
+        encode(datetime(2020, 1, 1, tzinfo=unknown()))
