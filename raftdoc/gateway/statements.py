@@ -6,6 +6,7 @@ There may be thousands. Those that apply can do by itself, with the id in the fi
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple, TypeAlias
@@ -205,6 +206,8 @@ class Statements:
             # The time counts from now, because thousands of statements may have come before this one.
             end_ns = self._database.now_ns() + self._settings.request_timeout_ms * NS_PER_MS
             request.deadline_ns = min(request.deadline_ns, end_ns)
+            # Safety: a driver reports the refusal of its retry, though its first attempt may still be under way.
+            wanted = replace(wanted, is_refusal_final=True)
         change = partial(self._database.change_documents, request, command.database, collection, wanted)
         try:
             makes_database = wanted.upsert or command.makes_database

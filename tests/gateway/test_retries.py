@@ -176,3 +176,43 @@ async def test_the_id_of_a_session_has_the_length_of_a_uuid(wire: Wire, orders: 
     named = {"lsid": {"id": bytes(length)}, "txnNumber": bson.Int64(1)}
     refused = await wire.command(insert="orders", documents=[{"_id": 1}], **named)
     assert (refused.get("code"), await orders.count_documents({})) == (14, 0)
+
+
+@pytest.mark.parametrize(("parts", "is_whole"), [(1, False), (2, False), (2, True)])
+async def test_a_write_that_was_refused_is_not_done_by_an_attempt_that_comes_late(
+    world: World, wire: Wire, orders: Any, parts: int, is_whole: bool
+) -> None:
+    await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+    take, divide = {"$set": {"owner": "me"}}, [{"$set": {"q": {"$divide": [1, "$n"]}}}]
+    statements: list[tuple[dict[str, Any], int]] = [
+        ({"q": {"_id": 1, "owner": {"$regex": "^$"}}, "u": take, "upsert": True}, 11000),
+        ({"q": {"_id": 1}, "u": divide}, 2),
+        ({"q": {}, "u": divide}, 2),
+    ]
+    if parts == 1 or is_whole:
+        await orders.create_index("name", unique=True)
+        statements.append(({"q": {"name": "lock", "owner": ""}, "u": take, "upsert": True}, 11000))
+
+    async def attempt_all() -> None:
+        for number, (statement, code) in enumerate(statements):
+            answer = await wire.command(
+                update="orders", updates=[statement], lsid=SESSION, txnNumber=bson.Int64(number)
+            )
+            assert [error["code"] for error in answer.get("writeErrors", [])] == [code], statement
+
+    await orders.insert_one({"_id": 1, "name": "lock", "owner": "you", "n": 0})
+    await attempt_all()
+    free = {"_id": 1, "name": "lock", "owner": "", "n": 1}
+    await orders.replace_one({}, free)
+    await attempt_all()
+    assert await orders.find_one_and_delete({}) == free
+    await attempt_all()
+    assert await orders.count_documents({}) == 0
+
+
+async def test_a_retry_that_would_be_refused_has_the_answer_of_the_attempt_that_was_done(
+    wire: Wire, orders: Any
+) -> None:
+    await orders.insert_one({"n": 1})
+    statement = {"q": {}, "u": [{"$set": {"n": 0, "q": {"$divide": [1, "$n"]}}}]}
+    assert (await Retries(wire)(update="orders", updates=[statement]))["nModified"] == 1

@@ -72,6 +72,8 @@ class Wanted:
     """Other parts of the database do the same with their documents: refusals are counted, and judged together."""
     own_filter: JsonValue = None
     """The filter as the caller sent it, if his grants have narrowed it. They may repeat its values."""
+    is_refusal_final: bool = False
+    """For one document: the key also remembers a refusal that a node has decided outside the log."""
 
     def narrowed_to(self, filter: JsonValue) -> Wanted:
         """Return the same for the documents that the caller may change: `filter` has those of his grants."""

@@ -159,6 +159,8 @@ class UpdateTask:
         except RaftdocError as error:
             if _is_no_collection(error) and self._request.idempotency is not None:
                 return await self._record_no_collection()
+            if isinstance(error, InvalidRequest) and self._records_refusals:
+                return await self._record_refusal(error, reason_of(error))
             await self._check_decided(error)
             return await self._record_nothing()
         try:
@@ -168,6 +170,11 @@ class UpdateTask:
                 return await self._make_first(*made)
             named = self._plan.wanted.named
             return await (self._record_nothing() if named is None else self._refuse_absent(named))
+        except DuplicateKey as error:
+            if made is None or error.replayed or not self._records_refusals:
+                raise
+            reason = None if error.index is None else {**reason_of(error), "index": error.index}
+            return await self._record_refusal(error, reason)
         except PreconditionFailed:
             # The search checks the conditions of the caller.
             return None
@@ -178,7 +185,7 @@ class UpdateTask:
         try:
             return await self._modify(step, aim=Aim.FOUND)
         except (PreconditionFailed, DuplicateKey) as error:
-            if not await self._is_in_the_way(error, id_):
+            if error.replayed or not await self._is_in_the_way(error, id_):
                 raise
             return None
 
@@ -231,6 +238,28 @@ class UpdateTask:
             return await self._modify(update_steps.delete(key, expected=NO_REVISION), aim=Aim.FOUND)
         except PreconditionFailed:
             return None
+
+    @property
+    def _records_refusals(self) -> bool:
+        return self._plan.wanted.is_refusal_final and self._request.idempotency is not None and self._writes.level >= 2
+
+    async def _record_refusal(self, error: RaftdocError, reason: dict[str, Any] | None) -> Changed:
+        """Return what another attempt has done.
+
+        Raises:
+            RaftdocError: `error`, if none has decided. The key remembers it, so a late attempt does nothing.
+        """
+        key, placed_by = self._request.idempotency, self._search.placed_by
+        assert key is not None
+        about = None if placed_by is None else (self._collection, placed_by)
+        try:
+            outcome = await self._write(commands.refuse(error.code, reason, about=about, idempotency=key))
+        except RaftdocError as recorded:
+            if recorded.replayed or recorded.code != error.code:
+                raise
+            # The record has only the beginning of a long text.
+            raise error from None
+        return await change_of_one(self._queries, outcome, self._plan)
 
     async def _record_nothing(self) -> Changed:
         """Say that there is no such document: under a key that has to be remembered, as any other outcome."""
