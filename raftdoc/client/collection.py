@@ -398,7 +398,9 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         created = answer.member("name", str)
         if wait:
             answer.member("state", str)
-            await wait_until_built(answer.object(), lambda: self.index(created), wait_timeout_s)
+            # A node that is behind may lack the index, or have an earlier one of its name.
+            current = self.with_options(consistency="linearizable", max_staleness_ms=None)
+            await wait_until_built(answer.object(), lambda: current.index(created), wait_timeout_s)
         return created
 
     async def indexes(self) -> list[dict[str, Any]]:

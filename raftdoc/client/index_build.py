@@ -10,6 +10,7 @@ from raftdoc.client.errors import IndexNotReady, NotFound, RaftdocError
 
 PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.5
+DEFINITION: Final = ("fields", "unique", "sparse", "partial", "expire_after_s")
 
 
 async def wait_until_built(
@@ -20,7 +21,7 @@ async def wait_until_built(
     Raises:
         IndexNotReady: its build failed, or takes longer than `timeout_s`; or somebody dropped it.
     """
-    name = index.get("name")
+    name, created = index.get("name"), index
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_s
     pause_s = PAUSE_S_MIN
@@ -45,3 +46,6 @@ async def wait_until_built(
                 # The write that this is about was done.
                 error.outcome = "applied"
                 raise
+        if any(index.get(member) != created.get(member) for member in DEFINITION):
+            detail = f"the index {name} was dropped or has failed, and another index has its name now"
+            raise IndexNotReady(detail, index=created)

@@ -119,6 +119,7 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
         256: "TransactionCommitted",
         260: "InvalidResumeToken",
         263: "OperationNotSupportedInTransaction",
+        276: "IndexBuildAborted",
         280: "ChangeStreamFatalError",
         286: "ChangeStreamHistoryLost",
         291: "NoQueryExecutionPlans",

@@ -78,3 +78,20 @@ def test_a_unique_index_refuses_the_next_duplicate(raftdoc_database: Database) -
     docs.insert_one({"mail": "u5"})
     with pytest.raises(errors.IndexNotReady, match="u5"):
         docs.create_index("mail", unique=True)
+
+
+async def test_another_index_that_has_got_the_name_does_not_count() -> None:
+    wanted = answer(201, b'{"name":"a_1","unique":true,"state":"building"}')
+    other = answer(200, b'{"name":"a_1","unique":false,"state":"ready"}')
+    with pytest.raises(errors.IndexNotReady, match="another index"):
+        await created([wanted, other], unique=True)
+
+
+async def test_a_node_that_is_behind_does_not_decide_whether_the_index_is_ready() -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        is_stale = "stale" in request.fields.values()
+        writer.write(index("building" if request.method == "POST" else "ready" if is_stale else "failed"))
+
+    async with running(ScriptedServer(act)) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.IndexNotReady, match="cannot be built"):
+            await client["d"]["c"].with_options(consistency="stale", max_staleness_ms=5000).create_index("a")

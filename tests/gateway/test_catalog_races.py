@@ -105,3 +105,26 @@ async def test_a_write_is_told_that_its_database_is_being_dropped(
     with pytest.raises(OperationFailure, match="still being deleted") as refused:
         await orders.insert_one({})
     assert refused.value.code == 215
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_an_index_that_goes_during_its_build_is_not_told_as_created(
+    orders: Any, overtake: Overtake, is_replaced: bool
+) -> None:
+    await orders.insert_many([{"n": 1}, {"n": 1}])
+    if is_replaced:
+        # This one runs after the drop.
+        overtake("get_index", {"createIndexes": "orders", "indexes": [{"name": "n_1", "key": {"n": 1}}]})
+    overtake("get_index", {"dropIndexes": "orders", "index": "n_1"})
+    with pytest.raises(OperationFailure, match="dropped before it was ready") as refusal:
+        await orders.create_index("n", unique=True)
+    assert refusal.value.code == 276
+
+
+async def test_a_duplicate_is_told_though_another_command_drops_the_failed_index(
+    orders: Any, overtake: Overtake
+) -> None:
+    await orders.insert_many([{"n": 1}, {"n": 1}])
+    overtake("drop_index", {"dropIndexes": "orders", "index": "n_1"})
+    with pytest.raises(OperationFailure, match="E11000"):
+        await orders.create_index("n", unique=True)

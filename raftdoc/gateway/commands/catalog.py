@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from bson.int64 import Int64
@@ -55,6 +55,7 @@ INDEX_OPTIONS_CONFLICT: Final = 85
 INDEX_KEY_SPECS_CONFLICT: Final = 86
 NAMESPACE_EXISTS: Final = 48
 AMBIGUOUS_INDEX_KEY: Final = 181
+INDEX_BUILD_ABORTED: Final = 276
 BUILD_LOOK_S: Final = 0.01
 BUILD_LOOK_S_MAX: Final = 0.5
 BREAKS_OFF: Final = (*NOT_NOW, AccessDenied, LoginRequired)
@@ -337,7 +338,7 @@ class Catalog:
             created += outcome.created
             known.append(status.info.definition)
             with _one_of_several(has_changed=True):
-                await self._built(command, collection, status.info.definition.name)
+                await self._built(command, collection, definition)
         answer = {"numIndexesBefore": before, "numIndexesAfter": before + created}
         if not created:
             answer["note"] = "all indexes already exist"  # type: ignore[assignment]
@@ -377,7 +378,26 @@ class Catalog:
                 NOT_IN_TRANSACTIONS,
             )
 
-    async def _built(self, command: Command, collection: str, name: str) -> None:
+    async def _status_of(self, command: Command, collection: str, wanted: IndexDefinition) -> IndexStatus:
+        """Return how far the build of an index is.
+
+        Raises:
+            CommandRefused: it is gone. Another index may have its name.
+        """
+        try:
+            status = await self._database.get_index(command.step(), command.database, collection, wanted.name)
+            if status.info.definition.is_same_index(wanted):
+                return status
+        except NotFound as error:
+            if error.what != "index":
+                raise
+        raise CommandRefused(
+            f"the index {wanted.name} was dropped before it was ready: by a client, or by another createIndexes "
+            "that saw its build fail",
+            INDEX_BUILD_ABORTED,
+        )
+
+    async def _built(self, command: Command, collection: str, wanted: IndexDefinition) -> None:
         """Wait until an index is ready; drop one that a document does not fit into.
 
         A build takes as long as it needs, so only `maxTimeMS` ends the wait of a client that is still there.
@@ -386,13 +406,15 @@ class Catalog:
             DuplicateKey, CommandRefused: why it cannot be.
             DeadlineExceeded: the build goes on.
         """
-        pause_s = BUILD_LOOK_S
+        name, pause_s = wanted.name, BUILD_LOOK_S
         while True:
-            status = await self._database.get_index(command.step(), command.database, collection, name)
+            status = await self._status_of(command, collection, wanted)
             if status.info.definition.state == "ready":
                 return
             if status.info.definition.state == "failed":
-                await self._database.drop_index(command.step(), command.database, collection, name)
+                # Each command that waits for it drops it.
+                with suppress(NotFound):
+                    await self._database.drop_index(command.step(), command.database, collection, name)
                 failure = status.info.failure
                 # An index keeps only the text of its failure. If that is hidden, a duplicate is the likely cause.
                 is_duplicate = f" of the unique index {name} " in failure or failure == HIDDEN_FAILURE
