@@ -21,6 +21,7 @@ from raftdoc.node.node import Node
 from raftdoc.node.replica import READ_US, Replica
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
+from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.open_transactions import OpenTransactions
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
@@ -235,9 +236,14 @@ class Reads:
                 if error := other.refusal_to_wait(index):
                     raise error
                 await self._node.wait_applied(other, index, request.deadline_ns)
-        if request.consistency == "stale":
-            if request.min_index:
-                await self._check_name(request, database, replica.group)
+        is_stale = request.consistency == "stale"
+        if is_stale and request.min_index:
+            record = await self._named(request, database, replica.group)
+            # Safety: a token names only the groups that have answered. A replica of another part may lack a drop, or
+            # look for a document where an earlier collection of the name had it. Only its leader knows.
+            if record.parts:
+                is_stale, request.staleness_ms = False, 0
+        if is_stale:
             self.check_here(replica)
             self._check_staleness(request, replica)
         else:
@@ -245,8 +251,8 @@ class Reads:
         self._note(request, replica)
         return replica
 
-    async def _check_name(self, request: Request, database: str, group: GroupId) -> None:
-        """Make sure that a group still belongs to the database of this name, as of the token of a stale read.
+    async def _named(self, request: Request, database: str, group: GroupId) -> DatabaseRecord:
+        """Return the database that has a name as of the token of a stale read. The group must belong to it.
 
         Raises:
             NotFound: it does not. `Places.in_newest` then looks for the database that has the name now.
@@ -258,8 +264,10 @@ class Reads:
         ):
             # Safety: this node has not heard of that database, or of the end of its restore. It may have the name now.
             await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
-        if directory.database_of(group) != database or directory.database(database) is None:
+        record = directory.database(database)
+        if record is None or directory.database_of(group) != database:
             raise NotFound("database", database)
+        return record
 
     async def find(self, request: Request, database: str) -> Replica:
         """Return this node's replica of a database, or of the part of it that the request is for. If this node does not

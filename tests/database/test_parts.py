@@ -22,7 +22,6 @@ from raftdoc.database.calls import values as calls
 from raftdoc.database.database import Database
 from raftdoc.database.members import steward
 from raftdoc.database.parts.home import Home
-from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.router import Router
@@ -1025,44 +1024,6 @@ async def test_a_write_whose_sender_loses_his_rights_on_the_way_creates_no_colle
     with pytest.raises(LoginRequired):
         await put(world, "n1", "ada")
     assert not await database.collections(database.own_request(world.request().deadline_ns), "shop")
-
-
-async def test_the_token_of_a_drop_names_every_part(world: World) -> None:
-    """Else a session would still read the documents, on a node that is behind."""
-    await put(world, "n1", IDS[0])
-    request = world.request()
-    await world.database("n1").drop_collection(request, "shop", "orders")
-    assert len(request.indexes) == 1 + PART_COUNT
-
-
-async def test_a_stale_read_with_the_token_of_a_write_finds_the_collection_that_it_has_created(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    written, collections, barrier = world.request(), Reads.collections, Reads.barrier
-    await put(world, "n1", IDS[0], written)
-    home = (await world.database("n1").database_info(world.request(), "shop")).group
-
-    behind = {home}
-
-    async def none_at_home(reads: Reads, request: Request, database: str) -> Any:
-        if request.consistency != "stale":
-            behind.discard(request.part)
-        return [] if request.part in behind else await collections(reads, request, database)
-
-    async def missing_at_home(reads: Reads, request: Request, *arguments: Any) -> Any:
-        if request.consistency != "stale":
-            behind.discard(request.part)
-        if request.part in behind:
-            raise NotFound("collection", "orders")
-        return await barrier(reads, request, *arguments)
-
-    monkeypatch.setattr(Reads, "collections", none_at_home)
-    monkeypatch.setattr(Reads, "barrier", missing_at_home)
-    request = world.request()
-    request.consistency, request.min_index = "stale", written.indexes
-    assert (await world.database("n1").collection_info(request, "shop", "orders")).document_count == 1
-    behind.add(home)
-    assert await world.database("n1").list_indexes(request, "shop", "orders") == []
 
 
 async def test_a_query_waits_for_a_part_that_lags_on_its_node() -> None:

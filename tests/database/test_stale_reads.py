@@ -154,6 +154,20 @@ async def test_the_token_of_a_retry_includes_what_the_first_attempt_did_in_parts
     assert await status_behind(2, [PUT], [write, write], GET, Idempotency_Key="k") == 404
 
 
+@pytest.mark.parametrize("ask", [GET, COUNT])
+async def test_the_token_of_a_drop_hides_the_documents_in_every_part(ask: Ask) -> None:
+    assert await status_behind(2, [PUT], [Ask("DELETE", ORDERS)], ask) == 404
+
+
+@pytest.mark.parametrize("path", [ORDERS, f"{ORDERS}/indexes"])
+async def test_a_stale_read_with_the_token_of_a_write_finds_the_collection_that_it_has_created(path: str) -> None:
+    assert await status_behind(2, [], [PUT], Ask("GET", path)) == 200
+
+
+async def test_a_session_finds_its_write_in_a_collection_that_is_spread_in_another_way_now() -> None:
+    assert await status_behind(2, [Ask("PUT", ORDERS, {})], [Ask("DELETE", ORDERS), WHOLE, PUT], GET) == 200
+
+
 async def test_a_read_that_waits_for_a_peer_follows_the_name_to_a_database_with_parts() -> None:
     missed = [Ask("DELETE", SHOP), Ask("PUT", SHOP, {"parts": 2}), PUT]
     assert await status_behind(1, [], missed, GET, nodes=4) == 200

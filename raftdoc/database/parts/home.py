@@ -21,7 +21,7 @@ from raftdoc.database.request_fates import Fate, has_succeeded, is_done
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.router import Router
-from raftdoc.database.together import check_answers, together
+from raftdoc.database.together import together
 from raftdoc.document import DocumentId
 from raftdoc.errors import NOT_NOW, DeadlineExceeded, KeyExpired, KeyReused, KeysFull, Moved, NotFound, RaftdocError
 from raftdoc.ids import GroupId
@@ -39,8 +39,6 @@ T = TypeVar("T")
 
 OPENING_MS: Final = 1000
 """How long a request that could not drop a collection tries to have it opened again."""
-NOTING_MS: Final = 1000
-"""How long an answer that is certain waits for the states of parts."""
 
 
 class Home:
@@ -72,7 +70,6 @@ class Home:
             DeadlineExceeded: the groups do not agree in time.
         """
         attempt = 0
-        is_doubted = request.consistency == "stale" and bool(request.min_index)
         while True:
             if moved is not None:
                 if attempt > 1:
@@ -89,13 +86,6 @@ class Home:
                     raise
                 moved = refusal
                 attempt += 1
-            except NotFound as missing:
-                if missing.what != "collection" or not is_doubted:
-                    raise
-                # Safety: the token may name only the group that has the document. This replica of another group would
-                # lead there if it knew the collection.
-                request.consistency, request.max_staleness_ms = "linearizable", None
-                moved, is_doubted = None, False
 
     async def write(
         self,
@@ -401,30 +391,9 @@ class Home:
             NoLeader, DeadlineExceeded: a part cannot be reached.
         """
         if await self._remembered(request, database) is None:
-            await self._read_parts(database, request.deadline_ns)
-
-    async def note_parts(self, request: Request, database: str) -> None:
-        """Have the answer to a request name the present state of every part.
-
-        Else a stale read with its token could find in a part what the request has dropped.
-        """
-        request.take_in(await self._read_parts(database, request.deadline_ns))
-
-    async def note_reachable(self, request: Request, database: str, parts: Iterable[GroupId]) -> None:
-        """Do the same for the answer to a retry, which must also come while a part has no leader."""
-        now_ns = self._now_ns()
-        own = self._road.own_request(now_ns + min(NOTING_MS * NS_PER_MS, (request.deadline_ns - now_ns) // 2))
-        asked = [self._road.do_in(part, COLLECTIONS, own, database) for part in parts]
-        check_answers(await asyncio.gather(*asked, return_exceptions=True))
-        if own.indexes:
-            request.take_in(own)
-
-    async def _read_parts(self, database: str, deadline_ns: int) -> Request:
-        """Read in every part; return the request that did so, which names their states."""
-        record = await self._places.record(database, deadline_ns=deadline_ns)
-        own = self._road.own_request(deadline_ns)
-        await self._road.do_in_each(record.parts, COLLECTIONS, own, database)
-        return own
+            record = await self._places.record(database, deadline_ns=request.deadline_ns)
+            own = self._road.own_request(request.deadline_ns)
+            await self._road.do_in_each(record.parts, COLLECTIONS, own, database)
 
     async def settle(self, database: str, deadline_ns: int) -> None:
         """Make the collections alike in every part, as they are in home now.

@@ -165,13 +165,6 @@ class PartOperations:
         """
         at_home, *in_parts = await self._cuts.read_each(calls.COLLECTIONS, request, database, only)
         found = {info.name: [info] for info in at_home}
-        is_alike = all(info.name in found for infos in in_parts for info in infos)
-        if not is_alike and request.consistency == "stale" and request.min_index:
-            # The token of a write names only its part, and this replica of home may not know the collection yet.
-            fresh = replace(request, consistency="linearizable", max_staleness_ms=None)
-            collections = await self.collections(fresh, database, only)
-            request.take_in(fresh)
-            return collections
         for infos in in_parts:
             for info in infos:
                 if info.name in found:

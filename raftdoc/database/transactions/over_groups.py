@@ -106,10 +106,6 @@ class GroupTransactions:
                 if outcome.is_ok and not isinstance(outcome.data, dict):
                     # Home did the write as that of one group: the collection was created again since then.
                     raise KeyExpired(CLAIMED_EARLIER)
-                if outcome.is_ok and outcome.replayed:
-                    # Home may have answered alone. A transaction without writes stands for a request of many steps.
-                    unnamed = [part for part in (parts if writes else record.parts) if part not in answers]
-                    await self._home.note_reachable(request, database, unnamed)
                 if writes and answers and not outcome.is_ok:
                     decider = next(iter(answers))
                     await self._check_refusal(request, database, record.group, collections, decider, outcome)

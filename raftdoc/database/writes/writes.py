@@ -33,10 +33,6 @@ class Home(Protocol):
 
     async def finish_drop(self, database: str, deadline_ns: int) -> None: ...
 
-    async def note_parts(self, request: Request, database: str) -> None: ...
-
-    async def note_reachable(self, request: Request, database: str, parts: Sequence[GroupId]) -> None: ...
-
     async def drop(
         self, request: Request, database: str, collection: str, drop: Callable[[], Awaitable[Outcome]]
     ) -> Outcome: ...
@@ -166,15 +162,9 @@ class Writes:
                 if missing.what == "index":
                     # Safety: a part may not have followed an earlier drop, and still deletes documents by the index.
                     await self._home.finish_drop(database, request.deadline_ns)
-                elif is_drop and missing.what == "collection":
-                    await self._home.note_reachable(request, database, home.parts)
                 raise
             with applied():
                 await self._home.settle(database, request.deadline_ns)
-                if outcome.replayed:
-                    await self._home.note_reachable(request, database, home.parts)
-                else:
-                    await self._home.note_parts(request, database)
             return outcome
         # What is not possible is refused before the key is used.
         self._places.known(*names[:3])
