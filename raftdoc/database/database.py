@@ -341,6 +341,11 @@ class Database:
     async def drop_index(self, request: Request, database: str, collection: str, name: str) -> Outcome:
         return await self._places.newest(self._indexes.drop)(request, database, collection, name)
 
+    async def drop_failed_index(
+        self, request: Request, database: str, collection: str, name: str, made: Outcome
+    ) -> None:
+        await self._indexes.drop_failed(request, database, collection, name, made)
+
     # Databases and the cluster --------------------------------------------------------------------
 
     async def create_database(

@@ -27,7 +27,7 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
     33  DROP_COLLECTION     1    name
     34  SWEEP               1    keys_max
     35  CREATE_INDEX        1    collection, specification (JSON)
-    36  DROP_INDEX          1    collection, name
+    36  DROP_INDEX          1    collection, name; from level 2 on, only if it has failed: its last request or nil
     37  BUILD_INDEX         1    collection, its id, index id, start, stop or nil
     38  EXPIRE              1    collection, its id, index id, documents_max; from level 2 on the entry to begin at
     39  SET_COLLECTION      2    name, changes of its options (JSON, sorted names)
@@ -644,6 +644,7 @@ def create_index(collection: str, definition: IndexDefinition, *, idempotency: I
     """Create an index, and its collection if it does not exist. An index whose build failed is built again.
 
     Outcome: ok, created or not; conflict (another index has the name, or the index has another name); limit_reached.
+    If parts build the index, the data of ok is the `last_request` for `drop_failed_index`.
     """
     return _encode(Op.CREATE_INDEX, idempotency, collection, encode_json(definition.specification()))
 
@@ -651,6 +652,14 @@ def create_index(collection: str, definition: IndexDefinition, *, idempotency: I
 def drop_index(collection: str, name: str, *, idempotency: Idempotency | None = None) -> bytes:
     """Drop an index at once. Its entries are removed later. Outcome: ok; index_not_found; collection_not_found."""
     return _encode(Op.DROP_INDEX, idempotency, collection, name)
+
+
+def drop_failed_index(collection: str, name: str, last_request: str | None) -> bytes:
+    """Drop an index whose build the proposer has seen fail, unless somebody has asked for it again.
+
+    `last_request` is the data of the proposer's CREATE_INDEX. Outcome: ok; index_not_found; collection_not_found.
+    """
+    return _encode(Op.DROP_INDEX, None, collection, name, last_request, needs=2)
 
 
 def build_index(collection: str, collection_id: int, index_id: int, start: bytes, stop: bytes | None) -> bytes:

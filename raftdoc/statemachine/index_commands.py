@@ -68,18 +68,23 @@ def add_index(target: DatabaseSlice, collection: Collection, definition: IndexDe
 
 
 def drop_index(target: DatabaseSlice, command: Command) -> Outcome:
-    _, _, _, name, index_name = command
+    _, _, _, name, index_name, *condition = command
     time_ms = target.staged.time_ms
     collection = target.collection(name)
     if collection is None:
         return Outcome("collection_not_found", time_ms=time_ms)
     index = collection.index(index_name)
-    if index is None:
+    if index is None or (condition and not _is_still_failed(index, *condition)):
         return Outcome("index_not_found", time_ms=time_ms)
     remove_index(target, collection, index)
     if target.writer is not None:
         target.writer.add_schema(target.staged, DROP_INDEX, collection, encode_json({"name": index_name}))
     return Outcome(OK, time_ms=time_ms)
+
+
+def _is_still_failed(index: CollectionIndex, last_request: str | None) -> bool:
+    # Home does not know the builds of its parts. But they build an index again only after another request.
+    return index.definition.state == "failed" or index.last_request == last_request
 
 
 def remove_index(target: DatabaseSlice, collection: Collection, index: CollectionIndex) -> None:

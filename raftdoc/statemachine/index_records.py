@@ -70,6 +70,8 @@ class CollectionIndex:
     left_out: tuple[bytes, ...] = ()
     """During the build: the id keys below `built_to` of documents that the index does not have, because another one has
     a key of theirs. The last step looks at them again."""
+    last_request: str = ""
+    """In the home of parts: tells the last CREATE_INDEX for this index from all others. Each may begin a new build."""
 
     def copy(self) -> CollectionIndex:
         return CollectionIndex(
@@ -83,6 +85,7 @@ class CollectionIndex:
             self.entry_count,
             self.digest,
             self.left_out,
+            self.last_request,
         )
 
     @property
@@ -148,7 +151,8 @@ class CollectionIndex:
             self.built_to,
             self.documents_done,
             self.failure,
-            *([self.left_out] if self.left_out else []),
+            *([self.left_out] if self.left_out or self.last_request else []),
+            *([self.last_request] if self.last_request else []),
         )
 
     def encode_totals(self) -> bytes:
@@ -188,12 +192,13 @@ def decode_index(keys: GroupKeys, collection_id: int, record: tuple[Any, ...]) -
     Raises:
         ValueError, TypeError: the record is not valid.
     """
-    id_, specification, state, multikey_paths, created_ms, built_to, documents_done, failure, *left_out = record
+    id_, specification, state, multikey_paths, created_ms, built_to, documents_done, failure, *more = record
     definition = parse_index_definition(orjson.loads(specification))
     definition = definition._replace(id=id_, state=state, multikey_paths=tuple(multikey_paths))
     index = new_index(keys, collection_id, definition, created_ms)
     index.built_to, index.documents_done, index.failure = built_to, documents_done, failure
-    index.left_out = tuple(*left_out)
+    index.left_out = tuple(more[0]) if more else ()
+    index.last_request = more[1] if len(more) > 1 else ""
     return index
 
 

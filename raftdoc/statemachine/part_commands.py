@@ -206,7 +206,20 @@ def create_index_at_home(target: DatabaseSlice, command: Command) -> Outcome:
     assert service is not None, command[3]
     if outcome.is_ok:
         target.set_service(service._replace(requested=service.requested | {(command[3], definition.name)}))
+        if not is_whole:
+            return outcome._replace(data=_note_request(target, command[3], definition.name))
     return outcome
+
+
+def _note_request(target: DatabaseSlice, name: str, index_name: str) -> str:
+    """Return the new `last_request` of an index. A log index alone could come again in the next database."""
+    collection = target.collection(name)
+    assert collection is not None, name
+    index = collection.index(index_name)
+    assert index is not None, index_name
+    index.last_request = f"{target.staged.time_ms}-{target.staged.index}"
+    collection.is_described_anew = True
+    return index.last_request
 
 
 def refuse_to_rename(target: DatabaseSlice, _: Command) -> Outcome:

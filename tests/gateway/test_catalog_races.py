@@ -125,6 +125,28 @@ async def test_a_duplicate_is_told_though_another_command_drops_the_failed_index
     orders: Any, overtake: Overtake
 ) -> None:
     await orders.insert_many([{"n": 1}, {"n": 1}])
-    overtake("drop_index", {"dropIndexes": "orders", "index": "n_1"})
+    overtake("drop_failed_index", {"dropIndexes": "orders", "index": "n_1"})
     with pytest.raises(OperationFailure, match="E11000"):
         await orders.create_index("n", unique=True)
+
+
+@pytest.mark.parametrize(("parts", "is_unique"), [(1, True), (2, True), (2, False)])
+async def test_the_late_drop_of_a_failed_index_spares_one_that_was_built_since(
+    world: World, orders: Any, overtake: Overtake, parts: int, is_unique: bool
+) -> None:
+    database = world.database("n1")
+    await database.create_database(world.request(), "shop", {"parts": parts})
+    # With parts, a unique index makes the collection whole.
+    await orders.create_index("n", unique=is_unique)
+    await orders.insert_one({"a": [1, 2], "b": [1, 2]})
+    create = {"createIndexes": "orders", "indexes": [{"name": "ab", "key": {"a": 1, "b": 1}, "unique": is_unique}]}
+    with pytest.raises(OperationFailure, match="array"):
+        await orders.database.command(create)
+    assert len(await database.list_indexes(world.request(), "shop", "orders")) == 1
+
+    # The last of these runs first.
+    overtake("drop_failed_index", create)
+    overtake("drop_failed_index", {"update": "orders", "updates": [{"q": {}, "u": {"a": 1}}]})
+    with pytest.raises(OperationFailure, match="array"):
+        await orders.database.command(create)
+    assert "ab" in await orders.index_information()

@@ -399,3 +399,12 @@ def test_a_failed_index_is_built_again_only_when_it_is_created_again() -> None:
     )
     assert [state_after(change) for change in others] == ["failed"] * len(others)
     assert state_after(commands.create_index("orders", expiring), others[0]) == "building"
+
+
+def test_home_drops_a_failed_index_only_for_the_last_request_for_it() -> None:
+    home = _home()
+    create = commands.create_index("orders", parse_index_definition({"fields": {"n": 1}}))
+    first, last = home.one(create).data, home.one(create).data
+    home.machine = DatabaseMachine(home.engine, KEYS)
+    codes = [home.one(commands.drop_failed_index("orders", "n_1", each)).code for each in (None, first, last)]
+    assert codes == ["index_not_found", "index_not_found", "ok"]

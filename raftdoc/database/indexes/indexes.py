@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftdoc.cluster.directory import Directory, database_machine
@@ -16,7 +17,7 @@ from raftdoc.database.outcomes import applied
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import OperationInfo, OperationState, Request
 from raftdoc.database.writes.writes import Writes
-from raftdoc.errors import NotFound
+from raftdoc.errors import NotFound, UpgradeUnfinished
 from raftdoc.ids import GroupId
 from raftdoc.query.indexes.definition import IndexState, parse_index_definition
 from raftdoc.statemachine import commands
@@ -79,6 +80,15 @@ class Indexes:
             named = NotFound("index", name)
             named.replayed = error.replayed
             raise named from None
+
+    async def drop_failed(self, request: Request, database: str, collection: str, name: str, made: Outcome) -> None:
+        """Drop an index that has failed since the outcome `made` of `create`.
+
+        Safety: another client may have built the index again by now, so apply decides. At level 1 the index stays.
+        """
+        command = commands.drop_failed_index(collection, name, made.data)
+        with suppress(NotFound, UpgradeUnfinished):
+            await self._writes.write(request, database, command, collection=collection)
 
     async def operation(self, request: Request, id: str) -> OperationInfo:
         """Return the progress of a build.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, Final
 
 from bson.int64 import Int64
@@ -338,7 +338,7 @@ class Catalog:
             created += outcome.created
             known.append(status.info.definition)
             with _one_of_several(has_changed=True):
-                await self._built(command, collection, definition)
+                await self._built(command, collection, definition, outcome)
         answer = {"numIndexesBefore": before, "numIndexesAfter": before + created}
         if not created:
             answer["note"] = "all indexes already exist"  # type: ignore[assignment]
@@ -397,7 +397,7 @@ class Catalog:
             INDEX_BUILD_ABORTED,
         )
 
-    async def _built(self, command: Command, collection: str, wanted: IndexDefinition) -> None:
+    async def _built(self, command: Command, collection: str, wanted: IndexDefinition, made: Outcome) -> None:
         """Wait until an index is ready; drop one that a document does not fit into.
 
         A build takes as long as it needs, so only `maxTimeMS` ends the wait of a client that is still there.
@@ -412,9 +412,7 @@ class Catalog:
             if status.info.definition.state == "ready":
                 return
             if status.info.definition.state == "failed":
-                # Each command that waits for it drops it.
-                with suppress(NotFound):
-                    await self._database.drop_index(command.step(), command.database, collection, name)
+                await self._database.drop_failed_index(command.step(), command.database, collection, name, made)
                 failure = status.info.failure
                 # An index keeps only the text of its failure. If that is hidden, a duplicate is the likely cause.
                 is_duplicate = f" of the unique index {name} " in failure or failure == HIDDEN_FAILURE
