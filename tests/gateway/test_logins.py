@@ -269,10 +269,35 @@ async def test_nobody_ends_the_transaction_of_another_database(world: World, gat
     named = {"lsid": {"id": bson.Binary(bytes(16), 4)}, "txnNumber": bson.Int64(1), "autocommit": False}
     begun = await ada.command(insert="orders", documents=[{}], startTransaction=True, **named)
     commit = {"commitTransaction": 1, "recoveryToken": begun["recoveryToken"], **named}
-    assert (await bob.command("admin", **commit))["code"] == 251
+    assert (await bob.command("admin", **commit))["code"] == 13
     assert (await ada.command("admin", **commit))["ok"] == 1
     for wire in (ada, bob):
         await wire.close()
+
+
+async def test_a_commit_is_not_told_as_undone_to_a_user_who_has_lost_its_database(
+    world: World, gateway: GatewayServer
+) -> None:
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", "root")
+    wire, payload = await Wire.open(gateway.port), f"\0bob\0{PASSWORD}".encode()
+    assert (await wire.command("$external", saslStart=1, mechanism="PLAIN", payload=payload))["done"]
+    named = {"lsid": {"id": bson.Binary(bytes(16), 4)}, "txnNumber": bson.Int64(1), "autocommit": False}
+    begun = await wire.command(insert="orders", documents=[{}], startTransaction=True, **named)
+    commit = {"commitTransaction": 1, "recoveryToken": begun["recoveryToken"], **named}
+    assert (await wire.command("admin", **commit))["ok"] == 1
+    await wire.close()
+    await add_user(world, "bob", "write@bank", password=None)
+    other = GatewayServer(
+        world.database("n1"), GatewaySettings(), Registry(), Random(2), world.members["n1"].fatal.append
+    )
+    await other.start("127.0.0.1", 0)
+    wire = await Wire.open(other.port)
+    assert (await wire.command("$external", saslStart=1, mechanism="PLAIN", payload=payload))["done"]
+    told = await wire.command("admin", **commit)
+    await wire.close()
+    await other.close(drain_s=5)
+    assert (told["code"], told.get("errorLabels", [])) == (13, [])
 
 
 async def test_a_program_logs_in_with_a_token(world: World, connect: Connect) -> None:
