@@ -19,6 +19,10 @@ from raftdoc.query.plans.implication import Implication
 NATURAL = "$natural"
 
 
+class UnusableIndex(CommandRefused):
+    """A hint is refused for the indexes that the collection has at the moment."""
+
+
 def in_order(sort: JsonValue, hint: object = None) -> JsonValue:
     """Return a sort in the product's words: the natural order of documents is that of their ids.
 
@@ -41,7 +45,7 @@ def check_has_all(index: IndexDefinition, filter_: JsonValue) -> None:
     """
     root = parse_filter(filter_).root
     if not Implication(root, conjunction_of(root)).stays_in(index):
-        raise CommandRefused(
+        raise UnusableIndex(
             f"the index {index.name} of the hint is sparse or partial, and may lack documents that the filter matches: "
             "add the condition of the index to the filter",
             BAD_VALUE,
@@ -88,4 +92,4 @@ class Hints:
         for definition in [status.info.definition for status in found if status.info.definition.state != "failed"]:
             if wanted == definition.name or (isinstance(wanted, dict) and definition.fields == tuple(wanted.items())):
                 return definition
-        raise CommandRefused("hint provided does not correspond to an existing index", BAD_VALUE)
+        raise UnusableIndex("hint provided does not correspond to an existing index", BAD_VALUE)

@@ -25,7 +25,7 @@ from raftdoc.gateway.databases import in_database
 from raftdoc.gateway.failures import CommandRefused, describe_write, is_for_all
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.held_writes import HeldWrites
-from raftdoc.gateway.hints import Hints, check_has_all
+from raftdoc.gateway.hints import Hints, UnusableIndex, check_has_all
 from raftdoc.gateway.retries import ends_command, keyed_request
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transactions
@@ -171,16 +171,14 @@ class Statements:
             return statement
         command.request.check_wanted()
         try:
-            if statement.asked.get("hint"):
-                await self.check_hint(command, collection, statement.wanted, statement.asked["hint"])
             request = keyed_request(command, statement.asked, statement.position)
-            return await self.change(command, collection, statement.wanted, request)
+            return await self.change(command, collection, statement.wanted, request, statement.asked.get("hint"))
         except RaftdocError as error:
             if (is_for_all(error) and statement.position == 0) or ends_command(command, error, 1):
                 raise
             return error
 
-    async def check_hint(self, command: Command, collection: str, wanted: Wanted, hint: object) -> None:
+    async def _check_hint(self, command: Command, collection: str, wanted: Wanted, hint: object) -> None:
         """Refuse a hint that names no index, or that could narrow the write. The write chooses its index itself."""
         index = await self._hints.index(command, collection, hint)
         if index is not None and (index.sparse or index.partial is not None):
@@ -188,8 +186,18 @@ class Statements:
             at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
             await self._parser.run(check, command.size, command.request.deadline_ns, at_once_bytes=at_once)
 
-    async def change(self, command: Command, collection: str, wanted: Wanted, request: Request) -> Changed:
+    async def change(
+        self, command: Command, collection: str, wanted: Wanted, request: Request, hint: object
+    ) -> Changed:
         """Do one update or deletion; within a transaction, hold it."""
+        try:
+            if hint:
+                await self._check_hint(command, collection, wanted, hint)
+        except UnusableIndex as error:
+            if request.idempotency is None or wanted.multi or command.is_in_transaction:
+                raise
+            # Safety: another attempt may meet other indexes, so the key has to decide between them.
+            wanted = replace(wanted, refusal=error.detail)
         try:
             changed = await self._change(command, collection, wanted, request)
         except DuplicateKey as error:

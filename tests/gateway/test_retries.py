@@ -216,3 +216,26 @@ async def test_a_retry_that_would_be_refused_has_the_answer_of_the_attempt_that_
     await orders.insert_one({"n": 1})
     statement = {"q": {}, "u": [{"$set": {"n": 0, "q": {"$divide": [1, "$n"]}}}]}
     assert (await Retries(wire)(update="orders", updates=[statement]))["nModified"] == 1
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_all_attempts_have_one_answer_though_the_index_of_their_hint_comes_or_goes(
+    world: World, wire: Wire, orders: Any, parts: int
+) -> None:
+    await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+    await orders.insert_one({"_id": 1, "n": 0})
+    commands: list[dict[str, Any]] = []
+    for filter_ in ({"_id": 1}, {}):
+        commands.append({"update": "orders", "updates": [{"q": filter_, "u": {"$inc": {"n": 1}}, "hint": "n_1"}]})
+        commands.append({"findAndModify": "orders", "query": filter_, "update": {"$inc": {"n": 1}}, "hint": "n_1"})
+
+    async def attempt_all(first: int) -> list[Any]:
+        return [await wire.command(**c, lsid=SESSION, txnNumber=bson.Int64(n)) for n, c in enumerate(commands, first)]
+
+    refused = await attempt_all(0)
+    await orders.create_index("n")
+    assert await attempt_all(0) == refused
+    done = await attempt_all(10)
+    await orders.drop_index("n_1")
+    assert await attempt_all(10) == done
+    assert await orders.find_one() == {"_id": 1, "n": 4}

@@ -149,6 +149,7 @@ class FoundChanges:
     async def _attempt(self, request: Request, database: str, collection: str, plan: Plan) -> Outcome:
         """Return the outcome for the document that matches now. With a code of MISSED, nothing is decided."""
         wanted, commit = plan.wanted, partial(self._transactions.commit, request, database, [])
+        wanted.check_not_refused()
         found = await self._find(request, database, collection, plan)
         if found is None and not wanted.upsert:
             if request.idempotency is None:

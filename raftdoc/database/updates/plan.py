@@ -23,7 +23,7 @@ from raftdoc.document import DocumentId, JsonValue, can_be_id, check_id, documen
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.path import is_object
 from raftdoc.errors import InvalidQuery, RaftdocError
-from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
+from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.query.context import PAUSE_STEPS, Context
 from raftdoc.query.expressions.calendar import tagged_date
@@ -74,6 +74,12 @@ class Wanted:
     """The filter as the caller sent it, if his grants have narrowed it. They may repeat its values."""
     is_refusal_final: bool = False
     """For one document: the key also remembers a refusal that a node has decided outside the log."""
+    refusal: str | None = None
+    """For one document: why the write cannot be done now. If an earlier attempt has an outcome, that one counts."""
+
+    def check_not_refused(self) -> None:
+        if self.refusal is not None:
+            raise InvalidQuery(self.refusal, pointer="", mongo_code=BAD_VALUE)
 
     def narrowed_to(self, filter: JsonValue) -> Wanted:
         """Return the same for the documents that the caller may change: `filter` has those of his grants."""
@@ -220,7 +226,7 @@ class Plan:
         there."""
         if not self.runs_at_apply or not self._has_portable_filter or self.wanted.multi:
             return None
-        if self.has_to_be_shown_first:
+        if self.has_to_be_shown_first or self.wanted.refusal is not None:
             return None
         key = _id_key(self.filter.root)
         if key is None:

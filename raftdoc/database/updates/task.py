@@ -152,6 +152,7 @@ class UpdateTask:
     async def _change_first(self) -> Changed | None:
         """Change the first document that matches; return None if another write changed it first."""
         try:
+            self._plan.wanted.check_not_refused()
             found = await self._first()
             step = None if found is None else await self._step(found)
             made = self._plan.upsert_step() if found is None and self._plan.wanted.upsert else None

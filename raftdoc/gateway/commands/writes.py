@@ -119,8 +119,8 @@ class Writes:
             bytes_max=self._bytes_max,
         )
         wanted = _collated(_with_values(wanted, command.variables(self._database.wall_ms())), command.collation())
-        await self._statements.check_hint(command, collection, wanted, command.body.get("hint"))
-        changed = await self._statements.change(command, collection, wanted, keyed_request(command, asked))
+        request = keyed_request(command, asked)
+        changed = await self._statements.change(command, collection, wanted, request, command.body.get("hint"))
         state: Body = {"n": int(changed.matched or changed.upserted_id is not None)}
         if not is_delete:
             state["updatedExisting"] = bool(changed.matched)
