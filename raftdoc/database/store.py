@@ -270,12 +270,17 @@ async def ensure_collection(
 async def fate_of(store: Store, request: Request, database: str, key: str) -> Fate | None:
     """Return what was decided under an idempotency key, also for another user; None: nothing was.
 
+    If something was, `request` takes in the state that has told it.
+
     Raises:
         KeyExpired: something may have been, and is forgotten.
     """
+    own = store.own_request(request.deadline_ns)
     try:
-        return await store.request_outcome(store.own_request(request.deadline_ns), database, key)
+        fate = await store.request_outcome(own, database, key)
     except NotFound as error:
         if error.what != "request":
             raise
         return None
+    request.take_in(own)
+    return fate

@@ -98,7 +98,7 @@ async def status_behind(
 ) -> int:
     """Return the status of a stale read on a node that has missed some requests, with the token of the last one.
 
-    Of four nodes, that is the one without a replica.
+    Of four nodes, that is the one without a replica. The last two requests have the `fields`.
     """
     async with World(nodes) as world:
         _, shop = await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
@@ -111,7 +111,9 @@ async def status_behind(
             world.hub.cut(last, other)
         replicas = world.node(others[0]).replicas.values()
         await world.until("the others lead", lambda: all(each.core.leader in others for each in replicas))
-        token = [await ahead.send(each, **fields) for each in missed][-1]["Raftdoc-Index"]
+        for each in missed[:-2]:
+            await ahead.send(each)
+        token = [await ahead.send(each, **fields) for each in missed[-2:]][-1]["Raftdoc-Index"]
         asyncio.get_running_loop().call_later(0.1, world.hub.heal)
         answer = await behind.send(ask, Raftdoc_Consistency="stale", Raftdoc_Min_Index=token)
         for client in ahead, behind:
@@ -152,6 +154,11 @@ async def test_what_an_answer_has_called_missing_does_not_come_back(
 )
 async def test_the_token_of_a_retry_includes_what_the_first_attempt_did_in_parts(write: Ask) -> None:
     assert await status_behind(2, [PUT], [write, write], GET, Idempotency_Key="k") == 404
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_file_that_a_retry_has_called_missing_does_not_come_back(parts: int) -> None:
+    assert await status_behind(parts, [PUT_FILE], [DELETE_FILE] * 3, GET_FILE, Idempotency_Key="k") == 404
 
 
 @pytest.mark.parametrize("ask", [GET, COUNT])

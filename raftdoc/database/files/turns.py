@@ -191,12 +191,15 @@ class Turns:
         """
         if key is None:
             return None, None
-        fate = await fate_of(self._store, self.step(request), database, key.key)
+        looking = self.step(request)
+        fate = await fate_of(self._store, looking, database, key.key)
         if fate is None:
             return key, None
         if fate.fingerprint != key.fingerprint:
             raise error_of(KeyReused.code, {})
         if fate.outcome.code == NO_FILE:
+            # Safety: without a token, a session could find the file again on a node that is behind.
+            request.take_in(looking)
             result_of(fate.outcome._replace(replayed=True), {})
         if not fate.outcome.is_ok:
             number = int(fate.key.removeprefix(key.key).removeprefix(PART_MARK) or 0)
