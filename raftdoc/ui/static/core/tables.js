@@ -23,7 +23,9 @@ const LINE_END = /\r{0,2}\n|\r/;
 const LINE_END_MAX = 3;
 /** A number, and a date. */
 const DATA_FORMS = [/^-?\d+(?:[.,]\d{3})*(?:[.,]\d+)?$/, /^\d{1,4}([-./])\d\d?\1\d{1,4}(?:$|[ T]\d)/];
-const YEAR_OR_MONTH = /^(?:(?:19|20)\d\d|0\d)$/;
+const YEAR = /^(?:19|20)\d\d$/;
+const MONTH = /^(?:0\d|1[0-2])$/;
+const PADDED_DIGIT = /^0\d$/;
 
 /** @typedef {{fields: string[], line: number, separator: string}} Row */
 
@@ -164,10 +166,15 @@ function checkNames(names, line) {
  * @param {Row[]} below
  */
 function checkIsNoData(names, line, below) {
+  if (names.includes("_id")) return;
+  const isAbove = (/** @type {RegExp} */ form, /** @type {number} */ index) => below.some(({ fields }) => form.test(fields[index]?.trim() ?? ""));
+  // Amounts have no zero in front, so 01 above 5 is a month. But 01 above 02 is a code.
+  const padded = names.flatMap((name, index) => (PADDED_DIGIT.test(name) ? [index] : []));
+  const hasMonths = padded.length > 0 && !padded.some((index) => isAbove(PADDED_DIGIT, index));
   for (const [index, name] of names.entries()) {
     const form = DATA_FORMS.find((each) => each.test(name));
-    if (!form || YEAR_OR_MONTH.test(name)) continue;
-    if (below.length && !below.some(({ fields }) => form.test(fields[index]?.trim() ?? ""))) continue;
+    if (!form || YEAR.test(name) || (hasMonths && MONTH.test(name))) continue;
+    if (below.length && !isAbove(form, index)) continue;
     throw new Error(`Line ${line}: ${name} looks like data, not like the name of a column. Add a line of names, or use raftdoc import with --columns or --header.`);
   }
 }
