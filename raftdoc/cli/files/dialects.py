@@ -93,7 +93,7 @@ def separators_of(lines: Sequence[str]) -> list[str]:
 
 
 def _first_cut(rows: Sequence[Row]) -> float:
-    """Return the first line that has several cells and is not a comment, or infinity if there is none."""
+    """Return the number of the first line with several cells, or infinity. Comments do not count."""
     return next((row.line for row in _without_comments(rows) if len(row.cells) > 1), math.inf)
 
 

@@ -75,7 +75,7 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
     file_name = f" of {notes.file}" if notes.file else ""
     if example := _pad(rows, padded):
         notes.guess(f"read numbers in the sheet {name}{file_name} with the leading zeros of their format: {example}")
-    if (early := _first_early_date(rows)) and not _is_open_document(data):
+    if not _is_open_document(data) and (early := _first_early_date(rows)):
         notes.guess(
             f"read dates before March 1900 in the sheet {name}{file_name} as Excel counts them, such as {early}. "
             "If LibreOffice shows the day before, save the workbook there as .ods"

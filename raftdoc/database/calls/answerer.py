@@ -93,12 +93,13 @@ class Answerer:
         outgoing = self._outgoing.get(peer)
         if outgoing is None:
             outgoing = self._outgoing[peer] = Outgoing()
-        held_bytes = sum(each.byte_count for each in self._outgoing.values())
         # A short answer is sent at once, so it needs no room.
-        may_refuse = len(answer) > ANSWER_PIECE_BYTES and not call.kind.is_write
-        if may_refuse and held_bytes and held_bytes + len(answer) > ANSWERS_BYTES_MAX:
-            detail = f"more than {ANSWERS_BYTES_MAX // MIB} MiB of long answers would wait to be sent to other nodes"
-            answer = encode_answer(call.kind, call.request, OverBudget(detail))
+        if len(answer) > ANSWER_PIECE_BYTES and not call.kind.is_write:
+            held_bytes = sum(each.byte_count for each in self._outgoing.values())
+            if held_bytes and held_bytes + len(answer) > ANSWERS_BYTES_MAX:
+                limit_mib = ANSWERS_BYTES_MAX // MIB
+                detail = f"more than {limit_mib} MiB of long answers would wait to be sent to other nodes"
+                answer = encode_answer(call.kind, call.request, OverBudget(detail))
         if len(answer) > ANSWER_PIECE_BYTES:
             # A caller that is gone without a message accepts nothing more, and never says so.
             left_s = max(0, call.request.deadline_ns - self._node.clock.now_ns()) / NS_PER_S
