@@ -21,7 +21,7 @@ from raftdoc.backup.schedule import SECOND_MS
 from raftdoc.backup.target import Target
 from raftdoc.backup.writer import BackupWriter, time_in
 from raftdoc.cli.commands import complain
-from raftdoc.client.options import CATALOG, CallOptions
+from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.document.place import spans
 from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.query.rules.rules import SPREADING
@@ -499,12 +499,10 @@ class Taking:
             parts = [part["group"] for part in info.get("parts", ())]
             places = [HOME, *[str(span.lo) for span in spans(len(parts))]] if parts else [WHOLE]
             self._places = dict(zip(map(str, [info["group"], *parts]), places, strict=True))
-        indexes = [each.partition(":") for each in answer.fields["Raftdoc-Index"].split(",")]
-        # The token of a renamed database also names the catalog.
-        indexes = [each for each in indexes if each[0] != CATALOG]
-        if any(group not in self._places for group, _, _ in indexes):
+        indexes = indexes_of_documents(answer.fields["Raftdoc-Index"]).items()
+        if any(group not in self._places for group, _ in indexes):
             raise InvalidRequest(f"another database has got the name {self._database}", code="database_replaced")
-        return {self._places[group]: ((int(index) + 1) << REVISION_ORDINAL_BITS) - 1 for group, _, index in indexes}
+        return {self._places[group]: ((int(index) + 1) << REVISION_ORDINAL_BITS) - 1 for group, index in indexes}
 
     async def _whole_info(self) -> dict[str, Any]:
         """Return what the database is. A node leaves `changes` out after a second: a restore would lose them."""

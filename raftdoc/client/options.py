@@ -136,6 +136,15 @@ CATALOG: Final = "0"
 """The group that knows all databases."""
 
 
+def indexes_of_documents(token: str) -> dict[str, str]:
+    """Return the indexes in a token by their groups, without that of the catalog.
+
+    The catalog has no documents. The token of a missing or renamed database names it.
+    """
+    parts = (part.partition(":") for part in token.split(",") if part)
+    return {group: index for group, _, index in parts if group != CATALOG}
+
+
 class Session:
     """Reads that see every write and every read of the same session before them, on any node and at any level.
 

@@ -46,7 +46,7 @@ from raftdoc.client.errors import (
 )
 from raftdoc.client.exchange import KEY_REUSED
 from raftdoc.client.operations import DeleteOne, InsertOne, Operation, ReplaceOne, Update, UpdateOne, request_of
-from raftdoc.client.options import CATALOG, CallOptions
+from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import Document, DocumentId, Json, as_dict, encode
 from raftdoc.wire.id_lists import id_lists
@@ -199,13 +199,13 @@ class Question:
             if self._pending and _is_of_held_write(error):
                 # The query was not done, and not every part was asked: there is nothing to check.
                 run.refusal = run.refusal or error
-            elif isinstance(error, NotFound | InvalidRequest) and error.as_of and _names_documents(error.as_of):
+            elif isinstance(error, NotFound | InvalidRequest) and error.as_of and indexes_of_documents(error.as_of):
                 # The function may take that for an answer: there is nothing, or an expression fails at a document.
                 self._check(path, details, error.as_of)
             raise
         index = answer.fields.get("Raftdoc-Index", "")
-        # The token of a renamed database also names the catalog, which has no documents.
-        run.moment_count += index.count(",") - index.count(f",{CATALOG}:")
+        # Each further group has answered at a moment of its own.
+        run.moment_count += max(len(indexes_of_documents(index)) - 1, 0)
         self._check(path, details, index)
         return answer
 
@@ -226,11 +226,6 @@ class Question:
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
     ) -> AsyncIterator[bytes]:
         raise InvalidUse("a transaction reads pages, no streams")
-
-
-def _names_documents(token: str) -> bool:
-    """Return whether a token names a group that a commit can check. That of a missing database names the catalog."""
-    return any(part.partition(":")[0] != CATALOG for part in token.split(","))
 
 
 def _is_of_held_write(error: RaftdocError) -> bool:

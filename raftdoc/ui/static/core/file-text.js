@@ -1,5 +1,7 @@
 /** The text of a file that somebody has saved, whatever its encoding is. */
 
+import { LINE_END } from "./tables.js";
+
 /** What a file may be in that is not UTF-8 and does not say it: the bytes do not tell, so the user looks. */
 export const ENCODINGS = /** @type {const} */ ({
   "windows-1252": "Windows, Western Europe",
@@ -63,7 +65,7 @@ export function textIn(data, encoding) {
  * @param {Encoding} encoding
  */
 export function checkEncoding(data, encoding) {
-  const linesIn = (/** @type {string} */ name) => new TextDecoder(name).decode(data).split(/\r{0,2}\n|\r/);
+  const linesIn = (/** @type {string} */ name) => new TextDecoder(name).decode(data).split(LINE_END);
   const mixed = MULTIBYTE.includes(encoding) ? -1 : linesIn("utf-8").findIndex((line) => LIKELY_UTF8.test(line) && !NO_CHARACTER.test(line));
   if (mixed >= 0) throw new Error(`Line ${mixed + 1} seems to be in UTF-8, but other lines are not. Choose another encoding, or find them with raftdoc import.`);
   const unfit = linesIn(encoding).findIndex((line) => NO_CHARACTER.test(line));

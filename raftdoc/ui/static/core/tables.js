@@ -19,7 +19,7 @@ const SAMPLE_LINES = 30;
 const SAMPLE_CHARACTERS = 1_000_000;
 const QUOTED_FIELD = /(?<=(?:^|[;\t,|\r\n]) ?)(?:"[^"]*(?:"|$))+/g;
 /** Old programs of Macintosh write CR only. On Windows, a file in text mode turns CR LF into CR CR LF. */
-const LINE_END = /\r{0,2}\n|\r/;
+export const LINE_END = /\r{0,2}\n|\r/;
 const LINE_END_MAX = 3;
 /** A number, and a date. */
 const DATA_FORMS = [/^-?\d+(?:[.,]\d{3})*(?:[.,]\d+)?$/, /^\d{1,4}([-./])\d\d?\1\d{1,4}(?:$|[ T]\d)/];
