@@ -7,7 +7,6 @@ import dataclasses
 import json
 import math
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdoc.cli.bench_neighbours import run_neighbours
@@ -17,6 +16,7 @@ from raftdoc.cli.commands import (
     Subparsers,
     add_command,
     complain,
+    named_path,
     table,
     whole_number,
 )
@@ -101,7 +101,7 @@ def add_parser(commands: Subparsers) -> None:
     )
     parser.add_argument(
         "--plot",
-        type=Path,
+        type=named_path,
         metavar="FILE.svg",
         help="draw the rate, and the load of each node over time; nodes may join or leave meanwhile",
     )

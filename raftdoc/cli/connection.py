@@ -7,10 +7,9 @@ import os
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdoc.cli.commands import CannotRun, Subparsers, add_command, complain, outcome_lines
+from raftdoc.cli.commands import CannotRun, Subparsers, add_command, complain, named_path, outcome_lines
 
 if TYPE_CHECKING:
     from raftdoc.client.blocking import Client
@@ -38,12 +37,12 @@ def add_tls(parser: argparse.ArgumentParser) -> None:
     """Add the files that https URLs need."""
     parser.add_argument(
         "--tls-ca",
-        type=Path,
+        type=named_path,
         metavar="FILE",
         help="CAs that are trusted, for https URLs (default: RAFTDOC_TLS_CA, or the CAs of the system)",
     )
-    parser.add_argument("--tls-cert", type=Path, metavar="FILE", help="certificate to show to the nodes")
-    parser.add_argument("--tls-key", type=Path, metavar="FILE", help="its key, if the key is in another file")
+    parser.add_argument("--tls-cert", type=named_path, metavar="FILE", help="certificate to show to the nodes")
+    parser.add_argument("--tls-key", type=named_path, metavar="FILE", help="its key, if the key is in another file")
 
 
 def add_url(parser: argparse.ArgumentParser) -> None:
@@ -72,7 +71,7 @@ def add_action(
 def add_secret(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--secret-file",
-        type=Path,
+        type=named_path,
         metavar="FILE",
         help="act with the secret of the cluster instead of a user: if nobody knows a password any more, or if the "
         "node has lost the others and lets no user in",

@@ -9,7 +9,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, Once, Subparsers, add_command, complain, table
+from raftdoc.cli.commands import EXIT_BAD_NEWS, Once, Subparsers, add_command, complain, named_path, table
 from raftdoc.errors import Fatal, InvalidSettings, LogCorrupt, StateCorrupt, WrongStore
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, NodeId, StoreId
 
@@ -52,9 +52,11 @@ def add_parser(commands: Subparsers) -> None:
     parser.add_argument("data", type=Path, metavar="DIR", help="data directory of a survivor; its node must be stopped")
     task = parser.add_mutually_exclusive_group(required=True)
     task.add_argument("--survivors", action=Once, metavar="ID,...", help="every node that is left, this one included")
-    task.add_argument("--write-report", type=Path, metavar="FILE", help="only write what this node has, for --reports")
+    task.add_argument(
+        "--write-report", type=named_path, metavar="FILE", help="only write what this node has, for --reports"
+    )
     parser.add_argument(
-        "--reports", type=Path, nargs="+", metavar="FILE", help="the report of every survivor, this one included"
+        "--reports", type=named_path, nargs="+", metavar="FILE", help="the report of every survivor, this one included"
     )
     parser.add_argument(
         "--accept-data-loss",

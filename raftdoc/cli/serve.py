@@ -5,9 +5,8 @@ from __future__ import annotations
 import argparse
 import gc
 import sys
-from pathlib import Path
 
-from raftdoc.cli.commands import Subparsers, add_command, complain
+from raftdoc.cli.commands import Subparsers, add_command, complain, named_path
 from raftdoc.errors import Fatal, InvalidSettings
 from raftdoc.server.settings import SETTINGS, Setting, Settings
 
@@ -32,7 +31,7 @@ SETTING = "setting_"
 
 def add_parser(commands: Subparsers) -> None:
     parser = add_command(commands, "serve", run, summary="run one node", description=DESCRIPTION)
-    parser.add_argument("--config", type=Path, metavar="FILE", help="TOML file with settings")
+    parser.add_argument("--config", type=named_path, metavar="FILE", help="TOML file with settings")
     settings = parser.add_argument_group("settings")
     for setting in SETTINGS:
         _add_flag(settings, setting)

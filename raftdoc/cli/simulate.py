@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import argparse
 import sys
-from pathlib import Path
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from raftdoc.cli.commands import EXIT_BAD_NEWS, EXIT_USAGE, Subparsers, add_command, complain, whole_number
+from raftdoc.cli.commands import EXIT_BAD_NEWS, EXIT_USAGE, Subparsers, add_command, complain, named_path, whole_number
 
 if TYPE_CHECKING:
     from raftdoc.simulation.seed_result import SeedResult
@@ -45,7 +44,10 @@ def add_parser(commands: Subparsers) -> None:
     parser.add_argument("--jobs", type=whole_number(1, 256), default=1, metavar="J", help="processes (1)")
     parser.add_argument("--trace", action="store_true", help="draw the run; needs a single seed")
     parser.add_argument(
-        "--resume", type=Path, metavar="FILE", help="add the results to FILE, and skip seeds that are already in it"
+        "--resume",
+        type=named_path,
+        metavar="FILE",
+        help="add the results to FILE, and skip seeds that are already in it",
     )
 
 

@@ -87,6 +87,11 @@ def test_a_second_flag_replaces_the_first_as_in_the_first_release_but_warns(
         "backup key ''",
         "backup keep shop backups --metrics ''",
         "cert issue --node n1 --replace --dir ''",
+        "serve --config ''",
+        "status --tls-ca ''",
+        "cluster recover data --write-report ''",
+        "simulate --resume ''",
+        "bench --plot ''",
     ],
 )
 def test_an_unset_variable_names_no_folder_and_no_database(command: str, capsys: pytest.CaptureFixture[str]) -> None:
