@@ -23,10 +23,12 @@ What rocksdict 0.3.29 does that shapes this module (measured, CPython 3.11):
 from __future__ import annotations
 
 import re
+from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
+from operator import itemgetter
 from pathlib import Path
 from struct import Struct
 from tempfile import TemporaryDirectory
@@ -71,6 +73,11 @@ that expire, would leave hundreds of thousands there."""
 DELETED_SHARE: Final = 0.5
 """A file with this share of deletions is due as well. A few deletions of large documents free much space, and a node
 with a full disk gets no writes that would start a compaction."""
+GAP_SEEKS: Final = 4
+"""After this many seeks into one gap, a snapshot looks for both of its ends."""
+GAPS_MAX: Final = 1024
+"""A snapshot that has met this many gaps forgets them."""
+_BEGINNING: Final = itemgetter(0)
 
 UNFLUSHED_KEYS: Final = ("rocksdb.num-entries-active-mem-table", "rocksdb.num-entries-imm-mem-tables")
 UNFLUSHED_DELETIONS: Final = ("rocksdb.num-deletes-active-mem-table", "rocksdb.num-deletes-imm-mem-tables")
@@ -145,23 +152,29 @@ class _Translated:
 
 
 class RocksSnapshot:
-    """See EngineSnapshot. It is one native iterator, which all its gets and scans move to and fro."""
+    """See EngineSnapshot. It is one native iterator, which all its gets and scans move to and fro.
+
+    A seek into the *gap* between two keys goes over all that was deleted there, up to the next key. A query for many
+    deleted ids would do that for each of them. So a snapshot remembers the gaps that it meets again and again.
+    """
 
     def __init__(self, iterator: RdictIter, translated: _Translated) -> None:
         self._iterator: RdictIter | None = iterator
         self._translated = translated
         self._mover: object = None
         """Who moved the iterator last: a scan that finds another there seeks its own place again."""
+        self._gaps: list[tuple[bytes, bytes | None, bytes | None]] = []
+        """The known gaps in order: where each begins, and the keys before and after it, if there are any."""
+        self._seek_counts: dict[tuple[bytes | None, bool], int] = {}
+        """How many seeks into a gap have ended at a key, in each direction."""
 
     def get(self, key: bytes) -> bytes | None:
         iterator = self._open_iterator()
         self._mover = None
         with self._translated:
-            iterator.seek(key)
-            if iterator.valid() and iterator.key() == key:
+            if self._seek(iterator, key, reverse=False) == key:
                 value: bytes = iterator.value()
                 return value
-            iterator.status()
         return None
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -176,8 +189,10 @@ class RocksSnapshot:
             while True:
                 if self._mover is not me:
                     self._mover = me
-                    iterator.seek(key)
-                    if not is_first and iterator.valid() and iterator.key() == key:
+                    found = self._seek(iterator, key, reverse=False)
+                    if found is None:
+                        return
+                    if not is_first and found == key:
                         iterator.next()
                 if not iterator.valid():
                     iterator.status()
@@ -197,8 +212,10 @@ class RocksSnapshot:
             while True:
                 if self._mover is not me:
                     self._mover = me
-                    iterator.seek_for_prev(key)
-                    if iterator.valid() and iterator.key() == key:
+                    found = self._seek(iterator, key, reverse=True)
+                    if found is None:
+                        return
+                    if found == key:
                         iterator.prev()
                 if not iterator.valid():
                     iterator.status()
@@ -209,6 +226,29 @@ class RocksSnapshot:
                 value = iterator.value()
                 iterator.prev()
                 yield key, value
+
+    def _seek(self, iterator: RdictIter, key: bytes, *, reverse: bool) -> bytes | None:
+        """Move to a key, or to the next one in a direction, and return it. With None, the iterator may be anywhere."""
+        if self._gaps and (place := bisect_left(self._gaps, key, key=_BEGINNING)):
+            _, before, after = self._gaps[place - 1]
+            if after is None or key < after:
+                end = before if reverse else after
+                return None if end is None else _move(iterator, end, reverse=reverse)
+        found = _move(iterator, key, reverse=reverse)
+        if found != key and self._count_seek(found, reverse=reverse) == GAP_SEEKS:
+            other = _move(iterator, key, reverse=not reverse)
+            before, after = (found, other) if reverse else (other, found)
+            insort(self._gaps, (before or b"", before, after), key=_BEGINNING)
+            return None if found is None else _move(iterator, found, reverse=reverse)
+        return found
+
+    def _count_seek(self, end: bytes | None, *, reverse: bool) -> int:
+        counts = self._seek_counts
+        if len(counts) >= GAPS_MAX:
+            counts.clear()
+            self._gaps.clear()
+        counts[end, reverse] = count = counts.get((end, reverse), 0) + 1
+        return count
 
     def close(self) -> None:
         self._iterator = None
@@ -428,6 +468,18 @@ class RocksEngine:
             self._db.close()
         if self._links is not None:
             self._links.cleanup()
+
+
+def _move(iterator: RdictIter, key: bytes, *, reverse: bool) -> bytes | None:
+    """Seek a key, and return the one at which the iterator then stands."""
+    if reverse:
+        iterator.seek_for_prev(key)
+    else:
+        iterator.seek(key)
+    found: bytes | None = iterator.key()
+    if found is None:
+        iterator.status()
+    return found
 
 
 def _manifest_fault(directory: Path) -> str | None:
