@@ -77,6 +77,11 @@ async def test_names_that_clients_would_change_are_refused(shop: Api, path: str)
     assert (refused.status, refused.code) == (400, "invalid_name")
 
 
+async def test_the_refusal_of_a_null_character_names_it(shop: Api) -> None:
+    refused = await shop("PUT", f"{PATH}/a%00b", b"x")
+    assert b"U+0000" in refused.body
+
+
 async def test_missing_files_and_paths_are_told_apart(shop: Api) -> None:
     assert (await shop("GET", f"{PATH}/a/b")).code == "file_not_found"
     assert (await shop("DELETE", f"{PATH}/a")).code == "file_not_found"

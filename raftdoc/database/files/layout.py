@@ -165,7 +165,9 @@ def check_name(name: str) -> str:
     """
     if len(name.encode()) > FILE_NAME_BYTES_MAX:
         raise InvalidName(f"the name of a file can have {FILE_NAME_BYTES_MAX} bytes, not {len(name.encode())}")
-    if "\0" in name or any(segment in ("", ".", "..") for segment in name.split("/")):
+    if "\0" in name:
+        raise InvalidName(f"the name of a file cannot have the character U+0000, as {shown(name)} has")
+    if any(segment in ("", ".", "..") for segment in name.split("/")):
         raise InvalidName(f"the name of a file cannot have a part that is empty, `.` or `..`, as {shown(name)} has")
     return name
 
