@@ -76,6 +76,13 @@ def test_a_pattern_that_is_too_long_is_refused_before_it_is_looked_at(source: st
     assert caught.value.pointer == "/filter/a/$regex"
 
 
+def test_an_object_id_in_a_list_counts_as_two_parts() -> None:
+    ids: list[Any] = [{"$oid": f"{number:024x}"} for number in range(1024)]
+    parse_filter({"_id": {"$in": ids[1:]}})
+    with pytest.raises(InvalidQuery, match="more than"):
+        parse_filter({"_id": {"$in": ids}})
+
+
 def test_array_filters_count_with_the_update() -> None:
     filters = [{f"x{number}": {"$gt": number}} for number in HALF]
     with pytest.raises(InvalidQuery, match="more than"):

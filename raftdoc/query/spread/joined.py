@@ -19,6 +19,7 @@ from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.spread.rows import check_memory, merged, rows_of
 from raftdoc.query.spread.share import Needed, ShareAnswer
 from raftdoc.query.stages.facet import Facet
@@ -74,8 +75,9 @@ def run_with_joins(
             documents = paced(held, context)
             if len(reads[stage.collection]) == 1:
                 # First, because an expression may fail at a document that is not joined.
-                reads[stage.collection].insert(0, (yield from _equal(held, *stage.fields)))
-                reads[stage.collection] = [{"$and": reads[stage.collection]}]
+                both: JsonValue = {"$and": [(yield from _equal(held, *stage.fields)), *reads[stage.collection]]}
+                if _fits(both):
+                    reads[stage.collection] = [both]
             if not held:
                 reads = {}
         own = context.with_variables({})
@@ -132,6 +134,15 @@ def _valid(filter: JsonValue) -> JsonValue:
     except InvalidQuery:
         return {}
     return {} if reading.draw_count else filter
+
+
+def _fits(filter: JsonValue) -> bool:
+    """Return whether a filter is small enough for the pipeline of `split.share_of_join`."""
+    try:
+        check_spec_size([{"$match": filter}], "")
+    except InvalidQuery:
+        return False
+    return True
 
 
 def _held(documents: Items, pointer: str) -> Generator[None, None, list[Document]]:
