@@ -258,11 +258,8 @@ class Reads:
             NotFound: it does not. `Places.in_newest` then looks for the database that has the name now.
         """
         directory = self._directory
-        if any(
-            named >= directory.catalog.next_group or directory.database_of(named) in directory.unfinished
-            for named, _ in request.min_index
-        ):
-            # Safety: this node has not heard of that database, or of the end of its restore. It may have the name now.
+        if any(named >= directory.catalog.next_group for named, _ in request.min_index):
+            # Safety: this node has not heard of that database. It may have the name now.
             await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
         record = directory.database(database)
         if record is None or directory.database_of(group) != database:

@@ -143,7 +143,7 @@ def rename_database(target: CatalogSlice, command: Command) -> Outcome:
     backup = target.backups.get(name)
     target.remove_database(name)
     options = {option: value for option, value in known.options.items() if option != RESTORING}
-    renamed_at = known.renamed_at if RESTORING in known.options else target.staged.index
+    renamed_at = target.staged.index
     target.set_database(known._replace(name=new_name, options_json=encode_options(options), renamed_at=renamed_at))
     if backup is not None:
         # What was backed up lies under the earlier name. The place is the same, so it still needs the key.

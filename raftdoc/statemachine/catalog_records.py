@@ -90,7 +90,7 @@ class DatabaseRecord(NamedTuple):
     """The groups of its parts, in the order of their places. Only stored if there are any: the first release does not
     know them."""
     renamed_at: Index = NEVER_RENAMED
-    """Where in the catalog's log it last lost a name that was in use. Only stored if it has."""
+    """Where in the catalog's log it was last renamed, also at the end of a restore. Only stored if it was."""
 
     @property
     def placement(self) -> tuple[NodeId, ...]:

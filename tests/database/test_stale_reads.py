@@ -34,7 +34,7 @@ async def read(world: World, on: str, token: tuple[tuple[GroupId, Index], ...]) 
 
 
 @pytest.mark.parametrize("parts", [1, 2])
-@pytest.mark.parametrize("way", ["created", "renamed", "restored"])
+@pytest.mark.parametrize("way", ["created", "renamed", "restored", "restored unheard"])
 async def test_a_token_keeps_a_read_from_the_earlier_database_of_a_name(way: str, parts: int) -> None:
     async with World() as world:
         database = world.database("n1")
@@ -47,6 +47,8 @@ async def test_a_token_keeps_a_read_from_the_earlier_database_of_a_name(way: str
             world.hub.cut(NodeId("n3"), other)
         replicas = world.node("n1").replicas.values()
         await world.until("the others lead", lambda: all(each.core.leader in ("n1", "n2") for each in replicas))
+        if way == "restored unheard":
+            await database.note_restore(world.request(), "next", {"of": "shop"}, None)
         await database.rename_database(world.request(), "shop", "before")
         if way == "created":
             await database.create_database(world.request(), "shop", {})

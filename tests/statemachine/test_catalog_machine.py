@@ -231,12 +231,12 @@ def test_a_database_with_parts_has_a_group_for_each_and_opens_when_they_are_told
     assert recompute_digest(catalog.engine, KEYS) == catalog.machine.digest()
 
 
-def test_the_record_of_a_database_says_where_it_lost_a_name_that_was_in_use() -> None:
+def test_the_record_of_a_database_says_where_it_was_last_renamed() -> None:
     catalog = Catalog()
     catalog.one(_spread("shop", 0))
     catalog.one(commands.note_restore("shop", {}))
     catalog.one(commands.rename_database("shop", "store"))
-    assert catalog.machine.databases["store"].renamed_at == 0
+    assert catalog.machine.databases["store"].renamed_at == catalog.machine.applied_index
     catalog.one(commands.rename_database("store", "old"))
     for machine in (catalog.machine, CatalogMachine(catalog.engine, KEYS)):
         assert machine.databases["old"].renamed_at == catalog.machine.applied_index
