@@ -80,6 +80,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "indexes: after 128 MiB of them, CREATE_MANY refuses its other documents",
                 "indexes: the command EXPIRE says at which entry to begin, and the leader's clock",
                 "indexes: DROP_INDEX for a failed one only; the home of parts notes the last request for each index",
+                "indexes: DROP_INDEX for one with certain fields only",
                 "transactions: the command TRANSACTION",
                 "transactions: the commands PREPARE, DECIDE, FINISH and RESOLVE, and what they lock",
                 "transactions: PREPARE keeps every write of a document, and FINISH logs them all in their order",

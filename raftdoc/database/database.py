@@ -338,8 +338,10 @@ class Database:
     async def get_index(self, request: Request, database: str, collection: str, name: str) -> IndexStatus:
         return index_of(await self.list_indexes(request, database, collection), name)
 
-    async def drop_index(self, request: Request, database: str, collection: str, name: str) -> Outcome:
-        return await self._places.newest(self._indexes.drop)(request, database, collection, name)
+    async def drop_index(
+        self, request: Request, database: str, collection: str, name: str, fields: tuple[tuple[str, int], ...] = ()
+    ) -> Outcome:
+        return await self._places.newest(self._indexes.drop)(request, database, collection, name, fields)
 
     async def drop_failed_index(
         self, request: Request, database: str, collection: str, name: str, made: Outcome

@@ -27,7 +27,8 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
     33  DROP_COLLECTION     1    name
     34  SWEEP               1    keys_max
     35  CREATE_INDEX        1    collection, specification (JSON)
-    36  DROP_INDEX          1    collection, name; from level 2 on, only if it has failed: its last request or nil
+    36  DROP_INDEX          1    collection, name; from level 2 on, only if it has failed: its last request or nil;
+                                 or only if it has these fields: [[path, direction]]
     37  BUILD_INDEX         1    collection, its id, index id, start, stop or nil
     38  EXPIRE              1    collection, its id, index id, documents_max; from level 2 on the entry to begin at
     39  SET_COLLECTION      2    name, changes of its options (JSON, sorted names)
@@ -652,6 +653,13 @@ def create_index(collection: str, definition: IndexDefinition, *, idempotency: I
 def drop_index(collection: str, name: str, *, idempotency: Idempotency | None = None) -> bytes:
     """Drop an index at once. Its entries are removed later. Outcome: ok; index_not_found; collection_not_found."""
     return _encode(Op.DROP_INDEX, idempotency, collection, name)
+
+
+def drop_index_of(
+    collection: str, name: str, fields: Sequence[tuple[str, int]], *, idempotency: Idempotency | None = None
+) -> bytes:
+    """Drop an index if it has these fields. Outcome: ok; index_not_found; collection_not_found."""
+    return _encode(Op.DROP_INDEX, idempotency, collection, name, fields, needs=2)
 
 
 def drop_failed_index(collection: str, name: str, last_request: str | None) -> bytes:

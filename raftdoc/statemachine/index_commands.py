@@ -74,7 +74,7 @@ def drop_index(target: DatabaseSlice, command: Command) -> Outcome:
     if collection is None:
         return Outcome("collection_not_found", time_ms=time_ms)
     index = collection.index(index_name)
-    if index is None or (condition and not _is_still_failed(index, *condition)):
+    if index is None or (condition and not _is_meant(index, *condition)):
         return Outcome("index_not_found", time_ms=time_ms)
     remove_index(target, collection, index)
     if target.writer is not None:
@@ -82,9 +82,12 @@ def drop_index(target: DatabaseSlice, command: Command) -> Outcome:
     return Outcome(OK, time_ms=time_ms)
 
 
-def _is_still_failed(index: CollectionIndex, last_request: str | None) -> bool:
+def _is_meant(index: CollectionIndex, condition: tuple[tuple[str, int], ...] | str | None) -> bool:
+    """Return whether an index has the fields that a drop names, or is still failed after the request that it names."""
+    if isinstance(condition, tuple):
+        return index.definition.fields == condition
     # Home does not know the builds of its parts. But they build an index again only after another request.
-    return index.definition.state == "failed" or index.last_request == last_request
+    return index.definition.state == "failed" or index.last_request == condition
 
 
 def remove_index(target: DatabaseSlice, collection: Collection, index: CollectionIndex) -> None:

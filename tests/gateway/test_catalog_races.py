@@ -11,20 +11,21 @@ from world import World
 
 CREATE = {"create": "orders"}
 WITH_RULES = {**CREATE, "validator": {"$jsonSchema": {"required": ["qty"]}}}
-Overtake = Callable[[str, dict[str, Any]], None]
+Overtake = Callable[..., None]
 
 
 @pytest.fixture
 def overtake(world: World, client: Any, monkeypatch: pytest.MonkeyPatch) -> Overtake:
-    """Return a function that has a command run just before the next call of a method of the database."""
+    """Return a function that has commands run just before the next call of a method of the database."""
 
-    def arrange(name: str, command: dict[str, Any]) -> None:
+    def arrange(name: str, *commands: dict[str, Any]) -> None:
         method: Callable[..., Awaitable[object]] = getattr(world.database("n1"), name)
-        left = [command]
+        left = [commands]
 
         async def late(*arguments: object) -> object:
             if left:
-                await client.shop.command(left.pop())
+                for command in left.pop():
+                    await client.shop.command(command)
             return await method(*arguments)
 
         monkeypatch.setattr(world.database("n1"), name, late)
@@ -150,3 +151,29 @@ async def test_the_late_drop_of_a_failed_index_spares_one_that_was_built_since(
     with pytest.raises(OperationFailure, match="array"):
         await orders.database.command(create)
     assert "ab" in await orders.index_information()
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_drop_by_key_spares_another_index_that_has_got_the_name(
+    world: World, orders: Any, overtake: Overtake, parts: int
+) -> None:
+    await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+    await orders.create_index("a", name="main")
+    create = {"createIndexes": "orders", "indexes": [{"name": "main", "key": {"b": 1, "a": -1}}]}
+    overtake("drop_index", {"dropIndexes": "orders", "index": "main"}, create)
+    with pytest.raises(OperationFailure, match="can't find index with key") as refusal:
+        await orders.database.command("dropIndexes", "orders", index={"a": 1})
+    assert refusal.value.code == 27
+    assert "main" in await orders.index_information()
+    await orders.database.command("dropIndexes", "orders", index={"b": 1.0, "a": -1.0})
+    assert [*await orders.index_information()] == ["_id_"]
+
+
+async def test_at_level_1_a_failed_index_stays_unlisted_until_it_is_dropped(world: World, orders: Any) -> None:
+    await orders.insert_many([{"n": 1}, {"n": 1}])
+    world.node("n1").level = 1
+    with pytest.raises(OperationFailure, match="E11000"):
+        await orders.create_index("n", unique=True)
+    assert [*await orders.index_information()] == ["_id_"]
+    await orders.database.command("dropIndexes", "orders", index={"n": 1})
+    assert not await world.database("n1").list_indexes(world.request(), "shop", "orders")

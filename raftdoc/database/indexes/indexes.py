@@ -7,7 +7,7 @@ changes.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -69,9 +69,17 @@ class Indexes:
     async def get(self, request: Request, database: str, collection: str, name: str) -> IndexStatus:
         return index_of(await self.list(request, database, collection), name)
 
-    async def drop(self, request: Request, database: str, collection: str, name: str) -> Outcome:
-        """Drop an index at once; its entries are removed in the background."""
-        command = commands.drop_index(collection, name, idempotency=request.idempotency)
+    async def drop(
+        self, request: Request, database: str, collection: str, name: str, fields: Sequence[tuple[str, int]] = ()
+    ) -> Outcome:
+        """Drop an index at once; its entries are removed in the background.
+
+        From level 2 on, it must have the `fields`, if there are any: another index may have got the name.
+        """
+        if fields and self._writes.level >= 2:
+            command = commands.drop_index_of(collection, name, fields, idempotency=request.idempotency)
+        else:
+            command = commands.drop_index(collection, name, idempotency=request.idempotency)
         try:
             return await self._writes.write(request, database, command, collection=collection)
         except NotFound as error:

@@ -436,11 +436,14 @@ class Catalog:
         found = [status.info.definition for status in statuses]
         wanted = command.body.get("index")
         names = [each.name for each in found] if wanted == "*" else _names(wanted, found)
+        fields = next(each.fields for each in found if each.name in names) if isinstance(wanted, dict) else ()
         for position, name in enumerate(names):
             try:
                 with _one_of_several(has_changed=position > 0):
-                    await self._database.drop_index(command.step(), command.database, collection, name)
+                    await self._database.drop_index(command.step(), command.database, collection, name, fields)
             except NotFound as error:
+                if error.what == "index" and fields:
+                    raise _no_such_key(wanted) from None
                 # Another client may drop an index meanwhile. A refusal would hide that those before it are dropped.
                 if error.what != "index" or (wanted != "*" and position == 0):
                     raise
@@ -531,6 +534,10 @@ def _other_options(name: object, code: int = INDEX_OPTIONS_CONFLICT) -> CommandR
     return CommandRefused(f"Index already exists with other options: {name}", code)
 
 
+def _no_such_key(key: object) -> CommandRefused:
+    return CommandRefused(f"can't find index with key: {key}", INDEX_NOT_FOUND)
+
+
 def _names(wanted: object, found: Sequence[IndexDefinition]) -> list[str]:
     """Return the names of the indexes that a command drops: a name, several, or the fields of one.
 
@@ -541,7 +548,7 @@ def _names(wanted: object, found: Sequence[IndexDefinition]) -> list[str]:
         fields = tuple(wanted.items())
         alike = [each.name for each in found if each.fields == fields]
         if not alike:
-            raise CommandRefused(f"can't find index with key: {wanted}", INDEX_NOT_FOUND)
+            raise _no_such_key(wanted)
         if len(alike) > 1:
             detail = f"the indexes {', '.join(alike)} have the key {wanted}: name the one to drop"
             raise CommandRefused(detail, AMBIGUOUS_INDEX_KEY)
