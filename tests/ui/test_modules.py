@@ -340,6 +340,10 @@ def test_the_end_of_a_line_is_no_part_of_a_cell_unless_it_is_in_quotes(run: Any,
         ("01,ink\n02,pen\n", "Line 1: 01 looks like data"),
         ("09,ink\n10,pen\n03,cap\n", "Line 1: 09 looks like data"),
         ("10,ink\n11,pen\n", "Line 1: 10 looks like data"),
+        ("09,ink\n10,pen\n11,cap\n", "Line 1: 09 looks like data"),
+        ("Ann,05\nBob,12\n", "Line 1: 05 looks like data"),
+        ("Ann,2024,09\nBob,2024,10\n", "Line 1: 09 looks like data"),
+        ("00,01\n10,11\n", "Line 1: 00 looks like data"),
         ("2.5,3.5\n", "Line 1: 2.5 looks like data"),
         ("a,b,c\n1,2,3\n4,5", "Line 3 ends before the column c."),
         ("a,b\n1,two\nlines\n", "Line 3 ends before the column b."),
@@ -353,7 +357,9 @@ def test_a_table_of_a_doubtful_shape_is_refused(run: Any, text: str, fault: str)
     assert str(run("core/tables.js", read, text)).startswith(fault)
 
 
-@pytest.mark.parametrize("text", ["city,2024,01,2024-03\nUlm,5,6,7", "2024-03-05\n7", "a,b,,\n1,2", "sep=,\na\nx;y"])
+@pytest.mark.parametrize(
+    "text", ["city,2024,01,02,2024-03\nUlm,5,6,7,8", "2024-03-05\n7", "a,b,,\n1,2", "sep=,\na\nx;y"]
+)
 def test_periods_as_names_and_columns_without_names_raise_no_doubt(run: Any, text: str) -> None:
     assert run("core/tables.js", "(m, text) => m.documentsOf(m.readRows(text), true).length", text) == 1
 

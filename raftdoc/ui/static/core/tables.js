@@ -24,7 +24,8 @@ const LINE_END_MAX = 3;
 /** A number, and a date. */
 const DATA_FORMS = [/^-?\d+(?:[.,]\d{3})*(?:[.,]\d+)?$/, /^\d{1,4}([-./])\d\d?\1\d{1,4}(?:$|[ T]\d)/];
 const YEAR = /^(?:19|20)\d\d$/;
-const MONTH = /^(?:0\d|1[0-2])$/;
+const MONTH = /^(?:0[1-9]|1[0-2])$/;
+const MONTH_COUNT = 12;
 const PADDED_DIGIT = /^0\d$/;
 
 /** @typedef {{fields: string[], line: number, separator: string}} Row */
@@ -170,7 +171,8 @@ function checkIsNoData(names, line, below) {
   const isAbove = (/** @type {RegExp} */ form, /** @type {number} */ index) => below.some(({ fields }) => form.test(fields[index]?.trim() ?? ""));
   // Amounts have no zero in front, so 01 above 5 is a month. But 01 above 02 is a code.
   const padded = names.flatMap((name, index) => (PADDED_DIGIT.test(name) ? [index] : []));
-  const hasMonths = padded.length > 0 && !padded.some((index) => isAbove(PADDED_DIGIT, index));
+  const hasRun = names.some((name, index) => MONTH.test(name) && Number(names[index + 1]) === (Number(name) % MONTH_COUNT) + 1);
+  const hasMonths = hasRun && padded.length > 0 && !padded.some((index) => isAbove(PADDED_DIGIT, index));
   for (const [index, name] of names.entries()) {
     const form = DATA_FORMS.find((each) => each.test(name));
     if (!form || YEAR.test(name) || (hasMonths && MONTH.test(name))) continue;
