@@ -87,6 +87,8 @@ class Keeping:
         """The base of the chain that could not be verified."""
         self._next: asyncio.Task[Manifest] | None = None
         """Writes all documents again."""
+        self._read_s = 0.0
+        """When manifests or a record were read last."""
         self._has_begun = asyncio.Event()
         """There is something to prove."""
 
@@ -100,13 +102,14 @@ class Keeping:
                     with self._told(NEWS):
                         await self._write()
                         self._has_begun.set()
-                    took_s = time.monotonic() - started_s
+                    # The wait for a cluster or a place that does not answer is no work.
+                    worked_s = max(0.0, self._read_s - started_s)
                     with self._told("backup of users"):
                         await self._store_access()
                     least_s, every_s = 0.0, self._schedule.every_ms / 1000
                     if NEWS in self._faults:
                         # All documents may have been read for nothing: that must not take more than half of the time.
-                        least_s, every_s = took_s, min(every_s, AGAIN_S)
+                        least_s, every_s = worked_s, min(every_s, AGAIN_S)
                     await asyncio.sleep(max(least_s, every_s - (time.monotonic() - started_s)))
         finally:
             if self._next is not None:
@@ -124,6 +127,7 @@ class Keeping:
                 # A place that is gone, or empty, must not count as a backup, also while nothing changes.
                 self._is_in_doubt = False
                 chain, listing = await asyncio.to_thread(self._archive.to_go_on)
+                self._note_read()
                 # The news of a crash may have replaced the fault that the last writer had found.
                 self._owes_proof |= bool(listing.faults) and not self._has_begun.is_set()
                 if chain is None:
@@ -221,7 +225,7 @@ class Keeping:
 
     async def _take_news(self, chain: Chain) -> tuple[Manifest | None, int]:
         """Return the next backup of a chain, if one is needed, and the last moment that is in the backups."""
-        taking = Taking(self._client, self._archive.database)
+        taking = Taking(self._client, self._archive.database, self._note_read)
         if not self._is_overtaken:
             return await taking.take_news(self._archive.target, chain.backups[-1])
         backup = await taking.take(self._archive.target, chain.backups[-1])
@@ -229,7 +233,10 @@ class Keeping:
         return backup, backup.until_ms
 
     async def _take_all(self) -> Manifest:
-        return await Taking(self._client, self._archive.database).take(self._archive.target, None)
+        return await Taking(self._client, self._archive.database, self._note_read).take(self._archive.target, None)
+
+    def _note_read(self, _count: int = 0) -> None:
+        self._read_s = time.monotonic()
 
     async def _tidied(self, chain: Chain, now_ms: int) -> Chain:
         """Return a chain in which the short backups of each hour have become one, as far as they can be read."""

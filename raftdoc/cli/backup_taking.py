@@ -201,6 +201,8 @@ class Taking:
         Raises:
             RaftdocError, OSError: see `take`.
         """
+        # A schedule shows no fault while it waits. It has read nothing yet, so it loses nothing if it asks again.
+        self._options_of_end = CallOptions(timeout_s=CALL_TIMEOUT_S, consistency="snapshot")
         end = await self.end(follows)
         # A database that was deleted and created again may by chance have come as far, and so may one that has lost the
         # end of its log. The feed knows.
@@ -320,9 +322,17 @@ class Taking:
         A `token` says that nothing follows yet. It comes soon if the feed is asked anew after it was silent for
         `patience_s`. What is read is behind the reader when he asks for the next: the token is of the one before.
         """
-        from raftdoc.client.errors import RaftdocError
+        from raftdoc.client.errors import RaftdocError, TimedOut
 
-        lost_s, node = 0.0, await self._chosen()
+        loop, node = asyncio.get_running_loop(), await self._chosen()
+        # When the first stream has failed since the last line.
+        lost_s: float | None = None
+
+        def is_lost() -> bool:
+            nonlocal lost_s
+            lost_s = loop.time() if lost_s is None else lost_s
+            return loop.time() - lost_s >= LOST_S_MAX
+
         while True:
             # The first answer comes at once, but a busy machine may need its time for that.
             silent_s, reached = CALL_TIMEOUT_S, None
@@ -333,18 +343,21 @@ class Taking:
                         # The `wait_for` of Python 3.11 would lose a cancellation that comes together with a piece.
                         async with asyncio.timeout(silent_s):
                             lines = await anext(pieces)
-                    except (StopAsyncIteration, TimeoutError):
+                    except StopAsyncIteration:
+                        break
+                    except TimeoutError:
+                        if is_lost():
+                            raise TimedOut(f"the feed of {self._database} does not answer") from None
                         break
                     except RaftdocError as error:
                         # Another node has what follows, or will have a leader soon.
-                        if not error.retryable or lost_s >= LOST_S_MAX:
+                        if not error.retryable or is_lost():
                             raise
-                        lost_s += PAUSE_S
                         await asyncio.sleep(PAUSE_S)
                         break
                     if lines is None:
                         continue
-                    silent_s, lost_s = patience_s, 0.0
+                    silent_s, lost_s = patience_s, None
                     for line in lines:
                         text, token = without_token(line)
                         record = parse_record(text)
