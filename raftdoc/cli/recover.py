@@ -222,6 +222,7 @@ def _refusal(cluster: ClusterId, catalog: Catalog, me: NodeId, survivors: tuple[
             f"node {', '.join(living)} answers: the cluster is not lost, or not stopped",
             "this command is only for clusters whose other nodes are lost for good; stop every survivor before you "
             "recover it",
+            "a proxy at the http_advertise of a node counts as that node: if there is one, stop it too",
         ]
     return []
 

@@ -79,6 +79,7 @@ async def test_one_survivor_of_three_goes_on_with_all_that_it_has(tmp_path: Path
         code, text = await raftdoc(*directory, "--accept-data-loss")
         assert code == 1
         assert "answers: the cluster is not lost" in text
+        assert "a proxy at the http_advertise of a node counts as that node" in text
         for node in lost:
             node.kill()
         code, text = await raftdoc(*directory)
