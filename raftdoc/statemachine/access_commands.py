@@ -30,9 +30,11 @@ Record = TypeVar("Record")
 
 
 def set_user(target: CatalogSlice, command: Command) -> Outcome:
-    _, _, _, name, keys, roles, grants, must_exist, must_be_new = command
+    _, _, _, name, keys, roles, grants, must_exist, must_be_new, *lives = command
     access, time_ms = target.access, target.staged.time_ms
     known = access.users.get(name)
+    if lives and (known is None or known.life not in lives):
+        return Outcome("login_required", time_ms=time_ms)
     if known is None and must_exist:
         return Outcome("user_not_found", time_ms=time_ms)
     if known is not None and must_be_new:
@@ -101,7 +103,7 @@ def add_token(target: CatalogSlice, command: Command) -> Outcome:
 
 
 def drop_access(target: CatalogSlice, command: Command) -> Outcome:
-    _, _, _, kind, name = command
+    _, _, _, kind, name, *hashes = command
     access, time_ms = target.access, target.staged.time_ms
     kind, number = AccessKind(kind), access.number + 1
     records: Mapping[str, Any] = {
@@ -109,7 +111,7 @@ def drop_access(target: CatalogSlice, command: Command) -> Outcome:
         AccessKind.ROLE: access.roles,
         AccessKind.TOKEN: access.tokens,
     }[kind]
-    if name not in records:
+    if name not in records or (hashes and records[name].hash not in hashes):
         return Outcome(f"{kind.name.lower()}_not_found", time_ms=time_ms)
     if kind == AccessKind.USER:
         users = _without(access.users, name)

@@ -63,9 +63,10 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
     74  END_REBALANCING     1    number, note
     75  RAISE_LEVEL         2    level
     76  SET_USER            2    name, password keys or nil, roles or nil, grants (JSON) or nil, must exist, must be new
+                                 and, if he changes himself, the life that his password must have
     77  SET_ROLE            2    name, grants (JSON), must be new
     78  ADD_TOKEN           2    name, user, hash, roles or nil, time of its end in ms or nil
-    79  DROP_ACCESS         2    kind, name
+    79  DROP_ACCESS         2    kind, name; the hash that a token must have may follow
     80  RENAME_DATABASE     2    name, new name; an attempt may follow
     81  OPEN_DATABASE       2    name, group
     82  SET_BACKUP          2    database, place or nil, other settings (JSON, sorted names)
@@ -869,17 +870,20 @@ def set_user(
     grants: bytes | None,
     must_exist: bool,
     must_be_new: bool = False,
+    life: int | bytes | None = None,
     idempotency: Idempotency | None = None,
 ) -> bytes:
     """Create or change a user. None leaves a part unchanged.
 
-    With `must_exist`, no user is created. With `must_be_new`, none is changed.
+    With `must_exist`, no user is created. With `must_be_new`, none is changed. With `life`, he must still have that
+    password.
 
     Outcome: ok with created, data = number of the change; user_not_found; role_not_found with data = the role;
-    precondition_failed; last_administrator; limit_reached.
+    precondition_failed; login_required; last_administrator; limit_reached.
     """
     roles = None if roles is None else tuple(roles)
-    return _encode(Op.SET_USER, idempotency, name, keys, roles, grants, must_exist, must_be_new, needs=2)
+    lives = () if life is None else (life,)
+    return _encode(Op.SET_USER, idempotency, name, keys, roles, grants, must_exist, must_be_new, *lives, needs=2)
 
 
 def set_role(name: str, grants: bytes, *, must_be_new: bool = False, idempotency: Idempotency | None = None) -> bytes:
@@ -908,13 +912,13 @@ def add_token(
     return _encode(Op.ADD_TOKEN, idempotency, name, user, hash, roles, expires_ms, needs=2)
 
 
-def drop_access(kind: AccessKind, name: str) -> bytes:
-    """Delete a role, a token, or a user with all tokens.
+def drop_access(kind: AccessKind, name: str, token_hash: bytes | None = None) -> bytes:
+    """Delete a role, a token, or a user with all tokens. With `token_hash`, another token of the name is not found.
 
     Outcome: ok, data = number of the change; user_not_found, role_not_found, token_not_found; last_administrator;
     role_in_use.
     """
-    return _encode(Op.DROP_ACCESS, None, int(kind), name, needs=2)
+    return _encode(Op.DROP_ACCESS, None, int(kind), name, *((token_hash,) if token_hash else ()), needs=2)
 
 
 def create_database(

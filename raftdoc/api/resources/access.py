@@ -194,13 +194,15 @@ class AccessResources:
 
     async def delete_token(self, call: Call) -> Response:
         name, caller = checked_name(call.parameters[0]), call.request.caller
+        hash = None
         if caller is not None and not caller.rights.may(Verb.ADMIN):
-            own = [token.name for token in await self._accounts.tokens(call.request) if token.user == caller.name]
-            if name not in own:
+            tokens = await self._accounts.tokens(call.request)
+            hash = next((token.hash for token in tokens if (token.name, token.user) == (name, caller.name)), None)
+            if hash is None:
                 raise NotFound("token", name)
             if caller.is_narrowed and name != caller.identity.token:
                 raise AccessDenied(f"the token {caller.identity.token} may do less than its user: it deletes no others")
-        return _changed(await self._accounts.drop_token(call.request, name))
+        return _changed(await self._accounts.drop_token(call.request, name, hash))
 
 
 def _user_name(text: str) -> str:

@@ -18,6 +18,7 @@ from raftdoc.errors import (
     Conflict,
     DeadlineExceeded,
     InvalidQuery,
+    LoginRequired,
     NotFound,
     PreconditionFailed,
     TooLarge,
@@ -111,6 +112,7 @@ class Accounts:
             grants=_encoded(change.grants),
             must_exist=must_exist,
             must_be_new=must_be_new,
+            life=_own_life(request, name),
             idempotency=None if must_be_new else self._router.own_key(CATALOG_GROUP),
         )
         return await self._set(request, command, "user", name, must_be_new=must_be_new)
@@ -178,8 +180,9 @@ class Accounts:
             error.detail = f"there is a token {name}: delete it, or choose another name"
             raise
 
-    async def drop_token(self, request: Request, name: str) -> AccessChange:
-        return await self._drop(request, AccessKind.TOKEN, {"token": name})
+    async def drop_token(self, request: Request, name: str, hash: bytes | None = None) -> AccessChange:
+        """Delete a token. With a `hash`, only that one: another token may have got the name."""
+        return await self._drop(request, AccessKind.TOKEN, {"token": name}, hash)
 
     # Inside -----------------------------------------------------------------------------------------
 
@@ -201,11 +204,13 @@ class Accounts:
             error.detail = f"there is a {what} {name} already"
             raise
 
-    async def _drop(self, request: Request, kind: AccessKind, names: dict[str, str]) -> AccessChange:
+    async def _drop(
+        self, request: Request, kind: AccessKind, names: dict[str, str], hash: bytes | None = None
+    ) -> AccessChange:
         """Delete what is named. If the outcome is unknown, it is not sent again: the answer would be that it was never
         there."""
         (name,) = names.values()
-        return await self._change(request, commands.drop_access(kind, name), names, is_repeatable=False)
+        return await self._change(request, commands.drop_access(kind, name, hash), names, is_repeatable=False)
 
     async def _change(
         self, request: Request, command: bytes, names: dict[str, str], *, is_repeatable: bool = True
@@ -218,6 +223,8 @@ class Accounts:
         outcome = await self._router.write(
             CATALOG_GROUP, command, request.deadline_ns, has_key=is_repeatable, request=request
         )
+        if outcome.code == LoginRequired.code:
+            raise LoginRequired("the password was changed, or its user deleted: log in again")
         if outcome.code == "role_not_found" and isinstance(outcome.data, str):
             names = {**names, "role": outcome.data}
             outcome = outcome._replace(data=None)
@@ -248,6 +255,17 @@ class Accounts:
         if record is None:
             raise NotFound(what, name)
         return record
+
+
+def _own_life(request: Request, user: str) -> int | bytes | None:
+    """Return which password has let a user in who changes himself.
+
+    Safety: a new one may be in the log already. Whoever has the old one must not replace that.
+    """
+    if request.caller is None or request.caller.name != user:
+        return None
+    identity = request.caller.identity
+    return identity.life if identity.credential in ("password", "session") else None
 
 
 def check_filters(grants: Sequence[Grant]) -> None:
