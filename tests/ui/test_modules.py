@@ -760,6 +760,14 @@ def test_a_list_that_cannot_be_read_is_no_failure_of_the_save_before_it(run: Any
     assert told == "That is done, but the list cannot be read: You may not."
 
 
+def test_the_deletion_of_a_role_does_not_promise_to_take_rights(run: Any) -> None:
+    script = """await m.open(view, signal);
+        find("[aria-label='Delete the role clerk']").click();
+        await question();
+        return find("form").textContent;"""
+    assert "refuses this while a user or a token has the role" in act(run, "pages/operations/users.js", script, ACCESS)
+
+
 def test_an_export_tells_of_its_filter(run: Any) -> None:
     script = """window.fetch = async () => new Response('{}\\n{}\\n{"$end": {"count": 2, "cursor": null}}\\n',
             {headers: {"Raftdoc-Node": "n1"}});

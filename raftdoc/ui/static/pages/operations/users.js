@@ -85,7 +85,7 @@ function actions(what, change, drop) {
  * @param {Look} look
  */
 async function remove(kind, name, look) {
-  const text = kind === "users" ? "The user, with all sessions and tokens, is locked out at once." : "Who has this role loses its rights at once.";
+  const text = kind === "users" ? "The user, with all sessions and tokens, is locked out at once." : "The cluster refuses this while a user or a token has the role.";
   if (!(await confirm({ title: `Delete ${name}?`, text: h("p", null, text), action: "Delete" }))) return;
   try {
     tellPending(await api.call("DELETE", api.path(kind, name)));
