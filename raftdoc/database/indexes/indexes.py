@@ -19,7 +19,7 @@ from raftdoc.database.requests import OperationInfo, OperationState, Request
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NotFound, UpgradeUnfinished
 from raftdoc.ids import GroupId
-from raftdoc.query.indexes.definition import IndexState, parse_index_definition
+from raftdoc.query.indexes.definition import IndexDefinition, IndexState, parse_index_definition
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.index_records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
@@ -57,7 +57,7 @@ class Indexes:
         outcome = await self._writes.write(request, database, command, collection=collection)
         request.min_index = request.indexes
         with applied():
-            return outcome, await self.get(request, database, collection, definition.name)
+            return outcome, created_index(await self.list(request, database, collection), definition)
 
     async def list(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
         replica = await self._reads.barrier(request, database)
@@ -65,9 +65,6 @@ class Indexes:
         shown = machine.collection(collection)
         infos = [_permitted(request, database, collection, info) for info in machine.index_infos(collection)]
         return [_status(replica.group, shown, info) for info in infos]
-
-    async def get(self, request: Request, database: str, collection: str, name: str) -> IndexStatus:
-        return index_of(await self.list(request, database, collection), name)
 
     async def drop(
         self, request: Request, database: str, collection: str, name: str, fields: Sequence[tuple[str, int]] = ()
@@ -128,6 +125,20 @@ def index_of(statuses: Iterable[IndexStatus], name: str) -> IndexStatus:
         if status.info.definition.name == name:
             return status
     raise NotFound("index", name)
+
+
+def created_index(statuses: Iterable[IndexStatus], definition: IndexDefinition) -> IndexStatus:
+    """Return the index that a request has created.
+
+    Raises:
+        NotFound: it is gone. Another index may have its name.
+    """
+    status = index_of(statuses, definition.name)
+    if not status.info.definition.is_same_index(definition):
+        gone = NotFound("index", definition.name)
+        gone.detail = f"the index {definition.name} was dropped or has failed, and another index has its name now"
+        raise gone
+    return status
 
 
 def _permitted(request: Request, database: str, collection: str, info: IndexInfo) -> IndexInfo:

@@ -13,7 +13,7 @@ from raftdoc.database.access.permits import sees
 from raftdoc.database.calls import values as calls
 from raftdoc.database.calls.values import Kind
 from raftdoc.database.cuts.cuts import Cuts
-from raftdoc.database.indexes.indexes import IndexStatus, index_of, progress_of
+from raftdoc.database.indexes.indexes import IndexStatus, created_index, progress_of
 from raftdoc.database.outcomes import applied
 from raftdoc.database.parts.changes import together_changed
 from raftdoc.database.parts.home import Home
@@ -235,7 +235,7 @@ class PartOperations:
         with applied():
             await self._home.settle(database, request.deadline_ns)
             statuses = await self.indexes(request, database, collection)
-            return outcome, index_of(statuses, made.info.definition.name)
+            return outcome, created_index(statuses, made.info.definition)
 
     async def operation(self, request: Request, database: str, id: str) -> OperationInfo:
         """Return the progress of the build of an index, or of a change by filter.
