@@ -6,6 +6,8 @@
     roles       grants with a name: those that come with the product, and the cluster's own
     rights      all that one caller may do, computed once per change of access
     staging     the collections that have the grants of another one
+    scram       the server's side of a login by SCRAM-SHA-256
+    caller      who sends a request
 
 The records are in the catalog (`statemachine.access_records`). `database.access` compares a request with them.
 """

@@ -14,6 +14,10 @@ How a request travels:
     resources    one module for each resource: documents, queries, updates, indexes, databases, the cluster
     openapi      the description, made from the same table
 
+`server` accepts the connections, within its `settings`. `audit`, `http_metrics`, `slow` and `underway` record the
+requests. `other_nodes` asks other nodes by HTTP. At level 1, `forwarding` and `forwarding_http` hand a request on to a
+node that has the database.
+
 The caller's duties:
 
 1. One HttpServer per node, made and used on the loop's thread; `start` once, `close` once. Its own thread touches

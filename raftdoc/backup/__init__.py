@@ -10,6 +10,9 @@
     contents    the documents that records come to, with the digests that the cluster had
     latest      the same, read backwards: each document once, for a restore
     verify      reads everything, and compares
+    renames     the names of collections before and after a rename
+    access      the users, roles, tokens and schedules of a cluster
+    schedule    which backups a cluster writes by itself
 
 `cli.backup_taking` reads a feed of the cluster and writes these files, and `cli.backup_restoring` goes the way back.
 

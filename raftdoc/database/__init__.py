@@ -15,6 +15,15 @@
     members       the nodes, their replicas, and maintenance in the background
     diagnostics   what nodes tell about themselves              chores        errors in the background
 
+The other modules, by subject:
+
+- a request: `requests`, `callers`, `cancellation`, `outcomes`
+- retries: `fingerprints`, `request_fates`
+- queries: `cursors`, `index_uses`, `memory_breaker`, `output_lease`
+- administration: `backup_schedules`, `change_settings`, `operations`, `restores`
+- work in several groups at once: `together`
+- what the database needs of its process: `surroundings`
+
 Each call has one deadline for everything that it does, on all nodes. Every error says correctly whether a write was
 done.
 """

@@ -14,6 +14,16 @@ How a command travels:
     values       types of BSON <-> tagged scalars of the JSON documents
     failures     class of an error -> number, name and labels, by which drivers act
 
+The other modules, by subject:
+
+- connections: `server`, `settings`, `compression`, `replica_set`, `underway`
+- options: `command`, `absent`, `harmless`, `collations`, `hints`, `variables`, `index_names`
+- BSON: `documents`, `codec_losses`
+- reads: `cursors`, `sizes`, `without_input`
+- writes: `inserts`, `statements`, `retries`, `outputs`, `databases`, `spread_chunks`
+- transactions: `transactions`, `held_writes`, `pending`
+- change streams: `change_streams`, `differences`
+
 BSON is encoded and decoded by the package `bson` of PyMongo, which comes with the extra `raftdoc[mongo]`; nothing else
 imports it, and nothing but the setting `mongo` loads this package.
 """

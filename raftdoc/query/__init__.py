@@ -9,6 +9,8 @@
     plans                the ways to read, the choice between them, and their execution
     reads                find, count, distinct and aggregate: from a body to an answer
     spread               the same over many parts                 rules                JSON Schema for collections
+    values               numbers, order, types and patterns       context              the time, variables and limits
+    spec_size            the size of a specification
 
 The caller's duties:
 1. Pass only specifications and documents that `document.parse_json` accepts: no NaN, no integer outside int64, no depth

@@ -5,6 +5,10 @@
     outcomes = machine.apply(entries)                                    # one engine batch
     document = machine.get("orders", id_key("42"))
 
+`commands` encodes each command, and `dispatch` runs those of one entry. A module `*_commands` has their effect, a
+`*_slice` collects the changes, and `*_records` says how something is stored. `document_writes` stores and removes every
+document; `validation` checks its rules, and `index_maintenance` updates its indexes.
+
 The caller's duties:
 1. Apply every committed entry once and in order, whatever its kind, from applied_index + 1 on.
 2. After EngineBusy, call `apply` again later with the same entries, or more. Any other exception must stop the node.

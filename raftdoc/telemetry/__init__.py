@@ -2,6 +2,10 @@
 
     metrics     counters, gauges and histograms, and their text for Prometheus
     log         the lines of the standard library's logging, as key=value or as JSON
+    log_output  writes these lines, and never waits for their reader
+    history     the last hour of a node in numbers
+
+`interpreter` tells whether this Python was built with optimisations.
 
 The caller's duties:
 

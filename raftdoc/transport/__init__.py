@@ -9,6 +9,12 @@
     tcp         Transport over TCP
     memory      Transport inside one process, for tests and simulation: its links can be cut, and it is deterministic
     metrics     the metrics of the TCP transport
+    settings    its limits
+    listener    the receiving end: the connections that others have dialled
+    addresses   finds the addresses of a peer's host
+    encryption  TLS under the handshake
+    entrance    accepts and ends the connections of clients; `descriptors` keeps some for the node's own files
+    tasks       tasks that can run for as long as the transport
 
 The caller's duties:
 

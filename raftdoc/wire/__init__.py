@@ -6,8 +6,9 @@
     id_lists    divides ids into lists that fit into a filter
     codec       turns messages into the body of a frame and back, and checks them against the annotations of their
                 classes
-    http_*      HTTP/1.1: requests and answers out of a stream of bytes, and their bodies as they arrive
+    http_*      HTTP/1.1 out of a stream of bytes: `http_requests`, `http_answers`, `http_fields`, `http_bodies`
     codings     gzip and zstd, as HTTP names them
+    shapes      builds the checks of `codec` from the annotations
 
 The caller's duties:
 

@@ -8,6 +8,7 @@ import re
 from .source_tree import PACKAGE, everything, product
 
 CATCH_ALL_NAMES = {"utils", "util", "helpers", "helper", "common", "base", "misc", "manager", "managers"}
+LISTED = re.compile(r"^ *([a-z_]+)  +[^ ]", re.MULTILINE)
 
 
 def test_no_module_has_a_name_that_says_nothing() -> None:
@@ -32,9 +33,21 @@ def test_the_modules_that_a_package_lists_are_there() -> None:
     for source in everything():
         if source.path.stem == "__init__":
             there = {path.stem for path in source.path.parent.iterdir()}
-            listed = re.findall(r"^ *([a-z_]+)  +[^ ]", ast.get_docstring(source.tree) or "", re.MULTILINE)
+            listed = LISTED.findall(ast.get_docstring(source.tree) or "")
             missing += [(source.name, name) for name in listed if name not in there]
     assert missing == []
+
+
+def test_a_package_that_lists_its_modules_names_all_of_them() -> None:
+    left_out = []
+    for source in product():
+        text = ast.get_docstring(source.tree) or ""
+        if source.path.stem == "__init__" and LISTED.search(text):
+            folder = source.path.parent
+            there = {path.stem for path in folder.glob("[a-z]*.py")}
+            there |= {path.parent.name for path in folder.glob("*/__init__.py")}
+            left_out += [(source.name, name) for name in sorted(there - set(re.findall(r"\w+", text)))]
+    assert left_out == []
 
 
 def test_the_places_that_comments_name_are_there() -> None:

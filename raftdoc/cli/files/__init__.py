@@ -19,6 +19,7 @@
     table_output    CSV and TSV: a column for each path
     columnar        Parquet, with the extra `parquet`
     column_types    the types of the columns that are written, as they follow from all documents
+    bad_file        the errors for files that cannot be read, and the records that the readers yield
 
 Two rules hold everywhere. A document is made of a file only where there is one way to read it: where there are two,
 the caller is asked, with the line, the value and the option that decides. And what was read is checked as the server

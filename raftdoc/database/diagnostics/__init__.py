@@ -7,4 +7,6 @@ health     finds out what the rules of findings look at
 activity   the requests that the nodes are working on
 slow       the requests that took long
 indexes    all indexes, with their sizes and their use
+
+`diagnostics` puts them together for `api` and the server.
 """

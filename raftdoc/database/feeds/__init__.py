@@ -5,6 +5,8 @@
     batches     what comes next, read from the change log and the documents of one moment
     tail        who waits for the next change of a group
     feeds       all of it on this node's replica
+    audience    finds the waiting readers that a change concerns
+    joining     makes one feed of those of the home group and all parts
 
 Rules, each with a test:
 

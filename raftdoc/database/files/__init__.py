@@ -4,6 +4,7 @@ other way round.
     layout      documents <-> files       turns       every change of a name, one after the other
     download    the bytes of a file       upload      the bytes of a new one
     keeper      deletes the bytes that no file has any more
+    files       what HTTP asks for        rights      who may do what with files
 
 1. **A version of a file never changes.** It has an id of its own, and all its chunks name that id. So a reader sees one
    version, whatever happens meanwhile, and chunks may be read from any node that has them.

@@ -6,6 +6,7 @@
     settler        ends what a lost coordinator has left        keeper           does that in the background
     reading        reads beside open transactions               shared_reading   one question for many readers
     found          updates of one document that a filter finds  bulks            bulks that belong together
+    asked          the checks and writes of a request
 
 What they do at apply is in `statemachine`: `prepare_commands`, `decide_commands` and `locks`.
 """

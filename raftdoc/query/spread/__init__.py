@@ -10,11 +10,14 @@ single part with all the documents gives: the same documents in the same order, 
 - `split`       from a request to a Spread
 - `share`       the share of one part, and its answer, as values that a call can carry
 - `rows`        the rows of an answer, packed, and merged in the order of their places
-- `finds`       pages of documents, by ids too; `totals`: counts and different values
+- `finds`       pages of documents; `totals`: counts and different values
 - `portions`    how much of a page each part is first asked for
 - `pipelines`   where a pipeline is cut; `groups`: groups in two halves
 - `joined`      other collections, for the stages that run after the merge
 - `explained`   both halves, described
+- `targets`     the parts that can have the documents of a filter
+- `plans`       the plans of one request for several parts
+- `lists`       documents by their ids, and those that break the rules of their collection
 
 A share is done over one snapshot of its part. Two parts may answer as of different moments.
 """

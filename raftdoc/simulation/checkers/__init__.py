@@ -14,4 +14,5 @@ feeds             checks readers of changes, by the list of all changes
 outputs, merges   collections whose documents `$out` replaces, or to which `$merge` adds
 sanity            whether enough happened for the other verdicts to mean something
 load              and whether it happened during faults
+models            what a key may do if its operations happen one after another
 """
