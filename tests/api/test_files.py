@@ -159,6 +159,13 @@ async def test_conditions(shop: Api) -> None:
     assert (await shop("GET", path)).status == 404
 
 
+async def test_a_checksum_that_is_announced_as_a_trailer_is_refused(shop: Api) -> None:
+    for names in ("Content-Digest", "Server-Timing, repr-digest"):
+        refused = await shop("PUT", f"{PATH}/a", PICTURE, Trailer=names)
+        assert (refused.status, b"as a header" in refused.body) == (400, True)
+    assert (await shop("PUT", f"{PATH}/a", PICTURE, Trailer="X-Content-Digest")).status == 201
+
+
 async def test_a_checksum_that_a_client_sends_is_checked(shop: Api) -> None:
     for name in ("Content_Digest", "Repr_Digest"):
         assert (await shop("PUT", f"{PATH}/a", PICTURE, **{name: digest_of(PICTURE)})).status in (200, 201)

@@ -37,6 +37,17 @@ def wanted_digests(fields: Mapping[bytes, bytes]) -> Digests | None:
     return wanted if any(wanted) else None
 
 
+def refuse_trailing_digests(fields: Mapping[bytes, bytes]) -> None:
+    """Refuse a request that announces a digest after its body: the node reads no trailers.
+
+    Raises:
+        InvalidRequest: the header Trailer names one.
+    """
+    for element in fields.get(b"trailer", b"").lower().split(b","):
+        if (name := element.strip()) in NAMES:
+            raise InvalidRequest(f"the node does not check trailers: send {name.decode().title()} as a header")
+
+
 def _digest(name: bytes, value: bytes) -> bytes:
     match = _SHA256.search(value)
     if match is None:

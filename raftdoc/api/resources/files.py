@@ -15,7 +15,7 @@ from urllib.parse import quote
 from raftdoc.api.backend import FileBackend
 from raftdoc.api.protocol.answers import http_date, json_response, replay_fields
 from raftdoc.api.protocol.bodies import read_pieces
-from raftdoc.api.protocol.digests import Digests, digest_text, wanted_digests
+from raftdoc.api.protocol.digests import Digests, digest_text, refuse_trailing_digests, wanted_digests
 from raftdoc.api.protocol.exchange import Call, Handler, Reply, Response, Streamed
 from raftdoc.api.protocol.idempotency import begin_fingerprint
 from raftdoc.api.protocol.preconditions import parse_tags
@@ -99,6 +99,7 @@ class Files:
     async def put(self, call: Call) -> Reply:
         database, name = checked_name(call.parameters[0]), call.parameters[1]
         call.request.cancellation = Cancellation()
+        refuse_trailing_digests(call.message.header.fields)
         wanted = wanted_digests(_own_fields(call))
         packed = sha256() if wanted and b"content-encoding" in call.fields else None
         written = await self._backend.files.write(
