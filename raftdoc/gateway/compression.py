@@ -86,8 +86,12 @@ def _unpack_snappy(data: bytes, size: int) -> bytes:
 
 
 def _unpack_zlib(data: bytes, size: int) -> bytes:
+    stream = zlib.decompressobj()
     # A byte more shows that it is longer.
-    return zlib.decompressobj().decompress(data, size + 1)
+    content = stream.decompress(data, size + 1)
+    if len(content) <= size and not stream.eof:
+        raise ValueError("its zlib data is cut short")
+    return content
 
 
 def _unpack_zstd(data: bytes, size: int) -> bytes:

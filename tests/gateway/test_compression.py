@@ -63,6 +63,7 @@ async def test_a_driver_compresses_all_it_sends(gateway: GatewayServer) -> None:
         (said(99, ZLIB.number, zlib.compress(bytes(100))), "it has 100 bytes, and says 99"),
         (said(101, ZLIB.number, zlib.compress(bytes(100))), "it has 100 bytes, and says 101"),
         *((said(99, each.number, each.pack(bytes(1 << 20))), "99") for each in COMPRESSORS.values()),
+        (said(100, ZLIB.number, zlib.compress(bytes(100))[:-1]), "cut short"),
         (said(0, ZLIB.number, b""), "compressed content of 0 bytes"),
         (said(MONGO_MESSAGE_BYTES_MAX, ZLIB.number, b""), f"compressed content of {MONGO_MESSAGE_BYTES_MAX} bytes"),
         (said(-1, ZLIB.number, b""), "compressed content of -1 bytes"),
