@@ -325,7 +325,7 @@ class Taking:
         from raftdoc.client.errors import RaftdocError, TimedOut
 
         loop, node = asyncio.get_running_loop(), await self._chosen()
-        # When the first stream has failed since the last line.
+        # When the first stream has failed since the last progress.
         lost_s: float | None = None
 
         def is_lost() -> bool:
@@ -357,10 +357,13 @@ class Taking:
                         break
                     if lines is None:
                         continue
-                    silent_s, lost_s = patience_s, None
+                    silent_s = patience_s
                     for line in lines:
                         text, token = without_token(line)
                         record = parse_record(text)
+                        # A feed without an end may have nothing new to tell.
+                        if not until or record.operation != "token" or token != self.token:
+                            lost_s = None
                         if record.operation in SIGNS:
                             self.token = token
                         yield record
@@ -391,18 +394,19 @@ class Taking:
             silence_s=CALL_TIMEOUT_S,
         )
         rest = b""
-        async for piece in stream:
-            *lines, rest = (rest + piece).split(b"\n")
-            if not lines:
-                yield None
-                continue
-            if not lines[-1].startswith(b'{"$error"'):
-                yield lines
-                continue
-            # It is the last line of a stream.
-            yield lines[:-1]
-            problem = orjson.loads(lines[-1])["$error"]
-            raise error_of_problem(int(problem["status"]), problem)
+        async with aclosing(stream):
+            async for piece in stream:
+                *lines, rest = (rest + piece).split(b"\n")
+                if not lines:
+                    yield None
+                    continue
+                if not lines[-1].startswith(b'{"$error"'):
+                    yield lines
+                    continue
+                # It is the last line of a stream.
+                yield lines[:-1]
+                problem = orjson.loads(lines[-1])["$error"]
+                raise error_of_problem(int(problem["status"]), problem)
 
     async def _get(self, path: str, options: CallOptions) -> Answer:
         """Ask the leader of the database first: a node that is behind keeps a read until its deadline."""

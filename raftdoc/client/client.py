@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import warnings
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import replace
 from os import PathLike
 from random import Random
@@ -444,7 +444,7 @@ class AsyncClient(NamesElsewhere):
         is_endless: bool = False,
         on_head: Callable[[Head], None] | None = None,
         **details: Any,
-    ) -> AsyncIterator[bytes]:
+    ) -> AsyncGenerator[bytes, None]:
         """Send a request and yield the body of its answer as it arrives.
 
         With `silence_s` a body that has begun may last for ever, if each piece comes so soon after the one before.

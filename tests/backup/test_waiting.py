@@ -39,11 +39,7 @@ class Stalling:
     async def call(self, *_: Any) -> Answer:
         return Answer(200, {}, b'{"groups":[]}')
 
-    def stream(self, *_: Any, **__: Any) -> AsyncGenerator[bytes, None]:
-        self._stream = self._pieces()
-        return self._stream
-
-    async def _pieces(self) -> AsyncGenerator[bytes, None]:
+    async def stream(self, *_: Any, **__: Any) -> AsyncGenerator[bytes, None]:
         if self._count:
             self._count -= 1
             if self._lines:
@@ -55,16 +51,27 @@ class Stalling:
 
     async def read(self, _: AsyncClient) -> int:
         records = Taking(cast(AsyncClient, self), "shop").records_until(End("1:1", {}, 0, ()))
-        try:
-            return len([record async for record in records])
-        finally:
-            await self._stream.aclose()
+        return len([record async for record in records])
 
 
 @pytest.mark.parametrize("wait_s", [CALL_TIMEOUT_S - 1, HOUR_S], ids=["late refusal", "silence"])
 def test_a_backup_fails_if_its_feed_says_nothing_for_minutes(wait_s: float) -> None:
     with pytest.raises(RaftdocError):
         Cluster(1).run(Stalling(3, wait_s).read)
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        b'{"$error":{"status":503,"code":"no_leader","retryable":true}}\n',
+        b'{"op":"token","at":"0:1","token":"1"}\n',
+    ],
+    ids=["error", "same token"],
+)
+def test_a_backup_fails_if_its_feed_always_begins_and_gets_no_further(lines: bytes) -> None:
+    assert Cluster(1).run(Stalling(3, 1, lines).read) == 0
+    with pytest.raises(RaftdocError):
+        Cluster(1).run(Stalling(1000, 1, lines).read)
 
 
 def test_a_backup_goes_on_after_one_silent_stream() -> None:
