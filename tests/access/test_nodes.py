@@ -213,7 +213,8 @@ async def test_a_node_that_is_behind_writes_for_nobody_who_was_locked_out(
     assert (await locked("GET", "/v1/me", on=behind, by=by)).status == 200
     catalog = world.node(behind).replicas[CATALOG_GROUP]
     held.add(catalog)
-    assert (await locked(method, "/v1/users/bob", body, by="ada")).json()["pending"] == [behind]
+    changed = await locked(method, "/v1/users/bob", body, by="ada")
+    assert changed.json().get("pending") == [behind], changed.body
     refusals.clear()
     late = asyncio.create_task(locked("PUT", path, root if path == EVE else {}, on=behind, by=by))
     await world.until("the write was refused", lambda: bool(refusals))

@@ -79,6 +79,7 @@ KEYED = {
     commands.rename_collection: ("c", "d"),
     commands.create_index: ("c", INDEX),
     commands.drop_index: ("c", "n_1"),
+    commands.drop_index_of: ("c", "n_1", INDEX.fields),
     commands.set_changes: (commands.ChangesAction.KEEP,),
     commands.begin_restore: (Index(7),),
     commands.close_database: ("shop",),
