@@ -258,9 +258,9 @@ class Accounts:
 
 
 def _own_life(request: Request, user: str) -> int | bytes | None:
-    """Return which password has let a user in who changes himself.
+    """Return the life of the password that the caller has used, if he changes his own user.
 
-    Safety: a new one may be in the log already. Whoever has the old one must not replace that.
+    Safety: a new password may be in the log already. A request with the old password must not replace it.
     """
     if request.caller is None or request.caller.name != user:
         return None
