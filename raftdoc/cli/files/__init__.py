@@ -7,7 +7,8 @@
     json_documents  NDJSON, JSON arrays, objects one after the other
     extended_json   the tags of mongoexport that the server does not know
     text_tables     CSV and its kin cut into rows; `dialects` finds what separates their columns
-    spreadsheets    Excel and OpenDocument, with the extra `excel`; `formulas` and `open_document` fill its gaps
+    spreadsheets    Excel and OpenDocument, with the extra `excel`; `formulas`, `open_document` and `binary_workbook`
+                    fill its gaps
     tables          rows with names made into documents; `headers` finds the names, `paths` makes objects of them
     shapes          what a cell looks like; `written_numbers` and `written_dates` know how people write these
     columns         how a column is written, as all its cells tell

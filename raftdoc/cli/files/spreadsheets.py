@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from raftdoc.cli.commands import counted
 from raftdoc.cli.files.bad_file import BadFile
+from raftdoc.cli.files.binary_workbook import with_full_cells
 from raftdoc.cli.files.dialects import Row
 from raftdoc.cli.files.formulas import gaps_in
 from raftdoc.cli.files.notes import Notes
@@ -46,7 +47,7 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
             f"this is a spreadsheet: to read it, run pip install 'raftdoc[excel]', or save it as CSV UTF-8{advice}"
         ) from None
     try:
-        book = python_calamine.load_workbook(io.BytesIO(with_plain_cells(data)))
+        book = python_calamine.load_workbook(io.BytesIO(with_full_cells(with_plain_cells(data))))
         name, rows = _chosen(book, sheet, notes)
     except (python_calamine.CalamineError, OverflowError) as error:
         if ENCRYPTED.search(data):
