@@ -604,6 +604,30 @@ def test_the_command_that_restores_names_no_moment_that_the_backups_may_lack(run
     assert words[3:] == ["shop", "/ada's backups", "--as", "shop-restored"]
 
 
+@pytest.mark.parametrize(
+    ("other", "told", "is_sent"), [("shop", "to s3://theirs already", False), ("books", "is being written", True)]
+)
+def test_the_form_for_backups_spares_a_schedule_that_was_set_while_it_was_open(
+    run: Any, other: str, told: str, is_sent: bool
+) -> None:
+    script = """await m.open(view, signal);
+        press("Back up a database");
+        await question();
+        answers["GET /v1/backups"].backups.push({database: "OTHER", to: "s3://theirs", keep: "365d"});
+        find("input").value = "s3://mine";
+        await agree();
+        const told = await until(() => find(".problem") ?? document.querySelector(".note"));
+        return [told.textContent, asked.some(({request}) => request.startsWith("PUT"))];"""
+    answers = {
+        "GET /v1/backups": {"backups": []},
+        "GET /v1/dbs": {"databases": [{"name": "shop"}]},
+        f"PUT {SHOP}/backup": {},
+    }
+    text, was_sent = act(run, "pages/operations/backups.js", script.replace("OTHER", other), answers)
+    assert was_sent == is_sent
+    assert told in text
+
+
 def test_the_schema_that_refuses_everything_is_a_rule(run: Any) -> None:
     orders = {"name": "orders", "created_ms": 1, "options": {"schema": False, "on_violation": "refuse"}} | SIZE
     script = """await m.openRules(view, signal, {database: "shop", name: "orders"});

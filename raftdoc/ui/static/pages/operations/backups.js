@@ -117,9 +117,24 @@ async function askForBackup(backups, look) {
       field("Keep for", keep, "How far back you can go: older backups in the place are deleted. Empty: 30d, and backups that are there already stay."),
     ],
     submit: async () => {
-      await api.call("PUT", api.path("dbs", database.value, "backup"), { to: to.value, ...(keep.value ? { keep: keep.value } : {}) });
-      note(`The first backup of ${database.value} is being written.`);
+      const name = database.value;
+      await begin(name, { to: to.value, ...(keep.value ? { keep: keep.value } : {}) });
+      note(`The first backup of ${name} is being written.`);
       await lookAgain(look);
     },
   });
+}
+
+/**
+ * Set the schedule of a database that has none. The list on the page may be too old to tell, so it is read again.
+ * The request has no condition: it still replaces a schedule that is set within this moment.
+ *
+ * @param {string} name
+ * @param {{to: string, keep?: string}} schedule
+ */
+async function begin(name, schedule) {
+  const { backups } = await api.get("/v1/backups");
+  const present = backups.find((/** @type {any} */ { database }) => database === name);
+  if (present) throw new Error(`${name} is backed up to ${present.to} already. That schedule stays as it is.`);
+  await api.call("PUT", api.path("dbs", name, "backup"), schedule);
 }
