@@ -14,6 +14,7 @@ from raftdoc.database.router import Router
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.node.replica import Replica
+from raftdoc.raft.election import Election
 from tests.api.wire import Wire, request_bytes
 
 from .conftest import PASSWORD, Ask
@@ -167,9 +168,18 @@ async def test_an_open_feed_ends_when_its_node_may_not_know_who_was_locked_out(
 
 @pytest.fixture
 def held(monkeypatch: pytest.MonkeyPatch) -> set[Replica]:
-    """Replicas in it hear what is new, and do not apply it."""
+    """Replicas in it hear what is new, and do not apply it.
+
+    Their nodes stand for no election: a busy machine causes elections, and such a leader would answer no write.
+    """
     held: set[Replica] = set()
-    has_to_apply = Replica.has_to_apply
+    has_to_apply, may_stand = Replica.has_to_apply, Election._may_stand
+
+    def stands(election: Election) -> bool:
+        nodes = {replica.core._state.settings.node for replica in held}
+        return election._state.settings.node not in nodes and may_stand(election)
+
+    monkeypatch.setattr(Election, "_may_stand", stands)
     monkeypatch.setattr(
         Replica, "has_to_apply", lambda replica, now_ns: replica not in held and has_to_apply(replica, now_ns)
     )
@@ -209,8 +219,10 @@ async def test_a_node_that_is_behind_writes_for_nobody_who_was_locked_out(
     assert (await locked("PUT", "/v1/users/bob", root, by="ada")).status == 201
     token = (await locked("PUT", "/v1/tokens/ci", {}, by="bob")).json()["token"]
     method, body, path, by, status = LOCKED_OUT[change]
-    behind, by = follower(world), token if by == "token" else by
-    assert (await locked("GET", "/v1/me", on=behind, by=by)).status == 200
+    by = token if by == "token" else by
+    for node in world.ids:
+        assert (await locked("GET", "/v1/me", on=node, by=by)).status == 200
+    behind = follower(world)
     catalog = world.node(behind).replicas[CATALOG_GROUP]
     held.add(catalog)
     changed = await locked(method, "/v1/users/bob", body, by="ada")
@@ -228,8 +240,9 @@ async def test_a_node_that_takes_a_locked_cluster_for_open_writes_nothing(
     ask: Ask, world: World, held: set[Replica], refusals: list[RaftdocError]
 ) -> None:
     assert (await ask("PUT", "/v1/dbs/shop", {})).status == 201
+    for node in world.ids:
+        assert (await ask("PUT", f"{DOCUMENT}{node}", {}, on=node)).status == 201
     behind = follower(world)
-    assert (await ask("PUT", f"{DOCUMENT}1", {}, on=behind)).status == 201
     catalog = world.node(behind).replicas[CATALOG_GROUP]
     held.add(catalog)
     assert (await ask("PUT", "/v1/users/ada", {"password": PASSWORD, "roles": ["root"]})).json()["pending"] == [behind]
