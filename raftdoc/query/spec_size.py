@@ -4,16 +4,21 @@ It is counted before parsing, because nothing else can run on the node's loop in
 object, or an element of an array that is an object, an array or a field path. A value is any element of an array, or
 anything below `$literal`. A pattern counts as several parts, by the size of its program, and a path of an update counts
 one part per name. Values that an update only stores do not count: the size of the document limits them.
+
+A tagged scalar is an object, but programs list ObjectIds as others list numbers. So the first FILTER_VALUES_MAX of them
+in `$in` and `$nin` count only as values. What apply parses for each write has no such discount (`for_apply`): one of
+them takes five to ten times as long as a number, and nodes of the first release would refuse the command.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import BAD_VALUE
-from raftdoc.limits import QUERY_PARTS_MAX, QUERY_VALUES_MAX
+from raftdoc.limits import FILTER_VALUES_MAX, QUERY_PARTS_MAX, QUERY_VALUES_MAX
 from raftdoc.query.values.pattern_size import pattern_size
 from raftdoc.query.values.regex import PATTERN, PATTERN_BYTES_MAX
 
@@ -30,10 +35,11 @@ PATTERN_OPERATORS: Final = frozenset({"$regexMatch", "$regexFind", "$regexFindAl
 class SpecSize:
     """The remaining parts and values for one specification, which is at pointer in the request."""
 
-    __slots__ = ("_left", "_literals", "_parts_left", "_pointer", "_values_left")
+    __slots__ = ("_left", "_literals", "_parts_left", "_pointer", "_tagged_left", "_values_left")
 
-    def __init__(self, pointer: str) -> None:
+    def __init__(self, pointer: str, *, for_apply: bool) -> None:
         self._pointer = pointer
+        self._tagged_left = 0 if for_apply else FILTER_VALUES_MAX
         self._parts_left = QUERY_PARTS_MAX
         self._values_left = QUERY_VALUES_MAX
         self._left: list[JsonValue] = []
@@ -60,7 +66,9 @@ class SpecSize:
                         self._take_pattern(member.get("regex"), programs=2)
                     elif name == "$jsonSchema":
                         self._take_schema(member)
-                    if isinstance(member, dict | list):
+                    if name in ("$in", "$nin") and isinstance(member, list):
+                        self._take_listed(member)
+                    elif isinstance(member, dict | list):
                         (self._literals if name == "$literal" else left).append(member)
             elif isinstance(node, list):
                 self._take_values(len(node))
@@ -68,6 +76,19 @@ class SpecSize:
                 self.take_parts(len(nested) + sum(1 for each in node if isinstance(each, str) and each[:1] == "$"))
                 left += nested
         self._take_literals()
+
+    def _take_listed(self, elements: list[JsonValue]) -> None:
+        """Count the tagged scalars of a list that have the discount, and leave its other elements for `take`."""
+        if self._tagged_left and len(elements) <= self._values_left:
+            others: list[JsonValue] = []
+            for each in elements:
+                if self._tagged_left and isinstance(each, dict) and tag_of(each):
+                    self._tagged_left -= 1
+                else:
+                    others.append(each)
+            self._take_values(len(elements) - len(others))
+            elements = others
+        self._left.append(elements)
 
     def _take_pattern(self, source: JsonValue, *, programs: int = 1) -> None:
         # The compiler refuses a longer pattern before it does anything.
@@ -111,10 +132,19 @@ class SpecSize:
                 literals += node.values() if isinstance(node, dict) else node
 
 
-def check_spec_size(spec: JsonValue, pointer: str) -> None:
+def check_spec_size(spec: JsonValue, pointer: str, *, for_apply: bool = False) -> None:
     """Check that a specification can be parsed in a short time.
 
     Raises:
         InvalidQuery: it is too large.
     """
-    SpecSize(pointer).take(spec)
+    SpecSize(pointer, for_apply=for_apply).take(spec)
+
+
+def fits(spec: JsonValue, *, for_apply: bool = False) -> bool:
+    """Return whether `check_spec_size` accepts a specification."""
+    try:
+        check_spec_size(spec, "", for_apply=for_apply)
+    except InvalidQuery:
+        return False
+    return True

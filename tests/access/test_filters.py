@@ -165,6 +165,13 @@ async def test_grants_that_are_too_large_together_refuse_reads_and_writes_alike(
     assert [(answer.status, answer.code) for answer in (read, written)] == [(400, "invalid_query")] * 2
 
 
+@pytest.mark.parametrize(("count", "status"), [(1023, 201), (1024, 400)])
+async def test_a_grant_lists_no_more_tagged_values_than_a_command(locked: Ask, count: int, status: int) -> None:
+    listed = {"filter": {"a": {"$in": [{"$numberDecimal": str(number)} for number in range(count)]}}}
+    grants = [{"database": "shop", "verbs": {"read": listed}}]
+    assert (await locked("PUT", "/v1/roles/clerk", {"grants": grants}, by="ada")).status == status
+
+
 async def test_an_update_of_all_changes_ones_own(bobs: Ask) -> None:
     update = {"filter": {}, "update": {"$set": {"seen": True}}, "multi": True}
     changed = (await bobs("POST", ORDERS + "/update", update, by="bob")).json()

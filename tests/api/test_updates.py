@@ -154,6 +154,7 @@ async def test_bulk_line_that_is_refused_says_why(orders: Api) -> None:
         ({"delete": {"_id": [1]}}, "/delete/_id"),
         ({"update": {"_id": 1, "update": {"$nope": {}}}}, "/update/update/$nope"),
         ({"update": {"_id": 1, "update": {"$set": {"a": 1}}, "filter": {"_id": 2}}}, "/update/filter"),
+        ({"delete": {"_id": 1, "filter": {"a": {"$in": [{"$oid": "0" * 24}] * 1024}}}}, "/delete/filter"),
         ({"replace": {"_id": 1, "document": {"_id": 2}}}, "/replace/document/_id"),
         ({"replace": {"_id": 1, "document": {}, "if_match": 5}}, "/replace/if_match"),
     ],

@@ -726,3 +726,11 @@ async def test_the_costs_of_an_update_have_the_documents_of_its_scan(world: Worl
     request, wanted = world.request(), Wanted(filter={"n": 0}, update={"$set": {"a": 1}}, multi=True)
     await world.database(on).change_documents(request, "shop", "c", wanted)
     assert request.work.costs.documents_examined == SLICE_DOCUMENTS + 1
+
+
+@pytest.mark.parametrize(("count", "is_guard"), [(1000, True), (1024, False)])
+def test_no_command_has_a_filter_that_is_too_large_for_the_first_release(count: int, is_guard: bool) -> None:
+    ids: list[Any] = [{"$oid": f"{number:024x}"} for number in range(count)]
+    plan = Plan(Wanted(filter={"_id": 1, "a": {"$in": ids}}, update={"$set": {"b": 1}}), 0)
+    ((_, _, _, guard),) = plan.changes()
+    assert (guard is not None, plan.by_id_step() is not None) == (is_guard, is_guard)

@@ -11,6 +11,7 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.limits import FILTER_VALUES_MAX, QUERY_PARTS_MAX, QUERY_VALUES_MAX
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.updates.update import parse_update
@@ -18,6 +19,7 @@ from raftdoc.query.updates.update import parse_update
 PARTS = range(QUERY_PARTS_MAX + 1)
 HALF = range(QUERY_PARTS_MAX // 2 + 1)
 VALUES = list(range(QUERY_VALUES_MAX + 1))
+IDS: list[Any] = [{"$oid": f"{number:024x}"} for number in range(FILTER_VALUES_MAX)]
 MEMBERS = {f"a{number}": 1 for number in PARTS}
 
 
@@ -76,11 +78,37 @@ def test_a_pattern_that_is_too_long_is_refused_before_it_is_looked_at(source: st
     assert caught.value.pointer == "/filter/a/$regex"
 
 
-def test_an_object_id_in_a_list_counts_as_two_parts() -> None:
-    ids: list[Any] = [{"$oid": f"{number:024x}"} for number in range(1024)]
-    parse_filter({"_id": {"$in": ids[1:]}})
+@pytest.mark.parametrize("operator", ["$in", "$nin"])
+@pytest.mark.parametrize(
+    "value",
+    [IDS[0], {"$date": {"$numberLong": "1"}}, {"$numberDecimal": "1"}, {"$binary": {"base64": "", "subType": "04"}}],
+)
+def test_a_list_takes_as_many_tagged_scalars_as_numbers(operator: str, value: Any) -> None:
+    assert parse_filter({"a": {operator: [value] * FILTER_VALUES_MAX}}).matches({"a": value}) == (operator == "$in")
+    with pytest.raises(InvalidQuery, match="at most 4096 values, not 4097"):
+        parse_filter({"a": {operator: [value] * (FILTER_VALUES_MAX + 1)}})
+
+
+def test_all_lists_of_a_filter_share_the_discount() -> None:
+    parse_filter({"a": {"$in": IDS}, "b": {"$in": IDS[:1022]}})
     with pytest.raises(InvalidQuery, match="more than"):
-        parse_filter({"_id": {"$in": ids}})
+        parse_filter({"a": {"$in": IDS}, "b": {"$in": IDS[:1023]}})
+
+
+def test_for_apply_an_object_id_in_a_list_counts_as_two_parts() -> None:
+    check_spec_size({"_id": {"$in": IDS[:1023]}}, "", for_apply=True)
+    with pytest.raises(InvalidQuery, match="more than"):
+        check_spec_size({"_id": {"$in": IDS[:1024]}}, "", for_apply=True)
+
+
+def test_updates_and_partial_indexes_have_the_limit_of_the_first_release() -> None:
+    listed: Any = {"a": {"$in": IDS[:1024]}}
+    with pytest.raises(InvalidQuery, match="more than"):
+        parse_update({"$pull": listed})
+    with pytest.raises(InvalidQuery, match="more than"):
+        parse_update({"$set": {"b.$[a]": 1}}, [listed])
+    with pytest.raises(InvalidQuery, match="more than"):
+        parse_index_definition({"fields": {"a": 1}, "partial": listed})
 
 
 def test_array_filters_count_with_the_update() -> None:

@@ -441,9 +441,9 @@ def test_a_join_by_equality_gets_only_what_it_finds(numbers: Pair) -> None:
 
 @pytest.mark.parametrize("id_count", range(1019, 1025))
 def test_a_join_keeps_its_match_if_its_values_do_not_fit_beside_it(id_count: int) -> None:
-    ids = [{"$oid": f"{number:024x}"} for number in range(id_count)]
-    pair = Pair([{"ids": ids}, {"_id": ids[0], "a": 1}, {"long": "x" * 100_000}])
-    join = {"from": "c", "localField": "ids", "foreignField": "_id", "pipeline": [{"$match": {"a": 1}}], "as": "j"}
+    ids = [{"n": number} for number in range(id_count)]
+    pair = Pair([{"ids": ids}, {"id": ids[0], "a": 1}, {"long": "x" * 100_000}])
+    join = {"from": "c", "localField": "ids", "foreignField": "id", "pipeline": [{"$match": {"a": 1}}], "as": "j"}
     pipeline = [{"$match": {"_id": 0}}, {"$lookup": join}, {"$project": {"j.a": 1}}]
     assert pair.check("aggregate", {"pipeline": pipeline}) == ['{"_id":0,"j":[{"a":1}]}']
     assert pair.many.sent_bytes < 100_000

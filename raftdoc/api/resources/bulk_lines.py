@@ -20,6 +20,7 @@ from raftdoc.document import DocumentId, check_id, document_of, id_key, parse_js
 from raftdoc.document.document import ParsedDocument
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidRequest, RaftdocError, shown, unknown_member
 from raftdoc.limits import BODY_DEPTH_MAX
+from raftdoc.query.spec_size import check_spec_size
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.commands import expected_revision
 
@@ -179,6 +180,7 @@ def _item(arguments: _Arguments, wanted: Wanted, byte_count: int) -> BulkItem:
     plan = Plan(wanted, 0)
     step = plan.by_id_step()
     if step is None:
+        check_spec_size(wanted.filter, "/filter", for_apply=True)
         if wanted.upsert:
             # If the new document cannot be made, this says why.
             plan.upsert_step()

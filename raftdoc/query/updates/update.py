@@ -139,7 +139,7 @@ def _check_spec_size(spec: dict[str, JsonValue], array_filters: JsonValue, point
     Raises:
         InvalidQuery: there are too many.
     """
-    count = SpecSize(pointer)
+    count = SpecSize(pointer, for_apply=True)
     count.take(array_filters)
     for operator, arguments in spec.items():
         if isinstance(arguments, dict):

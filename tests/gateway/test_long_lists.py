@@ -1,0 +1,55 @@
+"""Libraries put all ids of a result into one `$in`. It takes as many ObjectIds as numbers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from bson import ObjectId
+from pymongo.errors import OperationFailure
+from world import World
+
+from raftdoc.limits import FILTER_VALUES_MAX
+
+OTHER, *IDS = (ObjectId(f"{number:024x}") for number in range(FILTER_VALUES_MAX + 1))
+STORED = [IDS[0], IDS[2000], IDS[-1]]
+LISTED = {"_id": {"$in": IDS}}
+
+
+@pytest_asyncio.fixture(params=[{}, {"parts": 3}], ids=["one part", "three parts"])
+async def orders(request: Any, world: World, client: Any) -> Any:
+    await world.database("n1").create_database(world.request(), "shop", request.param)
+    await client.shop.orders.insert_many([{"_id": id, "refs": [OTHER, id]} for id in (OTHER, *STORED)])
+    return client.shop.orders
+
+
+async def test_reads_find_the_listed_documents(orders: Any) -> None:
+    assert [each["_id"] async for each in orders.find(LISTED, batch_size=2).sort("_id")] == STORED
+    assert await orders.count_documents(LISTED) == 3
+    assert await orders.distinct("_id", {"_id": {"$nin": IDS}}) == [OTHER]
+
+
+async def test_writes_change_only_the_listed_documents(orders: Any) -> None:
+    for id, count in (OTHER, 0), (IDS[0], 1):
+        done = await orders.update_one({"_id": id, "refs": {"$in": IDS}}, {"$set": {"refs.$": 7}})
+        assert done.modified_count == count
+    assert (await orders.update_many(LISTED, {"$inc": {"n": 1}})).modified_count == 3
+    assert await orders.find_one(IDS[0]) == {"_id": IDS[0], "refs": [OTHER, 7], "n": 1}
+    assert (await orders.delete_many(LISTED)).deleted_count == 3
+    assert await orders.find().to_list() == [{"_id": OTHER, "refs": [OTHER, OTHER]}]
+
+
+@pytest.mark.parametrize("is_disturbed", [False, True])
+async def test_a_commit_checks_the_list(orders: Any, client: Any, is_disturbed: bool) -> None:
+    async with client.start_session() as session:
+        await session.start_transaction()
+        assert (await orders.delete_many(LISTED, session=session)).deleted_count == 3
+        if is_disturbed:
+            await orders.insert_one({"_id": IDS[3000]})
+            with pytest.raises(OperationFailure) as refused:
+                await session.commit_transaction()
+            assert refused.value.has_error_label("TransientTransactionError")
+        else:
+            await session.commit_transaction()
+    assert await orders.count_documents({}) == (5 if is_disturbed else 1)
