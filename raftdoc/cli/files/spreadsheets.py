@@ -30,6 +30,9 @@ ENCRYPTED: Final = re.compile(
 FULL_RESULT: Final = re.compile(rb"\x07\x02[\x1f\x20]\x20(..)([\x00\x01])", re.DOTALL)
 RESULT_BYTES_MAX: Final = 8221
 """So much of a text fits into that record."""
+# A formula in a record of Excel 3 or 4: the length of the record, its place, style, result and flags, and the length of
+# the formula, which is all the rest.
+OLD_FORMULA: Final = re.compile(rb"\x06[\x02\x04](..)...\x00.{11}\x00{5}(..)", re.DOTALL)
 
 
 def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tuple[str, list[Row]]:
@@ -68,11 +71,7 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
             f"{lost} of the sheet {name} has a date before 1900, or a negative time, which would be read wrongly: "
             "save the sheet as CSV UTF-8"
         )
-    if cut := _first_cut_row(rows, data):
-        raise BadFile(
-            f"a formula in row {cut} of the sheet {name} gives a long text, whose end would be lost: "
-            "save the workbook as .xlsx"
-        )
+    _check_results_of_xls(rows, data, name)
     file_name = f" of {notes.file}" if notes.file else ""
     if example := _pad(rows, padded):
         notes.guess(f"read numbers in the sheet {name}{file_name} with the leading zeros of their format: {example}")
@@ -115,6 +114,17 @@ def _first_early_date(rows: list[list[Any]]) -> str | None:
     return None
 
 
+def _check_results_of_xls(rows: list[list[Any]], data: bytes, name: str) -> None:
+    """Refuse an .xls if the reader has lost what one of its formulas gives."""
+    if cut := _first_cut_row(rows, data):
+        raise BadFile(
+            f"a formula in row {cut} of the sheet {name} gives a long text, whose end would be lost: "
+            "save the workbook as .xlsx"
+        )
+    if _has_old_formulas(data):
+        raise BadFile("this .xls has an unusual form, and the results of its formulas would be lost: save it as .xlsx")
+
+
 def _first_cut_row(rows: list[list[Any]], data: bytes) -> int | None:
     """Return the first row of an .xls with a cut text. The reader takes only the first record of a formula's result."""
     results = FULL_RESULT.findall(data) if data.startswith(OLD_EXCEL_MAGIC) else []
@@ -124,6 +134,15 @@ def _first_cut_row(rows: list[list[Any]], data: bytes) -> int | None:
             if any(isinstance(cell, str) and len(cell.encode("utf-16-le")) // 2 in cut for cell in cells):
                 return number
     return None
+
+
+def _has_old_formulas(data: bytes) -> bool:
+    """Return whether an .xls has formulas in records that the reader passes over. Some converters write those."""
+    for found in OLD_FORMULA.finditer(data) if data.startswith(OLD_EXCEL_MAGIC) else ():
+        record, formula = (int.from_bytes(length, "little") for length in found.groups())
+        if formula and found.end(1) + record == found.end() + formula:
+            return True
+    return False
 
 
 def _first_time(rows: list[list[Any]], places: Iterable[tuple[bytes, bytes]]) -> str | None:

@@ -283,6 +283,19 @@ def test_the_text_of_a_formula_in_an_xls_is_not_cut(tmp_path: Path, letter: str,
         read(written(tmp_path, "b.xls", old_workbook(["n"], 1200, [formula, begun, (0x3C, is_wide + one)])))
 
 
+@pytest.mark.parametrize("kind", [0x206, 0x406])
+def test_the_result_of_a_formula_in_a_record_of_an_older_excel_is_not_lost(tmp_path: Path, kind: int) -> None:
+    formula = struct.pack("<H4xd6xHBH", 1, 3, 3, 0x1E, 3)
+    assert read(written(tmp_path, "a.xls", old_workbook(["n"], 1200, [(0x06, formula)]))) == [{"n": 3}]
+    with pytest.raises(BadFile, match="the results of its formulas would be lost"):
+        read(written(tmp_path, "b.xls", old_workbook(["n"], 1200, [(kind, formula)])))
+
+
+def test_a_text_with_several_fonts_in_an_xls_is_read(tmp_path: Path) -> None:
+    rich = (0xD6, struct.pack("<H4xHx4s3H", 1, 4, b"bold", 1, 2, 0))
+    assert read(written(tmp_path, "a.xls", old_workbook(["n"], 1200, [rich]))) == [{"n": "bold"}]
+
+
 @pytest.mark.parametrize("name", ["a.xls", "a.xlsx"])
 def test_an_encrypted_workbook_is_refused_with_advice(tmp_path: Path, name: str) -> None:
     data = old_workbook(["name"], 1200)
