@@ -197,6 +197,19 @@ def test_a_date_that_programs_count_differently_gets_a_note(tmp_path: Path, days
     assert f"{day} in row 3" in note
 
 
+@pytest.mark.parametrize(
+    "format", ["General", "GENERAL", "general", "0.00E+00", "0.0e-0", '0 "days"', "[Red]0", "#,##0 [$SEK]", "0\\ \\m"]
+)
+def test_letters_in_the_format_of_a_number_make_no_date(tmp_path: Path, format: str) -> None:
+    assert read(written(tmp_path, "a.xlsx", workbook(format, s=[["qty"], ["^500"]]))) == [{"qty": 500}]
+
+
+def test_the_text_that_a_formula_gives_stays_a_text(tmp_path: Path) -> None:
+    with zipfile.ZipFile(io.BytesIO(workbook(s=[["zip"], ["=B9=<v>01067</v>"]]))) as archive:
+        parts = {name: archive.read(name).replace(b'r="A2"', b'r="A2" t="str"') for name in archive.namelist()}
+    assert read(written(tmp_path, "a.xlsx", zipped(parts))) == [{"zip": "01067"}]
+
+
 def test_a_duration_that_python_cannot_hold_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "a.xlsx"
     with zipfile.ZipFile(io.BytesIO(workbook(s=[["took"], ["@1e10"]]))) as book, zipfile.ZipFile(path, "w") as changed:
