@@ -21,6 +21,8 @@ from raftdoc.errors.panics import is_panic
 
 # The record that begins a book of Excel 97 or later, a few short records, and the record of the code page.
 CODE_PAGE: Final = re.compile(rb"(\x09\x08\x10\x00\x00\x06\x05\x00.{12,200}?\x42\x00\x02\x00)..", re.DOTALL)
+EXCEL_95: Final = b"\x09\x08\x08\x00\x00\x05\x05\x00"
+"""The record that begins a book of Excel 5 or 95."""
 UTF_16: Final = (1200).to_bytes(2, "little")
 # The stream of an encrypted .xlsx or .xlsb; or the record of a password, at the beginning of an .xls.
 ENCRYPTED: Final = re.compile(
@@ -75,11 +77,7 @@ def read_sheet(file: io.BufferedReader, sheet: str | None, notes: Notes) -> tupl
     file_name = f" of {notes.file}" if notes.file else ""
     if example := _pad(rows, padded):
         notes.guess(f"read numbers in the sheet {name}{file_name} with the leading zeros of their format: {example}")
-    if not _is_open_document(data) and (early := _first_early_date(rows)):
-        notes.guess(
-            f"read dates before March 1900 in the sheet {name}{file_name} as Excel counts them, such as {early}. "
-            "If LibreOffice shows the day before, save the workbook there as .ods"
-        )
+    _note_doubtful_dates(rows, data, name + file_name, notes)
     if errors:
         notes.guess(f"read {counted(len(errors), 'error')} in the sheet {name}{file_name} as null, such as {errors[0]}")
     if merged:
@@ -103,6 +101,26 @@ def _marked_as_unicode(data: bytes) -> bytes:
 def _is_open_document(data: bytes) -> bool:
     """Return whether a file is an .ods, which has its dates as texts. Its archive begins with its media type."""
     return b"opendocument" in data[:100]
+
+
+def _note_doubtful_dates(rows: list[list[Any]], data: bytes, sheet: str, notes: Notes) -> None:
+    if not _is_open_document(data) and (early := _first_early_date(rows)):
+        notes.guess(
+            f"read dates before March 1900 in the sheet {sheet} as Excel counts them, such as {early}. "
+            "If LibreOffice shows the day before, save the workbook there as .ods"
+        )
+    if data.startswith(OLD_EXCEL_MAGIC) and EXCEL_95 in data:
+        # The reader misses the first two characters of a format there, and takes the D of `[RED]0` for a day.
+        firsts: dict[int, str] = {}
+        for number, cells in enumerate(rows, 1):
+            for column, cell in enumerate(cells):
+                if column not in firsts and isinstance(cell, datetime.date | datetime.time):
+                    firsts[column] = f"{cell} in row {number}"
+        if firsts:
+            notes.guess(
+                f"read dates in {counted(len(firsts), 'column')} of the sheet {sheet}: {', '.join(firsts.values())}. "
+                "In a file of Excel 95, they may be numbers with a currency or a colour. If so, save it as .xlsx"
+            )
 
 
 def _first_early_date(rows: list[list[Any]]) -> str | None:

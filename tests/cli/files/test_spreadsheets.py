@@ -253,16 +253,12 @@ def test_a_date_gets_the_type_that_is_asked_for(tmp_path: Path) -> None:
     assert dates == ["2024-03-05T00:00:00Z", "2024-03-05T10:30:00Z", "2024-03-06T00:00:00Z"]
 
 
+def record(kind: int, body: bytes = b"") -> bytes:
+    return struct.pack("<HH", kind, len(body)) + body
+
+
 def old_workbook(texts: list[str], code_page: int, more: Iterable[tuple[int, bytes]] = ()) -> bytes:
     """Return an .xls of Excel 97 with one column. `more` has the kinds and bodies of further records of its sheet."""
-
-    def record(kind: int, body: bytes = b"") -> bytes:
-        return struct.pack("<HH", kind, len(body)) + body
-
-    def entry(name: str, kind: int, child: int, sector: int, size: int) -> bytes:
-        fields = (name.encode("utf-16-le"), 2 * len(name) + 2, kind, 1, -1, -1, child, sector, size)
-        return struct.pack("<64sHBB3i36xiQ", *fields)
-
     begin, end, page, strings, sheet, cell = 0x809, 0x0A, 0x42, 0xFC, 0x85, 0xFD
     shared = b"".join(struct.pack("<HB", len(text), 1) + text.encode("utf-16-le") for text in texts)
     book = record(begin, struct.pack("<HH12x", 0x600, 5)) + record(page, struct.pack("<H", code_page))
@@ -271,12 +267,43 @@ def old_workbook(texts: list[str], code_page: int, more: Iterable[tuple[int, byt
     book = book.ljust(1024, b"\0") + record(begin, struct.pack("<HH12x", 0x600, 16))
     book += b"".join(record(cell, struct.pack("<H4xI", row, row)) for row in range(len(texts)))
     book += b"".join(record(*each) for each in more) + record(end)
+    return container(book)
+
+
+def container(book: bytes) -> bytes:
+    def entry(name: str, kind: int, child: int, sector: int, size: int) -> bytes:
+        fields = (name.encode("utf-16-le"), 2 * len(name) + 2, kind, 1, -1, -1, child, sector, size)
+        return struct.pack("<64sHBB3i36xiQ", *fields)
+
     # The container has sectors of 512 bytes: one for their chains, one for the directory, and 32 for the book.
     head = struct.pack("<16x5H6x10i", 62, 3, 0xFFFE, 9, 6, 0, 1, 1, 0, 4096, -2, 0, -2, 0, 0)
     chains = struct.pack("<34i", -3, -2, *range(3, 34), -2)
     directory = entry("Root Entry", 5, 1, -2, 0) + entry("Workbook", 2, -1, 2, 32 * 512)
     start = (bytes.fromhex("d0cf11e0a1b11ae1") + head).ljust(512, b"\xff") + chains.ljust(512, b"\xff")
     return start + directory.ljust(512, b"\0") + book.ljust(32 * 512, b"\0")
+
+
+def workbook_95(format: bytes) -> bytes:
+    """Return an .xls of Excel 95 that has the number 45000 with this format."""
+    begin, end, page, own_format, style, sheet, text, number = 0x809, 0x0A, 0x42, 0x41E, 0xE0, 0x85, 0x204, 0x203
+    book = record(begin, struct.pack("<HH4x", 0x500, 5)) + record(page, struct.pack("<H", 1252))
+    book += record(own_format, struct.pack("<HB", 164, len(format)) + format)
+    book += record(style, struct.pack("<2xH12x", 164)) + record(sheet, struct.pack("<IHBc", 1024, 0, 1, b"s"))
+    book = (book + record(end)).ljust(1024, b"\0") + record(begin, struct.pack("<HH4x", 0x500, 16))
+    book += record(text, struct.pack("<6xH3s", 3, b"qty")) + record(number, struct.pack("<H4xd", 1, 45000))
+    return container(book + record(end))
+
+
+@pytest.mark.parametrize(("format", "value"), [(b"GENERAL", 45000), (b"DD.MM.YYYY", {"$date": "2023-03-15T00:00:00Z"})])
+def test_the_format_says_whether_a_number_of_excel_95_is_a_date(tmp_path: Path, format: bytes, value: object) -> None:
+    assert read(written(tmp_path, "a.xls", workbook_95(format))) == [{"qty": value}]
+
+
+@pytest.mark.parametrize("format", [b"GENERAL", b"[RED]0", b'"days" 0', b"[$USD] 0"])
+def test_no_number_of_excel_95_becomes_a_date_without_a_note(tmp_path: Path, format: bytes) -> None:
+    path = written(tmp_path, "a.xls", workbook_95(format))
+    is_told = any("Excel 95" in note and "2023-03-15 in row 2" in note for note in noted(path).guesses)
+    assert is_told == (read(path) != [{"qty": 45000}])
 
 
 @pytest.mark.parametrize("code_page", [1200, 1252, 932])
