@@ -34,7 +34,7 @@ from raftdoc.gateway.framing import (
 )
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.underway import Underway
-from raftdoc.limits import KIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_S, PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.limits import KIB, MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_S, PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.entrance import ClientTls, Entrance
@@ -43,6 +43,10 @@ log = logging.getLogger("raftdoc.gateway")
 
 FORGET_IDLE_S: Final = 20
 PARSE_S_MAX: Final = 60
+LARGE_BYTES_MIN: Final = 1 * MIB
+"""Of a message that waits for its turn. The parser has room for smaller ones from a driver's pool of 100."""
+WAITING_BYTES_MAX: Final = 512 * MIB
+"""Of all large messages that are not parsed yet."""
 STRANGER_BYTES_MAX: Final = 64 * KIB
 """Of a message of somebody who has not logged in, in a cluster with users: a login takes less than 4 KiB."""
 NEEDS_TLS: Final = "this port speaks MongoDB's protocol with TLS only: the URI must have tls=true"
@@ -62,6 +66,9 @@ class GatewayServer:
         self._on_fatal = on_fatal
         self._gate = database.access
         self._parser = Parser(database.now_ns)
+        self._turn = asyncio.Lock()
+        """Of large messages. Other work waits for the parser behind only one of them."""
+        self._waiting_bytes = 0
         self._now_ns = database.now_ns
         self._wall_ms = database.wall_ms
         self._last_time = Timestamp(0, 0)
@@ -193,11 +200,30 @@ class GatewayServer:
 
     async def _read(self, connection: Connection, data: bytes, size: int) -> bytes | None:
         """Answer a message that takes long to read."""
-        deadline_ns = self._now_ns() + PARSE_S_MAX * NS_PER_S
-        message = await self._parser.run(partial(parse_message, data), size, deadline_ns)
+        message = await self._parse(data, size)
         if self._dispatcher.is_read(message):
             connection.work = asyncio.current_task()
         return await self._finish(connection, message, self._begin(connection, message, size))
+
+    async def _parse(self, data: bytes, size: int) -> Message:
+        """Return what a message says. A large one waits for its turn, because the parser has room for only two.
+
+        A refusal ends the connection: only the content tells whether the client expects an answer.
+
+        Raises:
+            RaftdocError: the message is damaged, or too many others wait.
+        """
+        parse = partial(parse_message, data)
+        if size < LARGE_BYTES_MIN:
+            return await self._parser.run(parse, size, self._now_ns() + PARSE_S_MAX * NS_PER_S)
+        if self._waiting_bytes + size > WAITING_BYTES_MAX:
+            raise OverBudget(f"more than {WAITING_BYTES_MAX // MIB} MiB of large messages would wait to be parsed")
+        self._waiting_bytes += size
+        try:
+            async with self._turn:
+                return await self._parser.run_in_turn(parse)
+        finally:
+            self._waiting_bytes -= size
 
     async def _finish(self, connection: Connection, message: Message, answer: Answer) -> bytes | None:
         """Return an answer as the client gets it, when it is there."""

@@ -22,6 +22,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.statements import Result, Statements, describe_failure, error_in, told_of_each
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of
+from raftdoc.limits import PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 
 NAMESPACE: Final = "admin.$cmd.bulkWrite"
@@ -80,6 +81,7 @@ class BulkWrites:
             try:
                 within = command.within(together[0].database)
                 within.makes_database = within.database in made
+                within.size = _share(command.size, len(together), len(operations))
                 done = await self._run(within, together, is_ordered=is_ordered)
             except RaftdocError as error:
                 done = told_of_each(command, error, len(together), has_others=bool(results))
@@ -134,6 +136,14 @@ class BulkWrites:
             left[:] = shown
             opened = await self._cursors.open(command, NAMESPACE, fetch, len(shown))
         return {**opened, **counts}
+
+
+def _share(size: int, count: int, total: int) -> int:
+    """Return the bytes that some operations of a command count with in the parser.
+
+    This is an estimate. Any operation of a long command may be long, so none is left to the loop.
+    """
+    return min(size, max(size * count // total, PARSED_AT_ONCE_BYTES_MAX + 1))
 
 
 def _line(operation: Operation, result: Result) -> Body:
