@@ -33,6 +33,7 @@ from raftdoc.database.calls.values import (
     encode_answer,
     encode_call,
 )
+from raftdoc.database.feeds.batches import Batch, Event, Told
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import Reached
 from raftdoc.database.requests import Request
@@ -339,6 +340,28 @@ async def test_feeds_that_wait_leave_room_for_what_is_done_at_once(side: Any, mo
     for each in waiting:
         each.cancel()
     await asyncio.wait(waiting)
+
+
+@pytest.mark.parametrize("then", ["stay", "leave", "cut"])
+async def test_feeds_that_wake_together_are_answered_by_turns_while_they_are_wanted(then: str) -> None:
+    told = Told(b"life", Batch((Event("insert", Reached(1), document=b"x" * 200_000),), Reached(1)))
+
+    async def perform(*_: Any) -> Told:
+        return told
+
+    pair = Pair(perform)
+    waiting = [asyncio.ensure_future(pair.ask(FOLLOW, Scope(Subject()), Reached(0), 0, s=60)) for _ in range(60)]
+    await until(lambda: pair.there.sent)
+    assert len(pair.there.sent) < 10
+    assert pair.answerer.is_owing
+    if then == "cut":
+        pair.here.cut()
+    elif then == "leave":
+        for each in waiting:
+            each.cancel()
+    answers = await asyncio.gather(*waiting, return_exceptions=True)
+    await until(lambda: not pair.answerer.is_owing)
+    assert answers == [told] * 60 if then == "stay" else len(pair.there.sent) < 60
 
 
 @pytest.mark.parametrize(("asked", "error"), [((COLLECTIONS,), NoLeader), ((CHANGE, *CHANGES), OutcomeUnknown)])

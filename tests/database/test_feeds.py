@@ -15,7 +15,7 @@ from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.feeds import feeds
-from raftdoc.database.feeds.batches import Event, Told
+from raftdoc.database.feeds.batches import BATCH_BYTES, Event, Told, read_batch
 from raftdoc.database.feeds.feeds import Since
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.tail import Tail
@@ -423,3 +423,24 @@ async def test_who_may_see_some_documents_only_does_not_hear_of_others_that_chan
         await put(world, "n1", "open", {"of": "bob"})
         told = await follow(encode_token(told.life, scope.name, told.batch.reached))
         assert shown(list(told.batch.events)) == [("insert", "open")]
+
+
+async def test_the_loop_runs_between_the_feeds_that_read_a_large_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World(1) as world:
+        await with_shop(world)
+        readers = [Feed(world) for _ in range(3)]
+        for feed in readers:
+            await feed.next("n1", 0)
+        waiting = [asyncio.ensure_future(feed.next("n1", 60_000)) for feed in readers]
+        await world.until("they wait", lambda: waits(world, "n1"))
+        steps: list[str] = []
+
+        def noting(*arguments: Any) -> Any:
+            steps.append("read")
+            asyncio.get_running_loop().call_soon(steps.append, "other work")
+            return read_batch(*arguments)
+
+        monkeypatch.setattr(feeds, "read_batch", noting)
+        await put(world, "n1", "a", {"text": "x" * BATCH_BYTES})
+        assert [shown(await task) for task in waiting] == [[("insert", "a")]] * 3
+        assert steps == ["read", "other work"] * 3

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from inspect import isawaitable
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raftdoc.database.calls.pieces import Outgoing, Piece
 from raftdoc.database.calls.values import Call, decode_call, encode_answer
@@ -24,6 +24,8 @@ Perform: TypeAlias = Callable[[GroupId, Call], Awaitable[Any] | Any]
 """Does an operation on this node's own replica of a group, at once or later."""
 Name: TypeAlias = tuple[NodeId, int]
 """Of a call: the peer and its request id."""
+TURN_BYTES: Final = 1 * MIB
+"""After this many bytes of answers to feeds, the loop does other work."""
 
 
 class Answerer:
@@ -34,6 +36,9 @@ class Answerer:
         self._perform = perform
         self._tasks: dict[Name, tuple[asyncio.Future[Any], Call]] = {}
         self._patient_count = 0
+        self._ready: dict[Name, tuple[GroupId, Call, Any]] = {}
+        """The results of feeds that wait for their turn. One write can wake thousands, and each answer is a copy."""
+        self._turn: asyncio.Handle | None = None
         self._outgoing: dict[NodeId, Outgoing] = {}
         node.serve(DatabaseCall, self._serve)
         node.serve(AnswerTaken, self._taken)
@@ -42,11 +47,12 @@ class Answerer:
 
     @property
     def is_owing(self) -> bool:
-        return bool(self._tasks) or any(outgoing.byte_count for outgoing in self._outgoing.values())
+        return bool(self._tasks or self._ready) or any(outgoing.byte_count for outgoing in self._outgoing.values())
 
     def unreachable(self, peer: NodeId) -> None:
         """Give up the reads of a peer whose link broke, and the answers that it has not received. Writes continue."""
         self._outgoing.pop(peer, None)
+        self._ready = {name: ready for name, ready in self._ready.items() if name[0] != peer}
         for name, (task, call) in list(self._tasks.items()):
             if name[0] == peer and not call.kind.is_write:
                 task.cancel()
@@ -55,6 +61,7 @@ class Answerer:
         """Do nothing: the peer still waits for its answers when it wakes up."""
 
     def close(self) -> None:
+        self._ready.clear()
         for task, _ in list(self._tasks.values()):
             task.cancel()
 
@@ -66,7 +73,8 @@ class Answerer:
         try:
             if self._node.is_draining:
                 raise Draining("this node is stopping")
-            if len(self._tasks) >= CALLS_MAX or (call.kind.is_patient and self._patient_count >= PATIENT_CALLS_MAX):
+            feed_count = self._patient_count + len(self._ready)
+            if len(self._tasks) >= CALLS_MAX or (call.kind.is_patient and feed_count >= PATIENT_CALLS_MAX):
                 raise OverBudget("this node already does as much work for other nodes as it may")
             result = self._perform(group, call)
         except Exception as error:  # noqa: BLE001  # Edge: whatever one request stumbles over ends that request.
@@ -82,14 +90,32 @@ class Answerer:
     def _done(self, name: Name, group: GroupId, call: Call, task: asyncio.Future[Any]) -> None:
         del self._tasks[name]
         self._patient_count -= call.kind.is_patient
-        if not task.cancelled():
+        if task.cancelled():
+            return
+        if call.kind.is_patient and task.exception() is None:
+            self._ready[name] = group, call, task.result()
+            self._ask_for_turn()
+        else:
             self._answer(name, group, call, task.exception() or task.result())
 
-    def _answer(self, name: Name, group: GroupId, call: Call, result: Any) -> None:
+    def _ask_for_turn(self) -> None:
+        if self._ready and self._turn is None:
+            self._turn = asyncio.get_running_loop().call_soon(self._answer_feeds)
+
+    def _answer_feeds(self) -> None:
+        self._turn, byte_count = None, 0
+        while self._ready and byte_count < TURN_BYTES:
+            name = next(iter(self._ready))
+            byte_count += self._answer(name, *self._ready.pop(name))
+        self._ask_for_turn()
+
+    def _answer(self, name: Name, group: GroupId, call: Call, result: Any) -> int:
+        """Begin to send an answer; return how many bytes were encoded for it."""
         peer, request_id = name
         if isinstance(result, BaseException):
             result = self._fault(call, result)
         answer = encode_answer(call.kind, call.request, result)
+        byte_count = len(answer)
         outgoing = self._outgoing.get(peer)
         if outgoing is None:
             outgoing = self._outgoing[peer] = Outgoing()
@@ -105,6 +131,7 @@ class Answerer:
             left_s = max(0, call.request.deadline_ns - self._node.clock.now_ns()) / NS_PER_S
             asyncio.get_running_loop().call_later(left_s, self._drop, peer, group, request_id)
         self._send(peer, group, outgoing.add(request_id, answer))
+        return byte_count
 
     def _fault(self, call: Call, error: BaseException) -> RaftdocError:
         """Return the error that is sent to the peer. An error that must stop this node stops it, but not the peer."""
@@ -134,6 +161,7 @@ class Answerer:
 
     def _drop(self, peer: NodeId, group: GroupId, request_id: int) -> None:
         """Drop an answer that nobody waits for any more."""
+        self._ready.pop((peer, request_id), None)
         outgoing = self._outgoing.get(peer)
         if outgoing is not None:
             self._send(peer, group, outgoing.drop(request_id))

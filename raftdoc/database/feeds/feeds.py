@@ -93,6 +93,7 @@ class Feeds:
         self._marked_ns: dict[GroupId, int] = {}
         self._created_ms: dict[GroupId, int] = {}
         """When the databases were created whose feeds are read here."""
+        self._turns = asyncio.Lock()
         self._is_ending = False
 
     async def follow(self, request: Request, database: str, scope: Scope, since: Since, wait_ms: int) -> Told:
@@ -217,6 +218,9 @@ class Feeds:
                 told = await tail.wait(scope, reached.position, left_ns / NS_PER_S)
                 if told is not None:
                     return told
+                # A large write sends all feeds here at once. Each keeps the turn until the loop has run once.
+                async with self._turns:
+                    await asyncio.sleep(0)
             batch = await self._read(replica, scope, reached, deadline_ns)
             if batch.events or self._now_ns() >= until_ns or self._is_ending:
                 return batch
