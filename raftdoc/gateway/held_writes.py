@@ -33,6 +33,9 @@ from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, Answer
 
 CURRENT_DATE: Final = "$currentDate"
+REPEATED_BYTES_MAX: Final = 512
+"""Each write has its own copy of its filter and its update. If they are longer, an update of many documents holds the
+new documents instead: a list of a thousand ids would be sent and parsed a thousand times."""
 
 
 class HeldWrites:
@@ -158,6 +161,8 @@ def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem]]:
     """
     wanted, changed = plan.wanted, Changed(matched=len(found))
     items, changes = [], plan.changes()
+    if len(found) > 1 and changes and sum(len(text or b"") for text in changes[0][1:]) > REPEATED_BYTES_MAX:
+        changes = []
     shown, byte_count = b"null", 0
     for before in found:
         document = orjson.loads(before)

@@ -53,3 +53,34 @@ async def test_a_commit_checks_the_list(orders: Any, client: Any, is_disturbed: 
         else:
             await session.commit_transaction()
     assert await orders.count_documents({}) == (5 if is_disturbed else 1)
+
+
+@pytest.mark.parametrize(
+    ("filter", "update", "refs"),
+    [
+        ({"_id": {"$in": IDS[:1000]}}, {"$push": {"refs": 7}}, [OTHER, IDS[1], 7]),
+        ({"refs": {"$in": IDS[:1000]}}, {"$set": {"refs.$": 7}}, [OTHER, 7]),
+        ({}, {"$pull": {"refs": {"$in": IDS[:1000]}}}, [OTHER]),
+    ],
+    ids=["ids", "position", "pull"],
+)
+async def test_a_transaction_does_not_repeat_a_list_for_each_document(
+    orders: Any, client: Any, filter: Any, update: Any, refs: Any
+) -> None:
+    await orders.insert_many([{"_id": id, "refs": [OTHER, IDS[1]]} for id in IDS[1:600]])
+    async with client.start_session() as session:
+        await session.start_transaction()
+        assert (await orders.update_many(filter, update, session=session)).modified_count == 600
+        await session.commit_transaction()
+    assert await orders.count_documents({"_id": {"$ne": IDS[0], "$gt": OTHER}, "refs": {"$eq": refs}}) == 599
+
+
+async def test_a_transaction_with_a_long_update_overwrites_no_other_write(orders: Any, client: Any) -> None:
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await orders.update_many({"_id": {"$in": IDS[::40]}}, {"$inc": {"n": 1}}, session=session)
+        await orders.update_one({"_id": IDS[0]}, {"$inc": {"n": 10}})
+        with pytest.raises(OperationFailure) as refused:
+            await session.commit_transaction()
+    assert refused.value.has_error_label("TransientTransactionError")
+    assert await orders.distinct("n") == [10]
