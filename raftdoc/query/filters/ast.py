@@ -7,10 +7,11 @@ A path is a tuple of names. The empty path is the value itself, inside `$elemMat
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from functools import cached_property
+from typing import Any, Literal, TypeAlias
 
 from raftdoc.document.path import Path
-from raftdoc.document.value import JsonValue
+from raftdoc.document.value import JsonValue, sort_key
 from raftdoc.query.expressions.parsed import Expression
 from raftdoc.query.filters.schema import Schema
 from raftdoc.query.values.regex import Pattern
@@ -53,10 +54,20 @@ class Compare:
     value: JsonValue
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class In:
     path: Path
     values: tuple[JsonValue, ...]
+
+    @cached_property
+    def sets(self) -> tuple[frozenset[str], frozenset[tuple[Any, ...]], frozenset[int]]:
+        """The strings, the sort keys of the other values, and the ranks of these keys.
+
+        They are kept, because the positional `$` and a filter with `$expr` make their tests anew for each document.
+        """
+        strings = frozenset(value for value in self.values if isinstance(value, str))
+        others = frozenset(sort_key(value) for value in self.values if not isinstance(value, str))
+        return strings, others, frozenset(key[0] for key in others)
 
 
 @dataclass(frozen=True, slots=True)

@@ -122,10 +122,8 @@ def _large_test(wanted: tuple[Any, ...], op: CompareOp, allowance: Allowance) ->
 
 def in_test(node: In, allowance: Allowance) -> Test:
     """Return the test of membership: a hash look-up, whatever the number of values."""
-    strings = frozenset(value for value in node.values if isinstance(value, str))
-    others = frozenset(sort_key(value) for value in node.values if not isinstance(value, str))
+    strings, others, ranks = node.sets
     has_null = (RANK_NULL,) in others
-    ranks = {key[0] for key in others}
     key = allowance.key
 
     def test(reached: Reached) -> bool:
