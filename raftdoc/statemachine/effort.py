@@ -23,6 +23,8 @@ BYTES_PER_US: Final = 20
 """Decoding, changing and encoding a stored document, in bytes per microsecond."""
 TESTS_PER_US: Final = 4
 """Conditions or operators on one element of an array, per microsecond."""
+PARSED_VALUE: Final = 5
+"""Parsing one more condition of a filter, or one more value of its lists."""
 JUDGEMENT: Final = 20
 """Checking an ordinary document against a schema."""
 RULE_STEP: Final = 2
@@ -35,6 +37,11 @@ INDEX_STEPS_PER_US: Final = 2
 
 class TakesLong(Exception):
     """An entry would block the loop for too long. Nothing of it was done. This error never leaves the node."""
+
+
+def effort_of_parsing(*conditions: bytes | None) -> int:
+    """Return the effort to parse conditions, which are given as JSON."""
+    return PARSED_VALUE * sum([text.count(b",") for text in conditions if text])
 
 
 def effort_of_change(change: EncodedChange, stored: bytes) -> int:

@@ -35,7 +35,7 @@ from raftdoc.statemachine.collection import DOCUMENT_HEADER
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import ABOUT_ONE_DOCUMENT, DatabaseSlice
 from raftdoc.statemachine.dispatch import Command, Handler
-from raftdoc.statemachine.effort import BYTES_PER_US
+from raftdoc.statemachine.effort import BYTES_PER_US, effort_of_parsing
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import LOCKED, Refused, Undecided
 from raftdoc.statemachine.service import EVERYTHING
@@ -149,7 +149,7 @@ def conditions_in(target: DatabaseSlice, collection: str) -> list[tuple[bytes, F
         for id in sorted(id for id, locked in staged.prepared.items() if collection in locked.conditions):
             filters = staged.get(prefix + id)
             assert filters is not None, (collection, id)
-            known += [(id, _filter_of(filter)) for filter in msgpack.unpackb(filters)]
+            known += [(id, _filter_of(staged, filter)) for filter in msgpack.unpackb(filters)]
     return known
 
 
@@ -174,7 +174,7 @@ def judge_beside_locks(target: DatabaseSlice, fields: Transaction) -> None:
                 raise _met(target, lock.holders[0])
             continue
         try:
-            filter = _filter_of(subject)
+            filter = _filter_of(target.staged, subject)
         except InvalidRequest:
             # The judge refuses it, with the reason.
             continue
@@ -326,7 +326,8 @@ def _concerns(target: DatabaseSlice, filter: Filter | None, old: bytes | None, n
     return concerns(filter, None if old is None else old[DOCUMENT_HEADER.size :], new)
 
 
-def _filter_of(condition: bytes | None) -> Filter | None:
+def _filter_of(staged: Staged, condition: bytes | None) -> Filter | None:
+    staged.spend(effort_of_parsing(condition))
     return None if condition is None else parse_filter(orjson.loads(condition), "/filter")
 
 

@@ -18,7 +18,7 @@ from raftdoc.statemachine.checks import Check, CheckKind
 from raftdoc.statemachine.collection import stored_document
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command
-from raftdoc.statemachine.effort import effort_of_change
+from raftdoc.statemachine.effort import effort_of_change, effort_of_parsing
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_commands import LIMIT_OF_ATOMIC, Run, do_all
 from raftdoc.statemachine.update_steps import EncodedChange, Step, stored_reason
@@ -74,6 +74,7 @@ def judge(target: DatabaseSlice, fields: Transaction) -> Outcome | None:
         name, (kind, subject, argument, *_) = fields.collections[collection], check
         try:
             if kind == CheckKind.SINCE:
+                staged.spend(effort_of_parsing(subject))
                 queries.append(query_of(position, name, subject, dict(argument).get(staged.keys.group)))
             elif not _holds(target, name, check):
                 failed.add(position)
@@ -97,5 +98,5 @@ def _holds(target: DatabaseSlice, name: str, check: Sequence[Any]) -> bool:
     if stored is None:
         return False
     target.staged.work_bytes += len(stored)
-    target.staged.spend(effort_of_change((0, b"", None, argument), stored))
+    target.staged.spend(effort_of_parsing(argument) + effort_of_change((0, b"", None, argument), stored))
     return parse_filter(orjson.loads(argument), "/filter").matches(orjson.loads(stored_document(stored).body))

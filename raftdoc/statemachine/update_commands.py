@@ -17,7 +17,7 @@ from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.document_writes import check_room, delete_document, write_document
-from raftdoc.statemachine.effort import ENDLESS, effort_of_change
+from raftdoc.statemachine.effort import ENDLESS, effort_of_change, effort_of_parsing
 from raftdoc.statemachine.index_room import check_index_room, has_index_room
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Refused, Undecided
@@ -223,6 +223,9 @@ class Run:
     def _change(self, number: int) -> Change:
         if number not in self._parsed:
             staged = self._target.staged
+            _, body, array_filters, guard = self._changes[number]
+            # Only `$pull` and `$pullAll` have conditions. Other operators store their values.
+            staged.spend(effort_of_parsing(guard, array_filters, body if b'"$pull' in body else None))
             self._parsed[number] = Change(
                 self._changes[number],
                 bytes_max=self._bytes_max,
