@@ -24,7 +24,7 @@ TEXT_CELL: Final = 6
 RICH_CELL: Final = 62
 FULL_CELLS: Final = frozenset({*range(1, 12), RICH_CELL})
 """Their bodies begin with four bytes for the column, and four for the style."""
-FULL_OF_SHORT: Final = dict(zip(range(12, 19), range(1, 8), strict=True))
+FULL_OF_SHORT: Final = dict(zip(range(12, 19), range(1, 8), strict=True)) | {61: RICH_CELL}
 
 
 def with_full_cells(data: bytes) -> bytes:
@@ -52,14 +52,13 @@ def _rewritten(sheet: bytes) -> bytearray:
     offset = next_column = 0
     while (head := HEAD.match(sheet, offset)) and (end := head.end() + _number(head[2])) <= len(sheet):
         kind, body = _number(head[1]), sheet[head.end() : end]
-        if kind in FULL_OF_SHORT:
-            copy += _record(FULL_OF_SHORT[kind], next_column.to_bytes(4, "little") + body)
-            next_column += 1
-        elif kind == RICH_CELL:
+        if is_short := kind in FULL_OF_SHORT:
+            kind, body = FULL_OF_SHORT[kind], next_column.to_bytes(4, "little") + body
+        if kind == RICH_CELL:
             # One byte of flags precedes the text. The reader ignores the fonts behind it.
             copy += _record(TEXT_CELL, body[:8] + body[9:])
         else:
-            copy += sheet[offset:end]
+            copy += _record(kind, body) if is_short else sheet[offset:end]
         if kind in FULL_CELLS:
             next_column = int.from_bytes(body[:4], "little") + 1
         elif kind == ROW:

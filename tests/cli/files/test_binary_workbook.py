@@ -66,6 +66,7 @@ def workbook(folder: Path, *rows: bytes, is_from_1904: bool = False) -> Path:
         pytest.param(short_cell(17, text("ü" * 58)), "ü" * 58, id="text whose length gets a second byte"),
         pytest.param(short_cell(17, text("ü" * 300)), "ü" * 300, id="long text"),
         pytest.param(short_cell(18, bytes(4)), "shared", id="shared text"),
+        pytest.param(short_cell(61, b"\0" + text("rich")), "rich", id="rich text"),
         pytest.param(cell(9, 1, struct.pack("<d10x", 1.5)), 1.5, id="formula"),
     ],
 )
