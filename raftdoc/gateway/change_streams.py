@@ -44,6 +44,7 @@ from raftdoc.query.aggregate import Pipeline, parse_pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.plans.brevity import is_brief
+from raftdoc.statemachine.guards import check_size_with_grants
 
 STAGE: Final = "$changeStream"
 TOKEN_DATA: Final = "_data"
@@ -119,6 +120,7 @@ class ChangeStream:
         self._name = command.database
         self._collection = collection
         self._sight = self._find_sight(command)
+        check_size_with_grants(self._sight)
         self._options = self._read(pipeline)
         self._since = self._options.since
         self.is_resumed = self._since != "now"
@@ -257,7 +259,7 @@ class ChangeStream:
             shown["updateDescription"] = {"updatedFields": updated, "removedFields": removed, "truncatedArrays": []}
         if event.operation in ("insert", "replace") or (event.operation == "update" and self._options.with_late):
             shown["fullDocument"] = document
-        if self._options.with_early and event.operation != "insert":
+        if self._options.with_early and event.operation in WITH_OLD:
             shown["fullDocumentBeforeChange"] = old
         return self._run_pipeline(event, shown)
 

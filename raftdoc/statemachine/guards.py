@@ -13,8 +13,10 @@ from typing import Final, NamedTuple
 
 import orjson
 
+from raftdoc.document import JsonValue
 from raftdoc.errors import InvalidRequest
 from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.spec_size import check_spec_size
 from raftdoc.statemachine.collection import DOCUMENT_HEADER
 from raftdoc.statemachine.effort import BYTES_PER_US, TESTS_PER_US
 from raftdoc.statemachine.outcome import Outcome
@@ -68,8 +70,7 @@ def read_guards(staged: Staged, guards: Sequence[tuple[str, bytes]]) -> Guards:
     try:
         filters = {name: filter_of_grants(filter_) for name, filter_ in guards}
     except InvalidRequest as error:
-        data = {"detail": f"the filters of the user's grants are too large together: {error.detail}"}
-        raise Refused(Outcome("access_denied", data=data, time_ms=staged.time_ms)) from None
+        raise Refused(Outcome("access_denied", data={"detail": error.detail}, time_ms=staged.time_ms)) from None
     return Guards(staged, filters)
 
 
@@ -81,4 +82,21 @@ def filter_of_grants(filter_json: bytes) -> Filter:
     Raises:
         InvalidRequest: it is too large.
     """
-    return parse_filter(orjson.loads(filter_json), "/filter")
+    spec = orjson.loads(filter_json)
+    check_size_with_grants(spec)
+    return parse_filter(spec, "/filter")
+
+
+def check_size_with_grants(whole: JsonValue, asked: JsonValue = None) -> None:
+    """Check the size of a filter that has those of a user's grants, and perhaps the one that he has `asked` for.
+
+    Raises:
+        InvalidRequest: it is too large. The error names the grants, unless his own filter is too large by itself.
+    """
+    try:
+        check_spec_size(whole, "/filter")
+    except InvalidRequest as error:
+        check_spec_size(asked, "/filter")
+        together = "together with this filter" if asked else "together"
+        error.detail = f"the filters of the user's grants are too large {together}: {error.detail}"
+        raise

@@ -151,6 +151,15 @@ async def test_a_stream_that_requires_old_documents_ends_at_a_change_without_one
         await orders.watch(resume_after=token, full_document_before_change="required")
 
 
+async def test_a_drop_has_no_document_before_it(orders: Any) -> None:
+    await orders.insert_one({"_id": 1})
+    async with await orders.watch(full_document_before_change="required") as stream:
+        await orders.drop()
+        (event,) = await take(stream, 1)
+    assert event["operationType"] == "drop"
+    assert "fullDocumentBeforeChange" not in event
+
+
 async def test_a_pipeline_chooses_and_shapes_events(client: Any) -> None:
     pipeline = [{"$match": {"operationType": "update"}}, {"$project": {"fullDocument": 1, "ns": 1}}]
     async with await client.shop.watch(pipeline, full_document="updateLookup") as stream:

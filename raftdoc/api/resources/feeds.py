@@ -37,6 +37,7 @@ from raftdoc.database.requests import Request
 from raftdoc.document import JsonValue
 from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError
 from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.statemachine.guards import check_size_with_grants
 
 TOKEN_EVERY_MS: Final = 4500
 """A stream without changes tells this often how far it is."""
@@ -117,7 +118,9 @@ class Feeds:
         asked = find_body(call.query).get("filter")
         sight = self._sight(call, database, *collection)
         if sight is not None:
-            asked = sight if asked is None else {"$and": [sight, asked]}
+            whole: JsonValue = sight if asked is None else {"$and": [sight, asked]}
+            check_size_with_grants(whole, asked)
+            asked = whole
         until = call.query.get("until")
         end = () if until is None else indexes_of("until", until.encode())
         subject = Subject(collection[0] if collection else None, asked, until=end)

@@ -1,0 +1,36 @@
+"""Filters of grants that fit the limits of a query alone, but not together."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from .conftest import PASSWORD, Ask
+
+ORDERS = "/v1/dbs/shop/collections/orders"
+
+
+def any_of(count: int) -> dict[str, Any]:
+    """Return a filter of `count` times two parts."""
+    return {"$or": [{"qty": number} for number in range(count)]}
+
+
+async def grant_large_filters(ask: Ask, role_count: int) -> None:
+    """Create an order, and `bob` with roles whose filters have more than half of the parts that a filter can have."""
+    roles = [f"region{number}" for number in range(role_count)]
+    for number, role in enumerate(roles):
+        own = {"filter": any_of(600 + number)}
+        grants = [{"database": "shop", "verbs": {"read": own, "write": own}}]
+        assert (await ask("PUT", f"/v1/roles/{role}", {"grants": grants}, by="ada")).status == 201
+    assert (await ask("PUT", "/v1/users/bob", {"password": PASSWORD, "roles": roles}, by="ada")).status == 201
+    assert (await ask("PUT", ORDERS + "/docs/7", {"qty": 7}, by="ada")).status == 201
+
+
+async def test_a_refusal_for_the_size_of_grants_names_them(locked: Ask) -> None:
+    await grant_large_filters(locked, 2)
+    for method, path, body in (
+        ("GET", "/docs/7", None),
+        ("PUT", "/docs/7", {"qty": 1}),
+        ("POST", "/count", {}),
+        ("GET", "/changes", None),
+    ):
+        assert "grants are too large" in (await locked(method, ORDERS + path, body, by="bob")).json()["detail"], path
