@@ -34,3 +34,16 @@ async def test_a_refusal_for_the_size_of_grants_names_them(locked: Ask) -> None:
         ("GET", "/changes", None),
     ):
         assert "grants are too large" in (await locked(method, ORDERS + path, body, by="bob")).json()["detail"], path
+
+
+async def test_a_refusal_names_grants_only_if_the_filter_fits_alone(locked: Ask) -> None:
+    await grant_large_filters(locked, 1)
+    for count, names_grants in (600, True), (1100, False):
+        refused = await locked("POST", ORDERS + "/delete", {"filter": any_of(count)}, by="bob")
+        assert (refused.code, "grants" in refused.json()["detail"]) == ("invalid_query", names_grants)
+
+
+async def test_the_same_filter_for_reading_and_writing_counts_once(locked: Ask) -> None:
+    await grant_large_filters(locked, 1)
+    deleted = await locked("POST", ORDERS + "/delete", {"filter": {"qty": 7}}, by="bob")
+    assert deleted.json().get("deleted") == 1

@@ -22,7 +22,7 @@ from raftdoc.query.context import Finder
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.named import only_names_id
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.guards import filter_of_grants
+from raftdoc.statemachine.guards import check_size_with_grants, filter_of_grants
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.transaction_commands import Transaction
@@ -75,12 +75,17 @@ def narrowed(request: Request, database: str, collection: str, filter: JsonValue
 
     Raises:
         AccessDenied: he may not.
+        InvalidQuery: the filters are too large together.
     """
     filters = [filter_of(request, Verb.WRITE, database, collection)]
-    if tells or not only_names_id(filter):
+    if (tells or not only_names_id(filter)) and not _reads_what_he_writes(request, database, collection):
         filters.append(filter_of(request, Verb.READ, database, collection))
     others = [each for each in filters if each is not None]
-    return {"$and": [*others, filter]} if others else filter
+    if not others:
+        return filter
+    whole: JsonValue = {"$and": [*others, filter]}
+    check_size_with_grants(whole, filter)
+    return whole
 
 
 def judged(request: Request, database: str, collection: str, change: EncodedChange) -> EncodedChange:
