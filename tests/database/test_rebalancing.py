@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 
 import pytest
+from virtual_time import let_pass
 from world import World
 
 from raftdoc.database.members import conductor, rebalancing
@@ -100,6 +101,22 @@ async def test_no_leadership_is_evened_out_while_a_node_hangs(monkeypatch: pytes
         monkeypatch.setattr(conductor.Conductor, "_look_for_life", lambda self: rounds.append(len(looks)) or look(self))
         await world.until("there were some rounds", lambda: len(rounds) > 2)
         assert len(set(rounds)) == 1
+
+
+async def test_no_leadership_is_evened_out_while_a_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next disk may have filled just now. The transfer would fail, and the new term could serve no reads."""
+    monkeypatch.setattr("raftdoc.node.health.DISK_CHECK_INTERVAL_NS", 0)
+    monkeypatch.setattr(rebalancing, "LOOK_INTERVAL_NS", 0)
+    async with World() as world:
+        await lopsided(world)
+        files = world.members[NodeId("n3")].files
+        had, files.capacity_bytes = files.capacity_bytes, 0
+        await world.until("all know it", lambda: not any(world.node(id).can_lead(NodeId("n3")) for id in world.ids))
+        monkeypatch.setattr(conductor, "CHOSEN_MS", 0)
+        await let_pass(10)
+        assert leads(world) == {"n1": 6}
+        files.capacity_bytes = had
+        await world.until("each leads two", lambda: sorted(leads(world).values()) == [2, 2, 2], 20)
 
 
 async def test_a_leadership_that_was_handed_over_by_hand_stays_until_a_pass_is_asked_for(

@@ -182,7 +182,9 @@ class LeadershipCare:
         if now_ns < self._next_look_ns:
             return
         self._next_look_ns = now_ns + LOOK_INTERVAL_NS
-        is_whole = all(node.is_alive for node in view.members())
+        # Disks tend to fill together, and the view learns of it late. A transfer to a full node ends in a new term,
+        # which may serve no reads until a quorum has room.
+        is_whole = all(node.is_alive and not node.is_full for node in view.members())
         steps = leaderships(view) if is_whole else []
         self._looks = self._looks + 1 if steps else 0
         if self._looks >= LOOKS_MIN:
