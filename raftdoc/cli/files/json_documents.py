@@ -33,6 +33,12 @@ _CUT_NUMBER: Final = re.compile(r"(?:\.|[eE][+-]?)?\Z")
 _ONLY_COMMENT: Final = re.compile(rb"(?://|#)[^\r\x1e]*+")
 """Lines are cut at line feeds, but a document may follow these characters too."""
 MEMBER_ADVICE: Final = "If a list in it has the documents, name that list with --member"
+_COUCHDB: Final = re.compile(rb'\{\s*"total_rows":[^\[]*"rows":\s*\[\s*\{\s*"id":\s*"(?:[^"\\]|\\.)*+",\s*"key":')
+"""How `_all_docs` and views begin. Only the start counts, because a large answer is never parsed as a whole."""
+COUCHDB_ADVICE: Final = (
+    "It looks like an answer of CouchDB, whose rows only wrap the documents. Fetch it with include_docs=true, "
+    "and import the member 'doc' of each row: docs/client.md shows how"
+)
 ONE_OBJECT: Final = (
     "read a file that is one object as one document. If it is a table, write it as a list of its rows "
     '(in pandas, with orient="records")'
@@ -83,12 +89,19 @@ def read_json(
     if first is None:
         return iter(())
     if second is None:
+        if _COUCHDB.match(first.text):
+            raise BadFile(f"the file is one object. {COUCHDB_ADVICE}")
         whole = orjson.loads(first.text)
         _ask_about_lists(whole)
         if _is_like_table(whole):
             notes.guess(ONE_OBJECT)
         return iter((first,))
     return chain((first, second), records)
+
+
+def _advice(text: bytes) -> str:
+    """Return what helps with an object that is too large for a document."""
+    return COUCHDB_ADVICE if _COUCHDB.match(text) else MEMBER_ADVICE
 
 
 def _is_like_table(whole: dict[str, Any]) -> bool:
@@ -240,7 +253,7 @@ class _Values:
         except BadFile as error:
             if len(text) <= DOCUMENT_BYTES_CEILING:
                 raise
-            raise BadFile(f"{error}. {MEMBER_ADVICE}") from None
+            raise BadFile(f"{error}. {_advice(text)}") from None
 
     def _value(self) -> tuple[bytes, int]:
         """Return the text of the next value, and its line; go behind it."""
@@ -279,10 +292,13 @@ class _Values:
     def _fault(self, error: ValueError) -> BadFile:
         if not isinstance(error, json.JSONDecodeError):
             return BadFile(f"line {self._here()}: {error}")
-        if len(self._text) - self._at >= TEXT_BYTES_MAX and error.pos - self._at > DOCUMENT_BYTES_CEILING:
+        # Of a string that was cut, the error names the start.
+        is_long = error.pos - self._at > DOCUMENT_BYTES_CEILING or error.msg.startswith("Unterminated string")
+        if len(self._text) - self._at >= TEXT_BYTES_MAX and is_long:
             # The reading has stopped within the value, which may be valid.
             limit = f"the limit of {DOCUMENT_BYTES_CEILING} bytes"
-            return BadFile(f"line {self._here()}: the document is over {limit}. {MEMBER_ADVICE}")
+            advice = _advice(self._text[self._at : self._at + READ_BYTES].encode())
+            return BadFile(f"line {self._here()}: the document is over {limit}. {advice}")
         self._at = error.pos
         return BadFile(f"line {self._here()} is not JSON: {error.msg}, at {self._shown()}")
 

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from raftdoc.cli.files.bad_file import BadFile, Unclear
-from raftdoc.cli.files.json_documents import READ_BYTES
+from raftdoc.cli.files.json_documents import READ_BYTES, TEXT_BYTES_MAX
 from raftdoc.cli.main import main
+from raftdoc.limits import DOCUMENT_BYTES_CEILING
 from tests.cli.files.reading_files import read, written
 
 TWO = [{"a": 1}, {"a": 2.0, "b": "x\ny"}]
@@ -86,6 +87,21 @@ def test_one_object_with_a_list_of_objects_is_asked_about(tmp_path: Path) -> Non
     with pytest.raises(BadFile, match="not one object with the member 'x'"):
         read(written(tmp_path, "a.json", "[]"), member="x")
     assert read(written(tmp_path, "b.json", '{"a": 1, "tags": [1, 2]}')) == [{"a": 1, "tags": [1, 2]}]
+
+
+@pytest.mark.parametrize("indent", [None, 1])
+@pytest.mark.parametrize("text_bytes", [1, DOCUMENT_BYTES_CEILING, TEXT_BYTES_MAX])
+def test_the_rows_of_couchdb_are_not_offered_as_documents(tmp_path: Path, text_bytes: int, indent: int | None) -> None:
+    row = {"id": "a", "key": "a", "value": {"rev": "1-x"}, "doc": {"_id": "a", "text": "x" * text_bytes}}
+    path = written(tmp_path, "a.json", json.dumps({"total_rows": 1, "offset": 0, "rows": [row]}, indent=indent))
+    with pytest.raises(BadFile, match=r"CouchDB.*include_docs=true.*'doc' of each row") as raised:
+        read(path)
+    assert "--member" not in str(raised.value)
+
+
+def test_other_rows_are_offered_as_documents(tmp_path: Path) -> None:
+    with pytest.raises(Unclear, match="--member rows"):
+        read(written(tmp_path, "a.json", '{"total_rows": 1, "offset": 0, "rows": [{"id": "a", "name": "Ada"}]}'))
 
 
 def test_an_array_of_one_document_is_not_asked_about(tmp_path: Path) -> None:
