@@ -82,8 +82,21 @@ class Rights:
         """
         permit = self.permit(verb, database, collection)
         if permit is None:
-            raise denied(self.name, verb, database, collection)
+            raise self.denied(verb, database, collection)
         return permit
+
+    def denied(self, verb: Verb, database: str = "", collection: str = "") -> AccessDenied:
+        """Return the error for a caller who may not do something; it says what is missing."""
+        place = f" in {database}.{collection}" if collection else f" in {database}" if database else ""
+        if verb in CLUSTER_VERBS:
+            place = " of the cluster"
+        return self.refusal(f"needs the right {verb}{place} for this")
+
+    def refusal(self, lack: str) -> AccessDenied:
+        """Return an error that names the caller before `lack`. A user may have the right that his token lacks."""
+        if self.within is None:
+            return AccessDenied(f"{self.name} {lack}")
+        return AccessDenied(f"this token of {self.name} {lack}. It may do only what both its roles and its user allow")
 
     def sees(self, database: str, collection: str | None = None) -> bool:
         """Return whether the caller may know that a database, or a collection in it, exists."""
@@ -161,14 +174,6 @@ def _matches(name: str, pattern: str) -> bool:
 def is_written_alike(one: object, other: object) -> bool:
     """Return whether two grants or filters are the same. Python takes 1 for true, but documents differ in that."""
     return repr(one) == repr(other)
-
-
-def denied(user: str, verb: Verb, database: str = "", collection: str = "") -> AccessDenied:
-    """Return the error for a caller who may not do something; it says what is missing."""
-    place = f" in {database}.{collection}" if collection else f" in {database}" if database else ""
-    if verb in CLUSTER_VERBS:
-        place = " of the cluster"
-    return AccessDenied(f"{user} needs the right {verb}{place} for this")
 
 
 def _both(one: Permit, other: Permit) -> Permit:

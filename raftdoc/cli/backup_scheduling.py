@@ -48,8 +48,10 @@ def schedule(arguments: argparse.Namespace) -> int:
             return _tell_start(_first_news(client, begun), arguments.place)
         found = [each for each in client.backups() if arguments.database in (None, each["database"])]
         if not found and arguments.database is not None and arguments.database not in client.list_database_names():
-            complain(f"there is no database {arguments.database!r}")
+            complain(f"there is no database {arguments.database!r} that you may see")
             return EXIT_BAD_NEWS
+    if not found and arguments.database is None:
+        complain("no database that you may see has a schedule")
     print(table(("database", "to", "keep", "up to", "verified up to", "node"), [_row(each) for each in found]))
     faults = [f"{each['database']}: {each['fault']}" for each in found if each["fault"]]
     complain(*faults)

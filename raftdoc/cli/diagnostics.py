@@ -251,7 +251,7 @@ def describe_indexes(indexes: Sequence[Mapping[str, Any]]) -> str:
         for each in indexes
     ]
     head = ("COLLECTION", "INDEX", "STATE", "ENTRIES", "BYTES", "USED", "LAST", "RULE")
-    return table(head, rows) if rows else "there are no indexes"
+    return table(head, rows) if rows else "there are no indexes that you may see"
 
 
 def _rule(index: Mapping[str, Any]) -> str:

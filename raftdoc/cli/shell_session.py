@@ -87,9 +87,8 @@ def lines(values: Iterable[object]) -> str:
 def use(session: ShellSession, name: str) -> str:
     known = [info.name for info in session.client.databases()]
     if name not in known:
-        raise BadLine(
-            f"there is no database {name}; `create {name}` creates it. There are: {', '.join(known) or 'none'}"
-        )
+        names = ", ".join(known) or "none"
+        raise BadLine(f"there is no database {name} that you may see; `create {name}` creates it. There are: {names}")
     session.database_name = name
     return f"using {name}"
 

@@ -87,4 +87,4 @@ def test_a_missing_database_is_not_one_without_indexes(
     assert main([*command, "nosuch"]) == 1
     assert "there is no database 'nosuch'" in capsys.readouterr().err
     assert main([*command, raftdoc_database.name]) == 0
-    assert capsys.readouterr().out == "there are no indexes\n"
+    assert capsys.readouterr().out == "there are no indexes that you may see\n"

@@ -248,6 +248,23 @@ def test_who_may_see_no_data_is_not_told_that_there_is_none(browser: Browser, lo
     expect(page.get_by_text("There is no database that you may see")).to_be_visible()
     look.at("operations/backups")
     expect(page.get_by_text("No database that you may see is backed up")).to_be_visible()
+    page.get_by_role("button", name="Back up a database").click()
+    expect(page.get_by_text("There is no database that you may see.")).to_be_visible()
+    for address, things in ("query", "collection"), ("operations/indexes", "indexes"), ("operations/tokens", "tokens"):
+        look.at(address)
+        expect(page.get_by_text(f"no {things} that you may see")).to_be_visible()
+    page.context.close()
+    assert look.faults == []
+
+
+def test_a_database_whose_collections_are_hidden_is_not_called_empty(browser: Browser, locked: LocalCluster) -> None:
+    with Client(locked.urls, user="ada", password="correct horse") as client:
+        grant = {"database": "shop", "collection": "reports", "verbs": ["read"]}
+        client.create_user("rex", password="battery staple", grants=[grant])
+    look = look_at(browser, locked.urls[0])
+    page = look.at("data/shop")
+    log_in(page, "battery staple", "rex")
+    expect(page.get_by_text("This database has no collection that you may see")).to_be_visible()
     page.context.close()
     assert look.faults == []
 

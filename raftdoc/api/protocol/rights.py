@@ -9,7 +9,6 @@ from raftdoc.access.grants import CLUSTER_VERBS
 from raftdoc.access.rights import PERMITS_KEPT
 from raftdoc.api.operations.operation import Audience
 from raftdoc.api.protocol.exchange import Route
-from raftdoc.errors import AccessDenied
 
 
 def check_rights(caller: Caller, route: Route, parameters: Sequence[str]) -> None:
@@ -26,7 +25,7 @@ def check_rights(caller: Caller, route: Route, parameters: Sequence[str]) -> Non
         return
     if database and not rights.sees(database, collection or None):
         # The same for a place that does not exist: the answer must not tell which ones do.
-        raise AccessDenied(f"{caller.name} has no right in {f'{database}.{collection}' if collection else database}")
+        raise rights.refusal(f"has no right in {f'{database}.{collection}' if collection else database}")
     for verb in () if isinstance(needs, Audience) else needs:
         if verb in CLUSTER_VERBS:
             rights.require(verb)

@@ -237,7 +237,7 @@ def require_whole(caller: Caller, verb: Verb, database: str, what: str) -> None:
         AccessDenied: he may not.
     """
     if not isinstance(caller.rights.require(verb, database), Everything):
-        raise AccessDenied(f"{caller.name} may {verb} some documents of {database} only: {what} one of its collections")
+        raise caller.rights.refusal(f"may {verb} some documents of {database} only: {what} one of its collections")
 
 
 def require_rename(caller: Caller, database: str, name: str, to: str) -> None:
@@ -250,13 +250,13 @@ def require_rename(caller: Caller, database: str, name: str, to: str) -> None:
     for collection in (name, to):
         caller.rights.require(Verb.SCHEMA, database, collection)
     if not isinstance(caller.rights.require(Verb.READ, database, name), Everything):
-        raise AccessDenied(f"{caller.name} may read some documents of {name} only, and so cannot rename it")
+        raise caller.rights.refusal(f"may read some documents of {name} only, and so cannot rename it")
     written = caller.rights.permit(Verb.WRITE, database, name)
     if written is None:
         return
     writable = caller.rights.require(Verb.WRITE, database, to)
     if not isinstance(writable, Everything) and not is_written_alike(writable, written):
-        raise AccessDenied(f"{caller.name} may write some documents of {to} only, and so cannot put {name} there")
+        raise caller.rights.refusal(f"may write some documents of {to} only, and so cannot put {name} there")
 
 
 def require_database_rename(caller: Caller, name: str, to: str) -> None:
@@ -268,5 +268,5 @@ def require_database_rename(caller: Caller, name: str, to: str) -> None:
     """
     for verb, database in ((Verb.SCHEMA, name), (Verb.READ, name), (Verb.SCHEMA, to), (Verb.WRITE, to)):
         if not isinstance(caller.rights.require(verb, database), Everything):
-            detail = f"{caller.name} may {verb} some documents of {database} only, and so cannot rename {name} to {to}"
-            raise AccessDenied(detail)
+            lack = f"may {verb} some documents of {database} only, and so cannot rename {name} to {to}"
+            raise caller.rights.refusal(lack)

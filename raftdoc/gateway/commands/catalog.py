@@ -689,7 +689,7 @@ def _check_listing(command: Command) -> None:
     collection = name if isinstance(name, str) else None
     if caller is not None and not caller.rights.sees(command.database, collection):
         place = command.database if collection is None else command.namespace(collection)
-        raise AccessDenied(f"{caller.name} has no right in {place}")
+        raise caller.rights.refusal(f"has no right in {place}")
 
 
 def _filter(command: Command) -> Any:

@@ -8,7 +8,6 @@ from functools import partial
 from typing import Final
 
 from raftdoc.access.grants import Verb
-from raftdoc.access.rights import denied
 from raftdoc.database.database import Database
 from raftdoc.database.fingerprints import Fingerprint
 from raftdoc.database.requests import Request
@@ -236,7 +235,7 @@ class Commits:
         names = [named] if isinstance(named, str) else []
         if names and caller is not None and not caller.rights.sees(names[0]):
             # He may have lost the right since the commit, and `gone` would say that it was not done.
-            raise denied(caller.name, Verb.WRITE, names[0])
+            raise caller.rights.denied(Verb.WRITE, names[0])
         if token is None:
             names = [info.name for info in await self._database.databases(self._short_step(command))]
         silences: list[RaftdocError] = []

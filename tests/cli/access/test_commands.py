@@ -159,6 +159,30 @@ def test_a_token_is_the_only_output_and_ends_when_it_is_dropped(ada: Terminal) -
     assert ada.run("status", token=token).code == NEEDS_LOGIN
 
 
+@pytest.mark.parametrize(
+    ("role", "lack"), [("monitor", "has no right in shop"), ("read@shop", "needs the right write in shop")]
+)
+def test_a_refusal_does_not_blame_a_user_for_the_roles_of_his_token(ada: Terminal, role: str, lack: str) -> None:
+    token = ada.run("token", "create", "narrow", "--role", role).output.strip()
+    denied = ada.run("shell", "shop", "-c", "put orders 2 {}", token=token)
+    assert ada.run("token", "drop", "narrow").code == 0
+    assert f"this token of ada {lack}" in denied.errors
+    assert "both its roles and its user" in denied.errors
+
+
+def test_who_may_see_no_data_is_not_told_that_there_is_none(ada: Terminal) -> None:
+    token = ada.run("token", "create", "watcher", "--role", "monitor").output.strip()
+    schedule = ada.run("backup", "schedule", "shop", token=token)
+    schedules = ada.run("backup", "schedule", token=token)
+    indexes = ada.run("diagnostics", "indexes", token=token)
+    used = ada.run("shell", "-c", "use shop", token=token)
+    assert ada.run("token", "drop", "watcher").code == 0
+    assert "there is no database shop that you may see" in used.errors
+    assert "there is no database 'shop' that you may see" in schedule.errors
+    assert "no database that you may see has a schedule" in schedules.errors
+    assert "there are no indexes that you may see" in indexes.output
+
+
 def test_a_user_that_is_added_while_the_password_is_typed_stays(
     ada: Terminal, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -64,6 +64,11 @@ export function watch(members, signal, draw) {
   draw(state);
 }
 
+/** Return the words for an empty list: a locked cluster leaves out what the user has no right to. */
+export function thatYouMaySee() {
+  return state.me?.locked ? " that you may see" : "";
+}
+
 /** Return whether there are databases in which the user has no right: their names are not told. */
 export function hidesDatabases() {
   return state.cluster?.groups.some((/** @type {any} */ group) => group.id !== 0 && group.database === null) ?? false;

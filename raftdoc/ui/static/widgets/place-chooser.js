@@ -1,6 +1,7 @@
 /** Chooses a collection for the pages that work with one; the address has it. */
 
 import * as api from "../core/api.js";
+import * as store from "../core/store.js";
 import { freshId, h } from "../core/dom.js";
 import { go, link, note } from "../core/router.js";
 
@@ -22,7 +23,7 @@ export async function choosePlace(view, signal, address) {
   const collections = database === undefined ? [] : await collectionsOf(database, signal);
   const collection = address.path[1] ?? (collections.includes(lastCollection) ? lastCollection : collections[0]);
   if (database === undefined || (collection === undefined && names.length === 1)) {
-    view.replaceChildren(h("div", { class: "empty" }, h("h2", null, "There is no collection yet"), h("p", null, "Create one on the page ", h("a", { href: link("data") }, "Data"), ", or write a document.")));
+    view.replaceChildren(h("div", { class: "empty" }, h("h2", null, `There is no collection${store.thatYouMaySee()}`), h("p", null, "Create one on the page ", h("a", { href: link("data") }, "Data"), ", or write a document.")));
     return null;
   }
   if (!address.path[1] && collection !== undefined) {

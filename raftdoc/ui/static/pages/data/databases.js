@@ -101,7 +101,7 @@ export async function openDatabase(view, signal, name) {
     ),
     collections.length
       ? h("div", { class: "scroll" }, collectionTable(name, collections))
-      : h("div", { class: "empty" }, h("p", null, "This database is empty. Create a collection, then write documents into it or drop a file on it.")),
+      : h("div", { class: "empty" }, h("p", null, `This database has no collection${store.thatYouMaySee()}. Create a collection, then write documents into it or drop a file on it.`)),
   );
 }
 

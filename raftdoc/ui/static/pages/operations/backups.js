@@ -102,7 +102,7 @@ async function askForBackup(backups, look) {
   const backedUp = new Set(backups.map(({ database }) => database));
   const names = databases.map((/** @type {any} */ { name }) => name).filter((/** @type {string} */ name) => !backedUp.has(name));
   if (!names.length) {
-    note(databases.length ? "Every database has backups." : "There is no database yet.");
+    note(databases.length ? `Every database${store.thatYouMaySee()} has backups.` : `There is no database${store.thatYouMaySee()}.`);
     return;
   }
   const database = h("select", null, names.map((/** @type {string} */ name) => h("option", null, name)));

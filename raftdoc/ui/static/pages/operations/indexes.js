@@ -1,6 +1,7 @@
 /** All indexes, with their sizes and their use: one that nobody uses only costs time and space. */
 
 import * as api from "../../core/api.js";
+import * as store from "../../core/store.js";
 import { h, show } from "../../core/dom.js";
 import { ago, bytes, count, date } from "../../core/format.js";
 import { confirm, note, noteProblem } from "../../widgets/dialog.js";
@@ -22,7 +23,7 @@ export async function open(view, signal) {
       missing(unreachable),
       indexes.length
         ? [h("p", { class: "muted" }, "Uses are counted since ", h("span", { title: date(sinceMs) }, ago(sinceMs)), ", when the last node has started."), table(indexes, look)]
-        : h("p", { class: "empty" }, "There are no indexes. A collection has a page for them; the slow log names those that would help."),
+        : h("p", { class: "empty" }, `There are no indexes${store.thatYouMaySee()}. A collection has a page for them; the slow log names those that would help.`),
     );
   };
   await api.lookAndPoll(LOOK_MS, signal, look);

@@ -25,7 +25,7 @@ export async function open(view, signal) {
         h("p", { class: "muted" }, isLocked ? "Give each program a token of its own, with the roles that it needs." : "The cluster is open: programs need no tokens until there is a first user."),
         isLocked && h("button", { type: "button", class: "main", onclick: () => askForToken(look) }, "Create a token"),
       ),
-      tokens.length ? table(tokens, look) : h("p", { class: "empty" }, "There are no tokens."),
+      tokens.length ? table(tokens, look) : h("p", { class: "empty" }, `There are no tokens${store.thatYouMaySee()}.`),
     );
   };
   await look();
