@@ -281,6 +281,8 @@ class NewDatabase:
 
     async def add(self, records: Sequence[Record]) -> None:
         """Store documents that were not there before, except by an earlier attempt. Others may be sent meanwhile."""
+        # If a program wrote to its collections in turns, each document would need a request of its own.
+        records = sorted(records, key=attrgetter("collection"))
         for start in range(0, len(records), CREATED_AT_ONCE):
             for collection, chosen in groupby(records[start : start + CREATED_AT_ONCE], key=attrgetter("collection")):
                 await self._make_before_documents(collection)

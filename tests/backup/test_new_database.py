@@ -8,10 +8,29 @@ import orjson
 import pytest
 
 from raftdoc.backup.manifest import StoredCollection
+from raftdoc.backup.records import Record
 from raftdoc.cli.new_database import NewDatabase
 from raftdoc.cli.progress import Progress
 from raftdoc.client.call import Answer
 from raftdoc.client.client import AsyncClient
+
+
+async def test_documents_of_collections_that_were_written_in_turns_are_sent_together() -> None:
+    sent = []
+
+    class Cluster:
+        async def call(self, _: str, path: str, *__: Any, body: bytes = b"", **___: Any) -> Answer:
+            sent.append((path.split("/")[-2], [orjson.loads(line)["_id"] for line in body.splitlines()]))
+            return Answer(200, {}, body)
+
+    records = [
+        Record("insert", name, id, 0, "1", id, id, orjson.dumps({"_id": id}), b"", "")
+        for id, name in enumerate(["orders", "lines"] * 3)
+    ]
+    new = NewDatabase(cast(AsyncClient, Cluster()), "shop")
+    await new.add(records)
+    await new.settle()
+    assert sorted(sent) == [("lines", [1, 3, 5]), ("orders", [0, 2, 4])]
 
 
 async def test_an_index_whose_fields_have_another_order_is_another_one() -> None:
