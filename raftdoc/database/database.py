@@ -139,7 +139,7 @@ class Database:
         self.patch_document = places.newest(self._updates.patch)
         self._feeds = Feeds(node, directory, self._reads, router, self._queries)
         self.end_feeds = self._feeds.end
-        over_groups = GroupTransactions(node, router, places, home, keeper, random)
+        over_groups = GroupTransactions(node, router, places, home, keeper, self._queries, random)
         bulk, bulk_writes = Bulk(directory, router, places), BulkWrites(self._writes)
         bulks = PartBulks(places, home, bulk, bulk_writes, JoinedBulks(over_groups, router))
         self._places = places

@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 from bson import ObjectId
 from pymongo.errors import OperationFailure
+from world import World
 
+from raftdoc.database.transactions import over_groups
 from raftdoc.gateway import change_streams, documents
 from raftdoc.gateway.collations import Collation
 from raftdoc.gateway.commands import reads
@@ -94,4 +96,17 @@ async def test_the_loop_converts_only_a_few_distinct_values(
     places = places_of(monkeypatch, "different", Collation)
     # The order of the members counts too.
     assert repr(await orders.distinct("values")) == repr(values)
+    assert places == {place}
+
+
+@pytest.mark.parametrize(("read_count", "place"), [(2, "loop"), (20, "thread")])
+async def test_the_loop_finds_the_parts_of_only_a_few_checks(
+    world: World, client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, read_count: int, place: str
+) -> None:
+    await world.database("n1").create_database(world.request(), "shop", {"parts": 3})
+    await orders.insert_one({"_id": 1})
+    places = places_of(monkeypatch, "parse_filter", over_groups)
+    async with client.start_session() as session, await session.start_transaction():
+        for start in range(read_count):
+            await orders.find_one({"_id": {"$in": [*range(start, 300)]}}, session=session)
     assert places == {place}

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Collection, Container, Mapping, Sequence
 from functools import partial
 from random import Random
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import orjson
 
@@ -28,6 +28,7 @@ from raftdoc.database.outcomes import CLAIMED_EARLIER, error_of, refuse_claim
 from raftdoc.database.parts.home import Home
 from raftdoc.database.parts.queries import numbered
 from raftdoc.database.places import Place, Places
+from raftdoc.database.queries import Queries
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
@@ -44,7 +45,7 @@ from raftdoc.statemachine import commands
 from raftdoc.statemachine.checks import Check, CheckKind, placed
 from raftdoc.statemachine.commands import Part
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.service import is_claim
+from raftdoc.statemachine.service import Spread, is_claim
 from raftdoc.statemachine.update_steps import StepResult, creates_document, encode_results, reason_of
 
 NONE: Final[Mapping[int, StepResult]] = MappingProxyType({})
@@ -54,11 +55,19 @@ KEPT: Final = "kept"
 
 class GroupTransactions:
     def __init__(
-        self, node: Node, router: Router, places: Places, home: Home, keeper: TransactionKeeper, random: Random
+        self,
+        node: Node,
+        router: Router,
+        places: Places,
+        home: Home,
+        keeper: TransactionKeeper,
+        queries: Queries,
+        random: Random,
     ) -> None:
         self._router = router
         self._places = places
         self._home = home
+        self._queries = queries
         self._coordinator = Coordinator(keeper.ask, keeper.begin, node.clock.now_ns, node.time_ms, random)
 
     async def commit(
@@ -91,7 +100,7 @@ class GroupTransactions:
         attempt = 0
         while True:
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
-            parts = self._divide(database, checks, writes, refused)
+            parts = await self._divide(database, checks, writes, refused)
             results: list[Any] = [None] * len(writes)
             for position, result in refused.items():
                 results[position] = encode_results([result])[0]
@@ -211,7 +220,7 @@ class GroupTransactions:
         outcome = await self._router.write(group, command, request.deadline_ns, has_key=has_key, request=request)
         return Decided(outcome, {group: outcome})
 
-    def _divide(
+    async def _divide(
         self,
         database: str,
         checks: Sequence[TransactionCheck],
@@ -221,37 +230,24 @@ class GroupTransactions:
         """Return what each group has to check and to write."""
         checked: dict[GroupId, dict[int, tuple[str, Check]]] = {}
         written: dict[GroupId, list[int]] = {}
+        reads: list[_Read] = []
         for position, (collection, id, check) in enumerate(checks):
-            kind, condition, since = check
-            if kind == CheckKind.SINCE:
-                near = self._places.spread(database, collection).near
-                # A group judges only by its own index. With all, the bytes would grow with the square of the parts.
-                own = {group: ((group, index),) for group, index in since}
-                for place in self._read(database, collection, condition, own):
-                    sent = placed((kind, condition, own.get(place.group, ())), near)
-                    checked.setdefault(place.group, {})[position] = collection, sent
+            if check[0] == CheckKind.SINCE:
+                places, spread = self._places.all(database, collection), self._places.spread(database, collection)
+                reads.append(_Read(position, collection, check, places, spread))
             else:
                 checked.setdefault(self._group(database, collection, id), {})[position] = collection, check
         for position, (collection, item) in enumerate(writes):
             if position not in refused:
                 written.setdefault(self._group(database, collection, item.id), []).append(position)
+        # Safety: this wait comes last, so that all checks and writes go by the places of one moment.
+        byte_count = sum([len(read.check[1] or b"") for read in reads])
+        for group, read, sent in await self._queries.aside_if_large(byte_count, _divide_reads, reads):
+            checked.setdefault(group, {})[read.position] = read.collection, sent
         return {
-            group: _part(checked.get(group, {}), writes, written.get(group, ()))
+            group: _part(dict(sorted(checked.get(group, {}).items())), writes, written.get(group, ()))
             for group in sorted({*checked, *written})
         }
-
-    def _read(
-        self, database: str, collection: str, condition: bytes | None, token: Container[GroupId]
-    ) -> Sequence[Place]:
-        """Return the places that a query with this filter has asked: its token names no others."""
-        places = self._places.all(database, collection)
-        if condition is None or len(places) < 2:
-            return places
-        parts = numbered(places, self._places.spread(database, collection))
-        # The filter of a grant stands in front here. It may name ids too, but the query has not gone by them.
-        choices = [*choices_of_parts(parse_filter(orjson.loads(condition), "/filter"), parts)]
-        asked = next((each for each in choices if all(places[part].group in token for part in each)), choices[0])
-        return [places[part] for part in asked]
 
     def _group(self, database: str, collection: str, id: DocumentId | None) -> GroupId:
         assert id is not None, collection
@@ -275,6 +271,41 @@ class GroupTransactions:
         for collection in collections:
             ids = [write.item.id for write in writes if write.collection == collection]
             await self._home.learn(request, database, collection, creates=collection in created, ids=ids)
+
+
+class _Read(NamedTuple):
+    """The check of a query, and where its collection is."""
+
+    position: int
+    collection: str
+    check: Check
+    places: Sequence[Place]
+    spread: Spread
+
+
+def _divide_reads(reads: Sequence[_Read]) -> list[tuple[GroupId, _Read, Check]]:
+    """Return the groups that have to check each query, with the checks that they get. A thread may run this."""
+    divided = []
+    for read in reads:
+        kind, condition, since = read.check
+        # A group judges only by its own index. With all, the bytes would grow with the square of the parts.
+        own = {group: ((group, index),) for group, index in since}
+        for place in _asked(read.places, read.spread, condition, own):
+            divided.append((place.group, read, placed((kind, condition, own.get(place.group, ())), read.spread.near)))
+    return divided
+
+
+def _asked(
+    places: Sequence[Place], spread: Spread, condition: bytes | None, token: Container[GroupId]
+) -> Sequence[Place]:
+    """Return the places that a query with this filter has asked: its token names no others."""
+    if condition is None or len(places) < 2:
+        return places
+    parts = numbered(places, spread)
+    # The filter of a grant stands in front here. It may name ids too, but the query has not gone by them.
+    choices = [*choices_of_parts(parse_filter(orjson.loads(condition), "/filter"), parts)]
+    asked = next((each for each in choices if all(places[part].group in token for part in each)), choices[0])
+    return [places[part] for part in asked]
 
 
 def _could_decide(parts: Mapping[GroupId, Part], home: GroupId) -> list[GroupId]:
