@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import msgpack
+import orjson
 
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
@@ -78,7 +79,7 @@ def narrowed(request: Request, database: str, collection: str, filter: JsonValue
         InvalidQuery: the filters are too large together.
     """
     filters = [filter_of(request, Verb.WRITE, database, collection)]
-    if (tells or not only_names_id(filter)) and not _reads_what_he_writes(request, database, collection):
+    if (tells or not only_names_id(filter)) and not reads_what_he_writes(request, database, collection):
         filters.append(filter_of(request, Verb.READ, database, collection))
     others = [each for each in filters if each is not None]
     if not others:
@@ -86,6 +87,13 @@ def narrowed(request: Request, database: str, collection: str, filter: JsonValue
     whole: JsonValue = {"$and": [*others, filter]}
     check_size_with_grants(whole, filter)
     return whole
+
+
+def is_narrowed_by(condition: bytes | None, granted: JsonValue) -> bool:
+    """Return whether a condition (JSON) has the filter of a grant already, in the way that `narrowed` adds it."""
+    if condition is None or not condition.startswith(b'{"$and":['):
+        return False
+    return encode_json(granted) in map(encode_json, orjson.loads(condition)["$and"])
 
 
 def judged(request: Request, database: str, collection: str, change: EncodedChange) -> EncodedChange:
@@ -97,9 +105,12 @@ def judged(request: Request, database: str, collection: str, change: EncodedChan
     """
     if reads_all(request, database, collection) or not has_conditions(change):
         return change
-    # Negated twice, the filter means the same documents, but gives the positional `$` no element.
-    sight = encode_json({"$nor": [{"$nor": [filter_of(request, Verb.READ, database, collection)]}]})
     kind, body, array_filters, guard = change
+    readable = filter_of(request, Verb.READ, database, collection)
+    if is_narrowed_by(guard, readable):
+        return change
+    # Negated twice, the filter means the same documents, but gives the positional `$` no element.
+    sight = encode_json({"$nor": [{"$nor": [readable]}]})
     return kind, body, array_filters, sight if guard is None else b'{"$and":[%b,%b]}' % (sight, guard)
 
 
@@ -161,7 +172,7 @@ def as_told(
 
     `is_sent_whole`: what breaks a rule is a document that he has sent himself, and not what became of a stored one.
     """
-    if _reads_what_he_writes(request, database, collection):
+    if reads_what_he_writes(request, database, collection):
         return outcome
     if is_sent_whole and (outcome.is_ok or outcome.code == SchemaViolation.code):
         return outcome
@@ -178,10 +189,11 @@ def reason_told(
     request: Request, database: str, collection: str, code: str, reason: dict[str, Any] | None
 ) -> dict[str, Any] | None:
     """Return why one document was refused, in the same way."""
-    return reason if _reads_what_he_writes(request, database, collection) else _unquoted(code, reason)
+    return reason if reads_what_he_writes(request, database, collection) else _unquoted(code, reason)
 
 
-def _reads_what_he_writes(request: Request, database: str, collection: str) -> bool:
+def reads_what_he_writes(request: Request, database: str, collection: str) -> bool:
+    """Return whether the caller of a request may read all documents, or has one filter for reading and writing."""
     caller = request.caller
     if caller is None:
         return True

@@ -9,7 +9,7 @@ from typing import Final
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import as_told, filter_of, sees, sight_of
+from raftdoc.database.access.permits import as_told, filter_of, is_narrowed_by, sees, sight_of
 from raftdoc.database.outcomes import error_of, refusal_at
 from raftdoc.database.places import Places
 from raftdoc.database.reads import Reads
@@ -145,6 +145,8 @@ def _permitted(request: Request, database: str, check: TransactionCheck) -> Tran
         return check
     place = 1 if kind == CheckKind.FILTER else 0
     asked = rest[place]
+    if is_narrowed_by(asked, sight):
+        return check
     rest[place] = encode_json(sight if asked is None else {"$and": [sight, orjson.loads(asked)]})
     return check._replace(check=(kind, *rest))
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raftdoc.database.access.permits import judged, reads_all
+from raftdoc.database.access.permits import judged, reads_what_he_writes
 from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk import (
     CHUNK_BYTES,
@@ -63,7 +63,8 @@ def permitted_items(request: Request, database: str, collection: str, items: Seq
     Raises:
         AccessDenied: one has conditions on what is in a document, and he may read none.
     """
-    if reads_all(request, database, collection):
+    # Apply hides what the caller may not write. A copy of that filter in each operation would only be parsed again.
+    if reads_what_he_writes(request, database, collection):
         return items
     return [
         item if item.change is None else item._replace(change=judged(request, database, collection, item.change))

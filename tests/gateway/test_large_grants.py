@@ -1,0 +1,49 @@
+"""The filter of a grant is not added where it holds already."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from pymongo import AsyncMongoClient, DeleteOne, UpdateMany, UpdateOne
+from world import World
+
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.gateway.server import GatewayServer
+
+from .users import PASSWORD, add_user
+
+LARGE: Any = {"$or": [{"qty": number} for number in range(600)]}
+"""It has more than half of the parts that a filter can have."""
+COUNT = {"$inc": {"n": 1}}
+
+
+@pytest_asyncio.fixture(params=[{}, {"parts": 3}], ids=["one part", "three parts"])
+async def bob(request: Any, world: World, gateway: GatewayServer, orders: Any, writable: Any) -> AsyncIterator[Any]:
+    """Return the client of a user who may read the orders 0 and 1, but not 2."""
+    await world.database("n1").create_database(world.request(), "shop", request.param)
+    await orders.insert_many([{"_id": id, "qty": qty, "open": True} for id, qty in enumerate([7, 7, -1])])
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=(Grant("shop", "orders", {Verb.READ: LARGE, Verb.WRITE: writable}),))
+    async with AsyncMongoClient("127.0.0.1", gateway.port, username="bob", password=PASSWORD) as client:
+        yield client
+
+
+@pytest.mark.parametrize("writable", [LARGE, {"open": True}, None], ids=["the same", "others", "all"])
+async def test_the_filter_for_reading_counts_once_in_a_transaction(bob: Any) -> None:
+    writes = [UpdateMany({}, COUNT), UpdateOne({"_id": 0}, COUNT), DeleteOne({"n": 1}), UpdateOne({"qty": 7}, COUNT)]
+    async with bob.start_session() as session, await session.start_transaction():
+        done = await bob.shop.orders.bulk_write(writes, session=session)
+    assert (done.modified_count, done.deleted_count) == (4, 1)
+    assert await bob.shop.orders.distinct("n") == [3]
+
+
+@pytest.mark.parametrize("writable", [LARGE], ids=["the same"])
+async def test_the_lines_of_a_bulk_do_not_repeat_the_filter_that_guards_it(bob: Any) -> None:
+    large = {"$nor": [{"size": number} for number in range(600)]}
+    done = await bob.shop.orders.bulk_write([UpdateOne({"_id": id, **large}, COUNT) for id in range(3)])
+    assert done.matched_count == 2
+    done = await bob.shop.orders.bulk_write([DeleteOne({"_id": id, "open": True}) for id in range(3)])
+    assert done.deleted_count == 2
