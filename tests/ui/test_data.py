@@ -459,6 +459,26 @@ def test_a_table_replaces_an_id_that_exists_with_both_types(look: Look, raftdoc_
     assert "2 documents created, 1 replaced" in told
 
 
+def test_no_request_of_an_import_replaces_a_document_twice(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    """A node does the lines of one request in any order, so an earlier row could replace a later one."""
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    requests: list[Any] = []
+    page.on("request", lambda request: requests.append((request.url, request.post_data)))
+    told = import_a_table(page, "_id,stock\ncap,1\n,2\n,3\nmap,4\ncap,5\nmap,6\n")
+    assert [len(body.splitlines()) for url, body in requests if "/bulk" in url] == [4, 2]
+    assert "4 documents created, 2 replaced" in told
+    assert goods.get("cap")["stock"] == 5
+
+
+def test_an_export_takes_a_filter_that_is_too_long_for_a_url(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    stocks = ",".join(map(str, range(100, 2100)))
+    page = look.at(f"data/{raftdoc_database.name}/goods?filter=stock+in+({stocks})")
+    expect(page.get_by_text("1 found")).to_be_visible()
+    page.get_by_role("button", name="Export").click()
+    told = page.get_by_role("dialog").get_by_text(re.compile("are in|limit")).inner_text()
+    assert "goods-filtered.ndjson" in told
+
+
 def test_a_refused_retry_does_not_tell_that_nothing_was_imported(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     lose_an_answer_and_refuse_the_retry(page)

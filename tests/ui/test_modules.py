@@ -12,6 +12,7 @@ import pytest
 from raftdoc import errors
 from raftdoc.client.exchange import is_undecided
 from raftdoc.client.values import OperationResult
+from raftdoc.document import check_id, id_key
 
 from .conftest import look_at
 
@@ -793,6 +794,32 @@ def test_the_deletion_of_a_role_does_not_promise_to_take_rights(run: Any) -> Non
         await question();
         return find("form").textContent;"""
     assert "refuses this while a user or a token has the role" in act(run, "pages/operations/users.js", script, ACCESS)
+
+
+def test_an_import_knows_an_id_in_all_its_spellings(run: Any) -> None:
+    spellings = [
+        ["7", "7.0", "0.7e1", '{"$numberDecimal":"7.00"}'],
+        ['"7"', '"\\u0037"'],
+        ["0", "-0.0"],
+        ["0.5", '{"$numberDecimal":"0.50"}'],
+        ["9007199254740992", "9007199254740993.0"],
+        ["9007199254740993", '{"$numberDecimal":"9007199254740993.0"}', '{"$numberDecimal":"9.007199254740993E+15"}'],
+        ["90071992547409930", '{"$numberDecimal":"9007199254740993E1"}'],
+        ['{"a":[1]}', '{"a":[1.0]}'],
+        [json.dumps({"$oid": digit * 24}) for digit in "aA"],
+        [json.dumps({"$binary": {"base64": "AA==", "subType": kind}}) for kind in ("8a", "8A")],
+        [
+            '{"$date":"1970-01-01T00:01:00.0009Z"}',
+            '{"$date":"1970-01-01T01:01+01"}',
+            '{"$date":{"$numberLong":"60000"}}',
+        ],
+    ]
+    script = """(m, groups) => groups.map((ids) => ids.map((id) => m.idKeyOf(`{"_id":${id}}`)))"""
+    on_page = run("pages/data/import-ids.js", script, spellings)
+    on_node = [[id_key(check_id(json.loads(id))) for id in ids] for ids in spellings]
+    for groups in (on_node, on_page):
+        assert [len(set(keys)) for keys in groups] == [1] * len(spellings)
+        assert len({keys[0] for keys in groups}) == len(spellings)
 
 
 def test_an_export_tells_of_its_filter(run: Any) -> None:

@@ -43,8 +43,8 @@ async function collect(place, filter, signal, tell) {
   /** @type {string | null} */
   let cursor = null;
   do {
-    const path = api.collectionPath(place.database, place.name, "docs") + api.search({ limit: PAGE, cursor, filter: filter.size ? write(filter) : null });
-    const answer = await api.send("GET", path, { headers: { Accept: "application/x-ndjson" }, signal });
+    const body = { filter, limit: PAGE, cursor: cursor ?? undefined };
+    const answer = await api.send("POST", api.collectionPath(place.database, place.name, "query"), { body, headers: { Accept: "application/x-ndjson" }, signal });
     const text = await answer.text();
     // The last line says whether the answer is whole.
     const end = text.lastIndexOf("\n", text.length - 2) + 1;

@@ -1,7 +1,7 @@
-/** A cell does not tell the text "7" from the number 7, so a table that was exported could double its documents. */
+/** The ids of an imported file: which ones are the same, and which ones only look so. */
 
 import * as api from "../../core/api.js";
-import { JsonFault, parse, tagOf, write } from "../../core/json.js";
+import { Exact, JsonFault, parse, tagOf, write } from "../../core/json.js";
 import { VALUE } from "../../core/tables.js";
 
 /** This many of the longest ids fit into the body of a query. */
@@ -9,6 +9,7 @@ const IDS_OF_REQUEST = 1_000;
 
 /**
  * Refuse a table with an id that the collection does not have, if it has one that differs only by its type.
+ * A cell does not tell the text "7" from the number 7, so a table that was exported could double its documents.
  *
  * @param {import("./collection.js").Place} place
  * @param {string[]} lines the documents of the table
@@ -59,4 +60,43 @@ async function existing(place, ids, signal) {
     if (error instanceof api.Problem && [403, 404].includes(error.status)) return new Set();
     throw error;
   }
+}
+
+/**
+ * Return a text that all spellings of a document's id share, such as 7 and 7.0. In rare cases, other ids share it too.
+ *
+ * @param {string} line
+ * @returns {string | null} null: the line has no id, or cannot be read
+ */
+export function idKeyOf(line) {
+  try {
+    const document = parse(line);
+    return document instanceof Map && document.has("_id") ? keyOf(document.get("_id")) : null;
+  } catch (error) {
+    if (error instanceof JsonFault) return null;
+    throw error;
+  }
+}
+
+/** @param {any} value @returns {string} */
+function keyOf(value) {
+  if (typeof value === "number" || value instanceof Exact) return numberKey(String(value), /[.e]/i.test(String(value)));
+  if (Array.isArray(value)) return `[${value.map(keyOf)}]`;
+  if (!(value instanceof Map)) return write(value);
+  const tag = tagOf(value);
+  const inner = value.get(tag);
+  if (tag === "$numberDecimal") return numberKey(String(inner), false);
+  if (tag === "$oid") return write(value).toLowerCase();
+  if (tag === "$binary" && inner instanceof Map) return `${tag}${inner.get("base64")}`;
+  // JavaScript reads no zone without minutes.
+  if (tag === "$date") return tag + (inner instanceof Map ? Number(inner.get("$numberLong")) : Date.parse(String(inner).replace(/([+-]\d\d):?$/, "$1:00")));
+  return `{${[...value].map(keyOf)}}`;
+}
+
+/** Above 2^53, many integers have the same nearest double, so their digits count too. @param {string} text @param {boolean} isDouble */
+function numberKey(text, isDouble) {
+  const nearest = Number(text);
+  if (!Number.isInteger(nearest) || Number.isSafeInteger(nearest)) return String(nearest);
+  const digits = (isDouble ? String(BigInt(nearest)) : text).replace(/e.*|\D/gi, "");
+  return `${nearest} ${digits.replace(/^0+|0+$/g, "")}`;
 }

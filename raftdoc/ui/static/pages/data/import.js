@@ -9,7 +9,7 @@ import { idText, parse, plain, write } from "../../core/json.js";
 import { documentsOf, readRows } from "../../core/tables.js";
 import { closeOnLeave, note, noteProblem, openDialog, problemBox } from "../../widgets/dialog.js";
 import { jsonView } from "../../widgets/json-text.js";
-import { checkIdTypes } from "./import-ids.js";
+import { checkIdTypes, idKeyOf } from "./import-ids.js";
 
 /** Above this, the command is the better way: it needs no memory for the whole file. */
 const FILE_MAX = 256 * 1024 * 1024;
@@ -177,7 +177,7 @@ async function send(place, lines, replaces, signal, tell) {
   const result = { created: 0, replaced: 0, unknown: 0, failed: 0, errors: /** @type {string[]} */ ([]) };
   let begin = 0;
   while (begin < lines.length && !signal.aborted) {
-    const chunk = chunkFrom(lines, begin);
+    const chunk = chunkFrom(lines, begin, replaces);
     try {
       const answer = replaces
         ? await api.send("POST", `${api.collectionPath(place.database, place.name, "bulk")}?ordered=false`, { body: chunk.map((line, index) => asReplacement(line, begin + index + 1)).join("\n"), type: "application/x-ndjson", once: true, isPartial, signal })
@@ -221,11 +221,23 @@ function doubtText(begin, end) {
   return `Documents ${count(begin + 1)} to ${count(end)} of this file may be there, or some of them: look before you import them again.`;
 }
 
-/** @param {string[]} lines @param {number} begin */
-function chunkFrom(lines, begin) {
+/**
+ * Return the lines of the next request. A node does them in any order, so no two may replace the same document.
+ *
+ * @param {string[]} lines
+ * @param {number} begin
+ * @param {boolean} replaces
+ */
+function chunkFrom(lines, begin, replaces) {
+  const keys = new Set();
   let size = 0;
   let end = begin;
-  while (end < lines.length && end - begin < CHUNK_LINES && (end === begin || size + lines[end].length <= CHUNK_CHARACTERS)) size += lines[end++].length;
+  while (end < lines.length && end - begin < CHUNK_LINES && (end === begin || size + lines[end].length <= CHUNK_CHARACTERS)) {
+    const key = replaces ? idKeyOf(lines[end]) : null;
+    if (key !== null && keys.has(key)) break;
+    keys.add(key);
+    size += lines[end++].length;
+  }
   return lines.slice(begin, end);
 }
 
