@@ -28,6 +28,7 @@ Of several addresses, the first one counts whose node reaches a majority.
 """
 HEALTH = """\
 Exit code 0: nothing serious. 1: something is wrong; the output says what helps.
+77: a login or a right is missing.
 """
 HISTORY = """\
 One line for each number of each node: now, at most, and the last hour from left to right. A node begins anew when it

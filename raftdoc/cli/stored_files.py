@@ -68,7 +68,7 @@ and are the same, are not sent again: so the same command goes on after an inter
 followed; they are named. With the NAME /, the files are stored without a folder before their names.
 
 Exit code 1: a file was left out because of its name, or the cluster refused or was lost. 2: a file cannot be read. 77:
-it needs a login.
+a login or a right is missing.
 """
 GET = """\
 Writes a file to TARGET, or to its own name in the current folder. TARGET - is the standard output. A TARGET that ends
@@ -79,7 +79,7 @@ With --recursive, NAME is a folder, and TARGET is the folder for its files. File
 same, are not fetched again. NAME / stands for all files of the database.
 
 Exit code 1: there is no such file, a folder has its name, or the cluster refused or was lost. 2: TARGET cannot be
-written. 77: it needs a login.
+written. 77: a login or a right is missing.
 """
 
 

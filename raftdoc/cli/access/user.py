@@ -39,6 +39,7 @@ Asks twice for the password of the new user. The first user locks the cluster, a
 
 {ROLES}
 Exit code 0: the user was created. 1: there is one of this name, or the cluster refused.
+77: a login or a right is missing.
 """
 CHANGE_DESCRIPTION = f"""\
 The given roles replace all roles of the user, and the given grants all his grants. What is not given stays as it is.

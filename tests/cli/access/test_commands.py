@@ -229,6 +229,15 @@ def test_a_user_without_the_right_to_administrate_changes_his_own_password(ada: 
     assert bob.run("status").code == NEEDS_LOGIN
 
 
+def test_the_help_names_the_exit_code_of_a_missing_right(ada: Terminal) -> None:
+    token = ada.run("token", "create", "narrow", "--role", "read@other").output.strip()
+    (ada.home / "a.txt").write_text("a")
+    for command in ("files put shop a.txt", "files get shop b.txt", "user add eve --role read", "diagnostics health"):
+        code = ada.run(*command.split(), token=token).code
+        assert f"{code}: a login or a right is missing" in " ".join(ada.run(*command.split(), "--help").output.split())
+    assert ada.run("token", "drop", "narrow").code == 0
+
+
 def test_a_copy_goes_to_a_second_cluster_with_a_login_of_its_own(ada: Terminal) -> None:
     token = ada.run("token", "create", "copy").output.strip()
     copy = ("copy", "shop", "shop", "--to")
