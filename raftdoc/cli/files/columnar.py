@@ -12,6 +12,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import chain
 from typing import IO, TYPE_CHECKING, Any, Final
 
@@ -157,9 +158,10 @@ def read_parquet(file: io.BufferedReader, notes: Notes, *, ignore_blanks: bool) 
             raise BadFile(f"the Parquet file has several columns with the name {twice[0]!r}, and a document has one")
         schema = pyarrow.schema([field.with_type(_for_python(field.type)) for field in table.schema_arrow])
         changed = {old.name: old.type for old, new in zip(table.schema_arrow, schema, strict=True) if old != new}
+        _check_groups(table.metadata)
         ranges = dict(_fitting_ranges(table.schema_arrow, table.metadata.num_rows, notes))
         # No batch goes beyond its group, which has few rows if they are large.
-        groups = (table.iter_batches(ROWS_OF_GROUP // 10, [group]) for group in range(table.num_row_groups))
+        groups = (_batches(table, group) for group in range(table.num_row_groups))
         for batch in chain.from_iterable(groups):
             columns = [
                 batch[field.name].cast(field.type, safe=False) if field.name in changed else batch[field.name]
@@ -174,6 +176,28 @@ def read_parquet(file: io.BufferedReader, notes: Notes, *, ignore_blanks: bool) 
         raise
     except (pyarrow.ArrowException, OSError, ValueError, OverflowError) as error:
         raise BadFile(f"the Parquet file cannot be read after row {number}: {error}") from None
+
+
+def _check_groups(metadata: pyarrow.parquet.FileMetaData) -> None:
+    """Raise a ValueError if the groups lack rows of the file. They may have more: then none is lost."""
+    found = sum([metadata.row_group(group).num_rows for group in range(metadata.num_row_groups)])
+    if found < metadata.num_rows:
+        raise ValueError(f"it is damaged: its groups have {found} rows instead of {metadata.num_rows}")
+
+
+def _batches(table: pyarrow.parquet.ParquetFile, group: int) -> Iterator[pyarrow.RecordBatch]:
+    """Yield the rows of a group.
+
+    Raises:
+        ValueError: it does not have as many as the file says.
+    """
+    # Safety: no checksum covers the head of a page, and the library skips a page of an unknown type. The later values
+    # of that column move up into other rows. So the rows are counted before the first one is used.
+    read = partial(table.iter_batches, ROWS_OF_GROUP // 10, [group])
+    found, expected = sum(map(len, read())), table.metadata.row_group(group).num_rows
+    if found != expected:
+        raise ValueError(f"it is damaged: the next group has {found} rows instead of {expected}")
+    yield from read()
 
 
 def _fitting_ranges(schema: pyarrow.Schema, row_count: int, notes: Notes) -> Iterator[tuple[str, range]]:
