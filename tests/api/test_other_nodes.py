@@ -1,0 +1,33 @@
+"""Calls to other nodes by HTTP, on the loop that a node has."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import socket
+from pathlib import Path
+
+import uvloop
+
+from raftdoc.api.other_nodes import ask_node
+
+
+def test_a_cancelled_call_closes_no_file_that_has_got_its_descriptor(tmp_path: Path) -> None:
+    """Before 0.23, uvloop closed a socket twice if it was cancelled while it took the socket from aiohttp."""
+
+    async def cancel_after(turn_count: int, url: str) -> None:
+        call = asyncio.create_task(ask_node("GET", url))
+        for _ in range(turn_count):
+            await asyncio.sleep(0)
+        call.cancel()
+        await asyncio.wait([call])
+        with (tmp_path / "file").open("wb") as file:
+            del call
+            await asyncio.sleep(0)
+            gc.collect()
+            assert os.path.samestat(os.fstat(file.fileno()), (tmp_path / "file").stat())
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        for turn_count in range(10):
+            uvloop.run(cancel_after(turn_count, f"http://127.0.0.1:{silent.getsockname()[1]}/"))
