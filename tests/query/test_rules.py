@@ -223,6 +223,9 @@ def test_the_verdict_is_that_of_the_reference_implementation(schema: Any, docume
         (r"\u0041\x42\u{43}", ["ABC"], ["abc"]),
         ("^(?<year>[0-9]{4})-(?:x|y)$", ["2020-x"], ["2020-z"]),
         ("é|[ß-ü]", ["é", "ä"], ["e"]),
+        ("^([a-z]|[xX])$", ["x", "X"], ["Y"]),
+        (r"^(\d|[kK]|[Ss])$", ["1", "k", "K", "s", "S"], ["\u212a", "\u017f"]),
+        (r"^[kK]{2}[^sS]$", ["kK\u017f"], ["kKs", "Ka"]),
     ],
 )
 def test_patterns_mean_what_they_mean_in_ecma_262(pattern: str, matching: list[str], others: list[str]) -> None:

@@ -46,6 +46,11 @@ _CLASSES: Final = {
     "S": _ranges(_others(_SPACES)),
 }
 """As they are written in a class."""
+_BOTH_CASES: Final = {
+    frozenset([_ranges(((ord(letter), ord(letter)),)) for letter in pair]): f"(?:{'|'.join(pair)})"
+    for pair in ("Kk", "Ss")
+}
+"""Among alternatives, RE2 lets these classes match the Kelvin sign and the long s. A later version may not."""
 _ANY: Final = r"[^\n\r\x{2028}\x{2029}]"
 _CONTROLS: Final = {"t": 0x09, "n": 0x0A, "v": 0x0B, "f": 0x0C, "r": 0x0D, "0": 0x00}
 _SYNTAX: Final = frozenset(r"^$\.*+?()[]{}|/-")
@@ -178,7 +183,7 @@ class _Translation:
             parts.append(self._member())
         if parts[-1] in ("[", "^"):
             raise self._fault("a class has no character")
-        self._emit("".join(parts) + "]", 1)
+        self._emit(_BOTH_CASES.get(frozenset(parts[1:]), "".join(parts) + "]"), 1)
 
     def _member(self) -> str:
         """Read a character of a class, a range or a short class."""

@@ -73,9 +73,13 @@ _NAMED: Final = re.compile(r"\(\?(?:P?<([A-Za-z_]\w*)>|'([A-Za-z_]\w*)')")
 _REPEAT: Final = re.compile(r"\{\d+(?:,\d*)?\}")
 _LEADING_ZEROS: Final = re.compile(r"(?<=[{,])0+(?=[0-9])")
 _VERB: Final = re.compile(r"\(\*(UTF8?|UTF16|UTF32|UCP)\)")
-_UNICODE_CLASSES: Final = {"d": r"\p{Nd}", "w": r"\p{L}\p{N}_", "s": r"\s\x0b\p{Z}"}
+_UNICODE_CLASSES: Final = {"d": r"\p{Nd}", "w": r"\p{L}\p{N}_", "s": r"\s\x0b\x{85}\x{180e}\p{Z}"}
 _BRACED: Final = re.compile(r"\\[pPx]\{[^{}]{0,64}\}")
 _POSIX: Final = re.compile(r"\[:\^?\w{1,16}:\]")
+_POSIX_FORM: Final = re.compile(r"\[([:.=])\^?\w{1,16}\1\]")
+"""PCRE refuses these, except `[:name:]` in a class. RE2 would take them for lists of characters."""
+_BLANKS: Final = " \t\n\r\f\v\x85\u200e\u200f\u2028\u2029"
+"""The option `x` ignores them."""
 _CODE_POINT: Final = re.compile(r"o\{([0-7]+)\}")
 
 
@@ -252,7 +256,7 @@ class _Translation:
                 self._emit(r"\{", 1)
             else:
                 self._quantifier(repeat.end() - self._place)
-        elif self._is_extended and char in " \t\n\r\f\v":
+        elif self._is_extended and char in _BLANKS:
             self._place += 1
         elif self._is_extended and char == "#":
             self._skip_comment("\n")
@@ -286,6 +290,8 @@ class _Translation:
         char = self._source[self._place + 1 : self._place + 2]
         if char in _REFUSED_ESCAPES and char:
             raise _Refused(f"\\{char}")
+        if self._source.startswith(r"\N{", self._place) and not _REPEAT.match(self._source, self._place + 2):
+            raise _Refused(r"\N{...}; write the character, or its number as \x{...}")
         if char == "Z":
             self._emit(self._end(), 2)
         elif char == "K":
@@ -336,7 +342,7 @@ class _Translation:
         source = self._source
         if source.startswith(("[[:<:]]", "[[:>:]]"), self._place):
             raise _Refused(r"[[:<:]] or [[:>:]]; use \b")
-        self._emit("[", 1)
+        self._bracket("[")
         if source.startswith("^", self._place):
             self._emit("^", 1)
         if source.startswith("]", self._place):
@@ -347,12 +353,17 @@ class _Translation:
             elif posix := _POSIX.match(source, self._place):
                 self._emit(posix[0], len(posix[0]))
             elif source[self._place] == "[":
-                self._emit(r"\[", 1)
+                self._bracket(r"\[")
             else:
                 self._emit(source[self._place], 1)
         if self._place >= len(source):
             raise _Refused("a character class without end")
         self._emit("]", 1)
+
+    def _bracket(self, text: str) -> None:
+        if form := _POSIX_FORM.match(self._source, self._place):
+            raise _Refused(f"{form[0]} outside of a class; write [{form[0]}]" if form[1] == ":" else form[0])
+        self._emit(text, 1)
 
     def _class_escape(self, char: str) -> None:
         if self._is_unicode and char in _UNICODE_CLASSES:
@@ -394,7 +405,7 @@ class _Translation:
 
     def _flags(self, flags: re.Match[str]) -> None:
         on, off, end = flags[1], flags[2] or "", flags[3]
-        if not set(on + off) <= set("imsx"):
+        if not set(on + off) <= set("imsx") or "xx" in on:
             raise _Refused(f"the flags {flags[0]!r}")
         if end == ":":
             self._open_group()
