@@ -183,7 +183,9 @@ class _Job:
         return sent
 
     async def together(self, chunks: list[Sequence[BulkItem]]) -> list[_Sent]:
-        gate = gate_of(sum([item.byte_count for item in chunk]) for chunk in chunks)
+        sizes = (sum([item.byte_count for item in chunk]) for chunk in chunks)
+        # A chunk can take several commands, and another could pass it. Programs expect that their last write stays.
+        gate = asyncio.Lock() if _share_documents(chunks) else gate_of(sizes)
 
         async def pass_gate(position: int, chunk: Sequence[BulkItem]) -> _Sent:
             async with gate:
@@ -197,6 +199,17 @@ class _Job:
             rest = list(enumerate(chunks))[len(first) :]
             sent = [tasks.create_task(pass_gate(position, chunk)) for position, chunk in rest]
         return first + [task.result() for task in sent]
+
+
+def _share_documents(chunks: list[Sequence[BulkItem]]) -> bool:
+    """Return whether two chunks name the same document."""
+    seen: set[bytes] = set()
+    for chunk in chunks:
+        id_keys = [item.step[1] for item in chunk]
+        if not seen.isdisjoint(id_keys):
+            return True
+        seen.update(id_keys)
+    return False
 
 
 def failed_results(error: RaftdocError, count: int) -> list[StepResult]:

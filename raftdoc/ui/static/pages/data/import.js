@@ -222,7 +222,7 @@ function doubtText(begin, end) {
 }
 
 /**
- * Return the lines of the next request. A node does them in any order, so no two may replace the same document.
+ * Return the lines of the next request. A retry can do them in another order, so no two may replace the same document.
  *
  * @param {string[]} lines
  * @param {number} begin

@@ -1,0 +1,28 @@
+"""MongoDB promises no order in an unordered bulk. But a replica set keeps it, and programs rely on that."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pymongo import ReplaceOne
+from world import World
+
+from raftdoc.database.writes import bulk_writes
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 3}], ids=["one part", "three parts"])
+async def test_the_last_write_of_a_document_stays(
+    world: World, client: Any, monkeypatch: pytest.MonkeyPatch, options: dict[str, int]
+) -> None:
+    """A chunk that meets large documents takes several commands. The next chunk must not pass it."""
+    await world.database("n1").create_database(world.request(), "shop", options)
+    orders, ids = client.shop.orders, range(40)
+    await orders.insert_many([{"_id": id, "text": "x" * 1_000_000} for id in ids])
+    monkeypatch.setattr(bulk_writes, "STEPS_MAX", 20)
+    # The first chunk is always done before the others.
+    missing = [ReplaceOne({"_id": f"missing {number}"}, {}) for number in range(60)]
+    first = [ReplaceOne({"_id": id}, {"row": "first"}) for id in ids]
+    last = [ReplaceOne({"_id": id}, {"row": "last"}) for id in reversed(ids)]
+    await orders.bulk_write(missing + first + last, ordered=False)
+    assert await orders.distinct("row") == ["last"]
