@@ -1,0 +1,131 @@
+"""A node that has stood still does not begin a write whose retry the database may have forgotten."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import bson
+import pytest
+import pytest_asyncio
+from world import SteadyClock, World
+
+from raftdoc.gateway import server
+from raftdoc.gateway.framing import Message, parse_message
+from raftdoc.gateway.retries import RETENTION_MS
+from raftdoc.gateway.server import LARGE_BYTES_MIN, GatewayServer
+from raftdoc.limits import NS_PER_MS
+
+from .wire import TIMEOUT_S, Wire, op_msg, section
+
+MINUTE_MS = 60_000
+INCREMENT: dict[str, Any] = {
+    "update": "orders",
+    "updates": [{"q": {"_id": 1}, "u": {"$inc": {"qty": 1}}, "upsert": True}],
+    "lsid": {"id": bytes(16)},
+    "txnNumber": bson.Int64(1),
+    "$db": "shop",
+}
+
+
+class PausedClock(SteadyClock):
+    """Time can go by in which no timer runs."""
+
+    paused_ms = 0
+
+    def now_ns(self) -> int:
+        return super().now_ns() + self.paused_ms * NS_PER_MS
+
+    def wall_ms(self) -> int:
+        return super().wall_ms() + self.paused_ms
+
+
+@pytest_asyncio.fixture
+async def clock() -> PausedClock:
+    return PausedClock()
+
+
+@pytest_asyncio.fixture
+async def world(clock: PausedClock) -> AsyncIterator[World]:
+    async with World(1, clock=clock) as world:
+        yield world
+
+
+@pytest_asyncio.fixture
+async def wire(gateway: GatewayServer) -> AsyncIterator[Wire]:
+    """Return a connection to a database that has done the increment."""
+    wire = await Wire.open(gateway.port)
+    assert (await wire.command(**INCREMENT))["n"] == 1
+    yield wire
+    await wire.close()
+
+
+async def quantity(gateway: GatewayServer) -> Any:
+    """Read on a new connection."""
+    wire = await Wire.open(gateway.port)
+    answer = await wire.command(find="orders")
+    await wire.close()
+    return answer["cursor"]["firstBatch"][0]["qty"]
+
+
+async def test_a_write_that_has_waited_in_the_socket_is_not_done_again(
+    gateway: GatewayServer, wire: Wire, clock: PausedClock
+) -> None:
+    clock.paused_ms += RETENTION_MS + MINUTE_MS
+    with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
+        await wire.command(**INCREMENT)
+    assert await quantity(gateway) == 1
+
+
+async def test_a_write_that_has_waited_in_the_parser_is_not_done_again(
+    gateway: GatewayServer, wire: Wire, clock: PausedClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def parse_with_pause(data: bytes) -> Message:
+        clock.paused_ms = RETENTION_MS + MINUTE_MS
+        return parse_message(data)
+
+    monkeypatch.setattr(server, "parse_message", parse_with_pause)
+    with pytest.raises(asyncio.IncompleteReadError):
+        await wire.command(**INCREMENT, comment="x" * LARGE_BYTES_MIN)
+    assert await quantity(gateway) == 1
+
+
+async def test_a_pause_ends_the_old_connections_and_no_new_one(
+    gateway: GatewayServer, wire: Wire, clock: PausedClock
+) -> None:
+    clock.paused_ms += RETENTION_MS
+    assert await quantity(gateway) == 1
+    assert await wire.rest() == b""
+
+
+async def test_a_write_that_was_done_before_the_pause_is_answered(
+    gateway: GatewayServer, wire: Wire, clock: PausedClock, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without the answer, a driver that was suspended with the node would send it again."""
+    change, done, woken = world.database("n1").change_documents, asyncio.Event(), asyncio.Event()
+
+    async def change_and_wait(*arguments: Any) -> Any:
+        changed = await change(*arguments)
+        done.set()
+        await woken.wait()
+        return changed
+
+    monkeypatch.setattr(world.database("n1"), "change_documents", change_and_wait)
+    await wire.send(op_msg(section(INCREMENT | {"txnNumber": bson.Int64(2)})))
+    await asyncio.wait_for(done.wait(), TIMEOUT_S)
+    clock.paused_ms += RETENTION_MS
+    assert await quantity(gateway) == 2
+    woken.set()
+    assert (await wire.answer())["nModified"] == 1
+
+
+async def test_an_idle_connection_to_a_running_node_stays(
+    gateway: GatewayServer, wire: Wire, clock: PausedClock
+) -> None:
+    for _ in range(60):
+        clock.paused_ms += MINUTE_MS
+        assert gateway._timer is not None
+        gateway._timer.cancel()
+        gateway._forget_idle()
+    assert (await wire.command(ping=1))["ok"]
