@@ -26,6 +26,7 @@ from raftdoc.tls.progress import acknowledged_bytes
 from raftdoc.transport.door import TLS_HANDSHAKE
 from raftdoc.transport.entrance import ClientTls, is_local
 from raftdoc.transport.links import end_with_reset
+from raftdoc.transport.standstills import Standstills
 from raftdoc.wire.http_answers import WITHOUT_BODY
 from raftdoc.wire.http_bodies import NO_BODY, Body
 from raftdoc.wire.http_fields import read_header
@@ -47,6 +48,7 @@ class Host(Protocol):
     outbox: Outbox
     is_closing: bool
     linger_s: float
+    standstills: Standstills
     tls: ClientTls
 
     def opened(self, connection: Connection) -> RaftdocError | None:
@@ -63,6 +65,7 @@ class Connection(asyncio.Protocol):
         """`refusal`: the only answer, whatever the client asks."""
         self._host = host
         self._loop = loop
+        self._standstills_before = host.standstills.count
         self._parser = RequestParser(self)
         self.create_future = loop.create_future
         self._transport: asyncio.Transport | None = None
@@ -130,7 +133,7 @@ class Connection(asyncio.Protocol):
             self._take_up()
 
     def data_received(self, data: bytes) -> None:
-        if self._is_deaf:
+        if self._is_deaf or self.end_if_outdated():
             return
         messages = self._parser.feed(data)
         if messages:
@@ -247,7 +250,7 @@ class Connection(asyncio.Protocol):
 
     def _take_next(self) -> bool:
         """Answer the next request; return False if there is none."""
-        if self._waiting:
+        if self._waiting and not self.end_if_outdated():
             self.is_busy = True
             message, payload = self._waiting.popleft()
             self._host.dispatcher.serve(message, payload, self)
@@ -386,6 +389,21 @@ class Connection(asyncio.Protocol):
         if not self.is_busy and self._transport is not None:
             self.flush()
             self._transport.close()
+
+    def end_if_outdated(self) -> bool:
+        """Take no more requests if the node has stood still since this connection was made. Return whether it has."""
+        standstills = self._host.standstills
+        standstills.notice()
+        if standstills.count == self._standstills_before:
+            return False
+        self._is_deaf = True
+        self._waiting.clear()
+        self._fault = None
+        if not self._payload.is_whole:
+            self.abort()
+        elif self._transport is not None and not self._transport.is_closing():
+            self.close()
+        return True
 
     def check_idle(self, checks_max: int) -> None:
         """End the connection at the checks_max-th look in a row that found no life in it. Called at intervals.

@@ -43,6 +43,7 @@ from raftdoc.database.access.audit import Audit
 from raftdoc.errors import RaftdocError, TlsRequired
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.entrance import ClientTls, Entrance
+from raftdoc.transport.standstills import STOOD_STILL, Standstills
 
 __all__ = ["HttpServer", "HttpSettings"]
 
@@ -91,6 +92,7 @@ class HttpServer:
         self.linger_s = settings.linger_s_max
         self.is_closing = False
         self.tls = tls or ClientTls()
+        self.standstills = Standstills(backend.now_ns, self._drop_waiting)
         self._entrance = Entrance[Connection](
             lambda refusal: Connection(self, asyncio.get_running_loop(), refusal),
             self.tls,
@@ -146,6 +148,12 @@ class HttpServer:
             await self.audit.close()
         self._parser.close()
 
+    def _drop_waiting(self) -> None:
+        self._entrance.turn_away()
+        for connection in list(self._entrance.connections):
+            self.refused(connection.address, STOOD_STILL)
+            connection.end_if_outdated()
+
     # What connections call --------------------------------------------------------------------------
 
     def opened(self, connection: Connection) -> RaftdocError | None:
@@ -162,6 +170,7 @@ class HttpServer:
     # Timers -----------------------------------------------------------------------------------------
 
     def _date_answers(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.standstills.notice()
         now_s = time.time()
         self.heads.set_time(int(now_s))
         self._again(loop, 1.0 - now_s % 1.0 + 0.001, self._date_answers)

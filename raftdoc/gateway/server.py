@@ -38,17 +38,11 @@ from raftdoc.limits import KIB, MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_S, PARSED_A
 from raftdoc.node.parser import Parser
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.entrance import ClientTls, Entrance
+from raftdoc.transport.standstills import STANDSTILL_S_MAX, STOOD_STILL, Standstills
 
 log = logging.getLogger("raftdoc.gateway")
 
 FORGET_IDLE_S: Final = 20
-PAUSE_S_MAX: Final = 600
-"""How long a node may stand still, and then begin the commands that have waited for it.
-
-Safety: with the time of a command, this is less than `retries.RETENTION_MS`. A driver may have sent the same write to
-another node meanwhile, and the database must still know that.
-"""
-PAUSED: Final = f"this node has stood still for more than {PAUSE_S_MAX} s, so the commands that wait for it are too old"
 PARSE_S_MAX: Final = 60
 LARGE_BYTES_MIN: Final = 1 * MIB
 """Of a message that waits for its turn. The parser has room for smaller ones from a driver's pool of 100."""
@@ -77,8 +71,7 @@ class GatewayServer:
         """Of large messages. Other work waits for the parser behind only one of them."""
         self._waiting_bytes = 0
         self._now_ns = database.now_ns
-        self._awake_ns = self._now_ns()
-        """When this node was last seen to run."""
+        self._standstills = Standstills(database.now_ns, self._drop_waiting)
         self._wall_ms = database.wall_ms
         self._last_time = Timestamp(0, 0)
         self._dispatcher = Dispatcher(database, settings, self._parser, random, audit)
@@ -135,28 +128,24 @@ class GatewayServer:
         self._parser.close()
 
     def _forget_idle(self) -> None:
-        self._notice_pause()
+        self._standstills.notice()
         self._dispatcher.cursors.close_idle()
         self._dispatcher.transactions.close_old()
         self._timer = asyncio.get_running_loop().call_later(FORGET_IDLE_S, self._forget_idle)
 
-    def _notice_pause(self) -> bool:
-        """Return whether this node has just woken from a long pause. Its connections then take no more messages.
+    def _drop_waiting(self) -> None:
+        """Let the open connections take no more messages.
 
         One that is not accepted yet has no write, because a driver first waits for the answer to its hello.
         """
-        before_ns, self._awake_ns = self._awake_ns, self._now_ns()
-        if self._awake_ns - before_ns <= PAUSE_S_MAX * NS_PER_S:
-            return False
         for connection in list(self._entrance.connections):
-            self.refused(connection.session.address, PAUSED)
+            self.refused(connection.session.address, STOOD_STILL)
             connection.close()
-        return True
 
     # What connections call --------------------------------------------------------------------------
 
     def opened(self, connection: Connection) -> RaftdocError | None:
-        self._notice_pause()
+        self._standstills.notice()
         return self._entrance.opened(connection)
 
     def lost(self, connection: Connection) -> None:
@@ -174,13 +163,13 @@ class GatewayServer:
 
         A task for it would take as long as the read.
         """
-        if self._notice_pause():
+        if self._standstills.notice():
             connection.abort()
             return
         try:
             size = self._check_size(connection, data)
             if size > PARSED_AT_ONCE_BYTES_MAX or is_compressed(data):
-                self._work_on(connection, self._read(connection, data, size, self._awake_ns))
+                self._work_on(connection, self._read(connection, data, size, self._standstills.awake_ns))
                 return
             message = parse_message(data)
         except BadFrame as error:
@@ -228,8 +217,8 @@ class GatewayServer:
     async def _read(self, connection: Connection, data: bytes, size: int, came_ns: int) -> bytes | None:
         """Answer a message that takes long to read."""
         message = await self._parse(data, size)
-        if self._now_ns() - came_ns > PAUSE_S_MAX * NS_PER_S:
-            raise DeadlineExceeded(f"a message took more than {PAUSE_S_MAX} s to be parsed", outcome="not_applied")
+        if self._now_ns() - came_ns > STANDSTILL_S_MAX * NS_PER_S:
+            raise DeadlineExceeded(f"a message took more than {STANDSTILL_S_MAX} s to be parsed", outcome="not_applied")
         if self._dispatcher.is_read(message):
             connection.work = asyncio.current_task()
         return await self._finish(connection, message, self._begin(connection, message, size))

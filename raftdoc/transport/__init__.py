@@ -14,6 +14,7 @@
     addresses   finds the addresses of a peer's host
     encryption  TLS under the handshake
     entrance    accepts and ends the connections of clients; `descriptors` keeps some for the node's own files
+    standstills notices that the process has stood still, so that the requests of clients are too old
     tasks       tasks that can run for as long as the transport
 
 The caller's duties:

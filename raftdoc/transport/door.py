@@ -12,6 +12,7 @@ import logging
 import socket
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from errno import EAFNOSUPPORT
 from functools import partial
 from typing import Final
@@ -85,6 +86,20 @@ class Door:
         for task in arriving:
             self._cancel(task)
         await asyncio.gather(*arriving, return_exceptions=True)
+
+    def turn_away(self, count_max: int) -> None:
+        """End the connections that have no protocol yet, and up to `count_max` in the queue of each address."""
+        for task in self._arriving:
+            self._cancel(task)
+        for listening in self.sockets:
+            try:
+                for _ in range(count_max):
+                    with suppress(ConnectionError):
+                        listening.accept()[0].close()
+            except BlockingIOError:
+                continue
+            except OSError as error:
+                log.error("cannot end the waiting connections address=%s reason=%s", self.address, error)
 
     async def let_in(self, make: Callable[[], asyncio.Protocol], connection: socket.socket) -> None:
         """Give a connection its protocol, without TLS. Call this in `adopt`. It does not wait for the other side."""

@@ -106,6 +106,11 @@ class Entrance(Generic[G]):
         """Accept no more connections. Those that are there go on."""
         await self._door.close()
 
+    def turn_away(self) -> None:
+        """End the connections that wait to be let in."""
+        # Linux queues one more than the backlog.
+        self._door.turn_away(BACKLOG + 1)
+
     def opened(self, connection: G) -> RaftdocError | None:
         """Take note of a connection. Return why it is refused, if it is."""
         self.connections.add(connection)
