@@ -10,7 +10,8 @@ from typing import Final
 
 EXPIRED: Final = 10
 NOT_YET_VALID: Final = 9
-NO_ISSUER: Final = frozenset({2, 18, 19, 20, 21})
+NO_ROOT: Final = 2
+NO_ISSUER: Final = frozenset({18, 19, 20, 21})
 OTHER_HOST: Final = frozenset({62, 64})
 WRONG_PURPOSE: Final = 26
 """Of OpenSSL: X509_V_ERR_..."""
@@ -64,6 +65,8 @@ def explain(error: BaseException, *, trust: str) -> str:
 
 def _explain_certificate(error: ssl.SSLCertVerificationError, trust: str) -> str:
     code = error.verify_code
+    if code == NO_ROOT:
+        return "the file of CAs has only an intermediate CA of the certificate: add the CAs above it, up to the root"
     if code in NO_ISSUER:
         return f"the certificate is from a CA that is not trusted here: {trust}"
     if code == EXPIRED:

@@ -61,3 +61,19 @@ def test_a_key_that_fits_no_cipher_is_not_blamed_on_the_version(tmp_path: Path) 
     with pytest.raises(ssl.SSLError) as caught:
         shake_hands(self_signed(tmp_path, "CN=n1", curve=ec.SECP256K1()))
     assert "version" not in explain(caught.value, trust="")
+
+
+def test_a_file_that_has_the_ca_but_not_its_root_is_told_what_it_lacks(tmp_path: Path) -> None:
+    key = ec.generate_private_key(ec.SECP256R1())
+    now, day = datetime.now(UTC), timedelta(days=1)
+    text = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    for names in (("CN=team", "CN=n1"), ("CN=company", "CN=team")):
+        issuer, subject = map(x509.Name.from_rfc4514_string, names)
+        builder = x509.CertificateBuilder(issuer, subject, key.public_key(), 1, now - day, now + day)
+        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        text += builder.sign(key, SHA256()).public_bytes(Encoding.PEM)
+    pem = tmp_path / "chain.pem"
+    pem.write_bytes(text)
+    with pytest.raises(ssl.SSLError) as caught:
+        shake_hands(pem)
+    assert "up to the root" in explain(caught.value, trust="")
