@@ -13,7 +13,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from random import SystemRandom
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -22,7 +22,7 @@ from raftdoc.api.protocol.guests import host_of
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
 from raftdoc.cluster.admission import Admission, Starts
-from raftdoc.cluster.factory import RaftTuning
+from raftdoc.cluster.factory import RaftTuning, check_fit, load_machine
 from raftdoc.database.assembly import Assembly, NodeSettings, Platform
 from raftdoc.errors import (
     AddressUnusable,
@@ -49,8 +49,9 @@ from raftdoc.server.settings import Settings
 from raftdoc.server.vitals import Process
 from raftdoc.statemachine.catalog_machine import NodeRecord
 from raftdoc.storage.data_directory import START_RANDOM_BITS, DataDirectory, filesystem_of
+from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import SharedLog
-from raftdoc.storage.rocksdb import RocksEngine
+from raftdoc.storage.rocksdb import RocksEngine, has_tables
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.handshake import (
     DUPLICATE_NODE,
@@ -101,7 +102,7 @@ class Runtime:
         self._log = _open_log(settings, data)
         self._admission = Admission(data.known_stores(), data.save_known_stores)
         self._starts = Starts(data.known_starts(), data.save_known_starts)
-        self._engine = RocksEngine(data.state_path, block_cache_bytes=settings.block_cache_bytes)
+        self._engine = _open_engine(settings, data, self._log)
         self._transport = TcpTransport(
             _local(settings, data, self._boot_id, self._founders),
             listen=str(settings.peer),
@@ -436,6 +437,18 @@ def _open_log(settings: Settings, data: DataDirectory) -> SharedLog:
     )
     opened.watch_segments(note_segment)
     return opened
+
+
+def _open_engine(settings: Settings, data: DataDirectory, shared: SharedLog) -> RocksEngine:
+    """Open the state to write, if it fits the log."""
+    path, cache_bytes = data.state_path, settings.block_cache_bytes
+    if has_tables(path):
+        # Safety: a writer deletes the tables that a damaged MANIFEST has lost. They may be the only copy of the data.
+        with closing(RocksEngine(path, block_cache_bytes=cache_bytes, read_only=True)) as reader:
+            for group, recovered in shared.groups.items():
+                machine = load_machine(reader, GroupKeys(group, recovered.incarnation))
+                check_fit(reader, group, recovered, machine.applied_index)
+    return RocksEngine(path, block_cache_bytes=cache_bytes)
 
 
 def _local(

@@ -18,6 +18,8 @@ What rocksdict 0.3.29 does that shapes this module (measured, CPython 3.11):
 - An iterator does not copy its upper bound. It ends at a wrong key if those bytes are freed, so scans keep `stop`.
 - If the MANIFEST has lost its end, or a length in it is too large, RocksDB opens an earlier flush without an error. The
   node then applies the log again, or finds that it does not fit. With other damage there, opening never returns.
+- Unless it opens only to read, RocksDB deletes each table that the MANIFEST does not name. Without the file CURRENT,
+  it begins an empty MANIFEST, also if it then refuses to open.
 """
 
 from __future__ import annotations
@@ -482,9 +484,19 @@ def _move(iterator: RdictIter, key: bytes, *, reverse: bool) -> bytes | None:
     return found
 
 
+def has_tables(directory: Path) -> bool:
+    """Return whether an engine has flushed anything to a directory."""
+    return any(directory.glob("*.sst"))
+
+
 def _manifest_fault(directory: Path) -> str | None:
-    """Return the damage at which RocksDB would hang. Other faults, and files that cannot be read, are left to it."""
+    """Return the damage at which RocksDB would hang, or delete all tables.
+
+    Other faults, and files that cannot be read, are left to it.
+    """
     with suppress(OSError, ValueError):
+        if not (directory / "CURRENT").exists() and has_tables(directory):
+            return "the file CURRENT is missing"
         name = (directory / "CURRENT").read_text(encoding="ascii").strip()
         with (directory / name).open("rb") as file:
             while block := file.read(MANIFEST_BLOCK_BYTES):

@@ -25,6 +25,14 @@ def fail(error: BaseException) -> NoReturn:
     raise error
 
 
+def write_compacted_log(path: Path) -> None:
+    log = SharedLog.open(path, segment_bytes=MIB)
+    pending = log.append([log_record(CATALOG_GROUP, compacted=(Index(5), Term(1)), incarnation=Incarnation(1))])
+    log.write([pending])
+    log.durable(pending)
+    log.close()
+
+
 async def test_a_node_whose_log_is_gone_after_its_first_run_changes_nothing_and_says_so(tmp_path: Path) -> None:
     http, peer = (f"127.0.0.1:{free_port()}" for _ in range(2))
     data = tmp_path / "n1"
@@ -46,16 +54,31 @@ async def test_a_start_whose_log_does_not_fit_removes_nothing_and_closes_the_sta
 ) -> None:
     settings = load_settings({"node": "n1", "cluster_id": "c", "data": str(tmp_path)})
     DataDirectory.open(tmp_path, cluster=settings.cluster_id, node=settings.node).close()
-    log = SharedLog.open(tmp_path / "log", segment_bytes=MIB)
-    pending = log.append([log_record(CATALOG_GROUP, compacted=(Index(5), Term(1)), incarnation=Incarnation(1))])
-    log.write([pending])
-    log.durable(pending)
-    log.close()
+    write_compacted_log(tmp_path / "log")
     key = GroupKeys(CATALOG_GROUP, Incarnation(2)).meta("later")
     with closing(RocksEngine(tmp_path / "state")) as engine:
         engine.write({key: b"kept"})
+    # The check that only reads would refuse first.
+    monkeypatch.setattr("raftdoc.server.runtime.has_tables", lambda _: False)
     monkeypatch.setattr(Incarnations, "drop", lambda *_: pytest.fail("the right log may need this copy"))
     with pytest.raises(StateCorrupt, match="the log begins after 5"):
         Runtime.open(settings, on_fatal=fail)
     with closing(RocksEngine(tmp_path / "state")) as engine:
         assert engine.get(key) == b"kept"
+
+
+async def test_a_start_that_refuses_a_cut_manifest_keeps_the_tables(tmp_path: Path) -> None:
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": str(tmp_path)})
+    DataDirectory.open(tmp_path, cluster=settings.cluster_id, node=settings.node).close()
+    write_compacted_log(tmp_path / "log")
+    with closing(RocksEngine(tmp_path / "state")) as engine:
+        (manifest,) = tmp_path.glob("state/MANIFEST-*")
+        beginning = manifest.read_bytes()
+        engine.write({b"key": b"kept"})
+    whole = manifest.read_bytes()
+    manifest.write_bytes(beginning)
+    with pytest.raises(StateCorrupt, match="the log begins after 5"):
+        Runtime.open(settings, on_fatal=fail)
+    manifest.write_bytes(whole)
+    with closing(RocksEngine(tmp_path / "state")) as engine:
+        assert engine.get(b"key") == b"kept"

@@ -277,6 +277,17 @@ def test_a_long_manifest_whose_last_write_was_cut_short_is_opened(tmp_path: Path
     engine.close()
 
 
+@pytest.mark.parametrize("lost", [["CURRENT"], ["CURRENT", "*.log"], ["CURRENT", "MANIFEST-*"]])
+def test_tables_without_their_current_file_are_refused_and_stay(tmp_path: Path, lost: list[str]) -> None:
+    filled(tmp_path)
+    for pattern in lost:
+        next(tmp_path.glob(pattern)).unlink()
+    before = {path: path.read_bytes() for path in tmp_path.iterdir()}
+    with pytest.raises(StateCorrupt, match="CURRENT is missing"):
+        small_rocks(tmp_path)
+    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
+
+
 def test_a_missing_table_is_refused(tmp_path: Path) -> None:
     filled(tmp_path / "state")
     (table,) = table_files(tmp_path / "state")
