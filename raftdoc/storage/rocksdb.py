@@ -567,5 +567,6 @@ def _table_options(block_cache_bytes: int) -> BlockBasedOptions:
     table.set_pin_top_level_index_and_filter(False)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     table.set_checksum_type(ChecksumType.xxh3())
-    table.set_format_version(5)
+    # From version 6 on, a checksum also covers the file and the place of its block. Release 0.1.0 reads that too.
+    table.set_format_version(6)
     return table

@@ -288,6 +288,22 @@ def test_tables_without_their_current_file_are_refused_and_stay(tmp_path: Path, 
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
+def test_a_block_of_another_table_is_refused(tmp_path: Path) -> None:
+    """A disk that has lost a write shows what was in that place before."""
+    engine = small_rocks(tmp_path)
+    for value in (b"old", b"new"):
+        engine.write({b"key%06d" % number: value * 30 for number in range(500)})
+        engine.flush()
+    engine.close()
+    old, new = table_files(tmp_path)
+    with new.open("r+b") as file:
+        file.write(old.read_bytes()[: 2 * BLOCK_BYTES])
+    engine = small_rocks(tmp_path)
+    with pytest.raises(StateCorrupt, match="checksum"):
+        engine.get(b"key000000")
+    engine.close()
+
+
 def test_a_missing_table_is_refused(tmp_path: Path) -> None:
     filled(tmp_path / "state")
     (table,) = table_files(tmp_path / "state")
