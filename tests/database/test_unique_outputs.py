@@ -17,6 +17,8 @@ from raftdoc.access.rights import Rights
 from raftdoc.database.store import find
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotIndexable, RaftdocError, SchemaViolation
+from raftdoc.query.reads.requests import parse_find
+from raftdoc.statemachine import update_commands
 
 OUT = {"$out": "stock"}
 OLD = [{"_id": number, "sku": sku} for number, sku in enumerate("abcdef")]
@@ -165,3 +167,36 @@ async def test_no_document_is_deleted_for_one_with_a_value_of_another_user(
     with pytest.raises(DuplicateKey):
         await write(world, OUT, [NEW[0] | change, *NEW[1:]], request=request)
     assert sorted(each["sku"] for each in await stock(world)) == list("abcdefz")
+
+
+@pytest.mark.parametrize("limit", ["bytes", "entries"])
+async def test_old_documents_count_when_exchanges_are_refused_before_a_deletion(
+    world: World, key: str | None, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    old = [each | {"sizes": list(range(100))} for each in OLD]
+    await write(world, OUT, old)
+    if limit == "bytes":
+        monkeypatch.setattr(
+            update_commands, "LIMIT_OF_ATOMIC", update_commands.LIMIT_OF_ATOMIC._replace(work_bytes=500)
+        )
+    else:
+        monkeypatch.setattr("raftdoc.statemachine.atomic_limit.ATOMIC_KEYS_MAX", 150)
+    with pytest.raises(DuplicateKey) as refused:
+        await write(world, OUT, [{"_id": 0, "sku": "b"}, {"_id": 1, "sku": "a"}], key=key)
+    assert await stock(world) == old
+    assert refused.value.outcome == "not_applied"
+
+
+@pytest.mark.parametrize("missing", ["discard", "fail", "insert"])
+async def test_a_merge_finds_documents_whose_unique_values_fill_more_than_a_page(
+    world: World, key: str | None, monkeypatch: pytest.MonkeyPatch, missing: str
+) -> None:
+    def with_short_pages(body: dict[str, Any]) -> Any:
+        read = parse_find(body)
+        return replace(read, query=replace(read.query, bytes_max=1))
+
+    stage = {"$merge": {"into": "stock", "on": "sku", "whenNotMatched": missing}}
+    with monkeypatch.context() as patch:
+        patch.setattr("raftdoc.database.store.parse_find", with_short_pages)
+        await write(world, stage, [each | {"qty": 1} for each in NEW], key=key)
+    assert await stock(world) == [each | {"qty": 1} for each in OLD]

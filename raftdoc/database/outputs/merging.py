@@ -161,22 +161,26 @@ class Merging:
         """Return the id of the document that each one finds by its fields."""
         if len(self._output.on) > 1:
             found = await together([self._find(self._filter(each)) for each in made])
-            return [check_id(documents[0]["_id"]) if documents else None for documents in found]
+            return [check_id(documents[0]["_id"]) if documents else None for documents, _ in found]
         # One query for all of them.
         (path,) = self._output.on
         values = [key_of(self._output, orjson.loads(each.text))[0] for each in made]
+        documents, is_more = await self._find({".".join(path): {"$in": values}}, len(values))
+        if is_more and 0 < len(documents) < len(values):
+            # Long arrays have filled the page. The documents behind it must not count as missing.
+            half = len(made) // 2
+            return await self._found(made[:half]) + await self._found(made[half:])
         ids: dict[Hashable, DocumentId] = {}
-        for document in await self._find({".".join(path): {"$in": values}}, len(values)):
+        for document in documents:
             for value in values_at(document, path):
                 ids[identity_key(value)] = check_id(document["_id"])
         return [ids.get(identity_key(value)) for value in values]
 
-    async def _find(self, filter: JsonValue, limit: int = 1) -> list[dict[str, Any]]:
+    async def _find(self, filter: JsonValue, limit: int = 1) -> tuple[list[dict[str, Any]], bool]:
         output = self._output
         shown = {"_id": 1, **{".".join(path): 1 for path in output.on if path[0] != "_id"}}
         body = {"filter": filter, "projection": shown, "limit": limit}
-        found, _ = await find(self._store, self._step(), output.database, output.collection, body)
-        return found
+        return await find(self._store, self._step(), output.database, output.collection, body)
 
     def _filter(self, made: Made) -> dict[str, JsonValue]:
         return {name: {"$eq": value} for name, value in self._fields(made).items()}

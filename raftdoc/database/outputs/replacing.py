@@ -28,7 +28,8 @@ from raftdoc.errors import Conflict, DuplicateKey, InvalidRequest, NotFound, Too
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_LIMIT_MAX
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
-from raftdoc.statemachine import update_steps
+from raftdoc.statemachine import atomic_limit, update_commands, update_steps
+from raftdoc.statemachine.collection import DOCUMENT_HEADER
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, MISSING, Mode
 
 T = TypeVar("T")
@@ -173,11 +174,15 @@ class Replacing:
         deletions = {id_key(item.id): item async for item in paced(gone)}
         puts = {id_key(item.id): item async for item in paced(taken)}
         holders: dict[bytes, list[bytes]] = {key: [] async for key in paced(puts)}
+        old_bytes, old_keys = dict[bytes, int](), dict[bytes, int]()
         with unless_missing():
             async for page in self._pages({}):
                 async for text in _parsed_in_slices(self._progress, page, len):
                     old = await self._store.aside_if_large(len(text), partial(orjson.loads, text))
                     holder = id_key(old["_id"])
+                    if holder in puts:
+                        old_bytes[holder] = DOCUMENT_HEADER.size + len(text)
+                        old_keys[holder] = await self._store.aside_if_large(len(text), partial(unique.key_count, old))
                     for key in await self._store.aside_if_large(len(text), partial(unique.successors, old)):
                         if key in puts and key != holder:
                             holders[key].append(holder)
@@ -185,7 +190,14 @@ class Replacing:
             [*[deletions.pop(holder) for holder in holders[key] if holder in deletions], puts.pop(key)]
             async for key in paced(await _holders_first(holders))
         ]
-        if not _fits_one_step([*[item async for item in paced(again) if id_key(item.id) in puts], *puts.values()]):
+        if (
+            not _fits_one_step([*[item async for item in paced(again) if id_key(item.id) in puts], *puts.values()])
+            # Apply also counts the old documents, and the entries of indexes.
+            or sum(old_bytes.get(key, 0) + item.byte_count for key, item in puts.items())
+            > update_commands.LIMIT_OF_ATOMIC.work_bytes
+            or sum(old_keys.get(key, 0) + unique.key_counts.get(key, 1) for key in puts)
+            > atomic_limit.keys_max(atomic_limit.LEVEL)
+        ):
             # Safety: the index refuses each of them, and it has to do so before anything is deleted.
             await self._steps(list(puts.values()), "")
         return handovers

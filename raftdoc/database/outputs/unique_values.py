@@ -27,6 +27,8 @@ class UniqueValues:
         ]
         """Each with the id keys of the new documents, by the keys of their unique values."""
         self.has_index = bool(self._indexes)
+        self.key_counts: dict[bytes, int] = {}
+        """The `key_count` of each new document, by its id key."""
 
     def add(self, made: Made) -> None:
         """Note the values of a new document.
@@ -36,10 +38,17 @@ class UniqueValues:
             NotIndexable: the document does not fit into an index.
         """
         document, work, owner = orjson.loads(made.text), DocumentWork(len(made.text)), id_key(made.id)
+        self.key_counts[owner] = 1
         for index, maker, owners in self._indexes:
-            for key, exact in maker.entries(document, work).entries.items():
+            entries = maker.entries(document, work).entries
+            self.key_counts[owner] += len(entries)
+            for key, exact in entries.items():
                 if index.unique and owners.setdefault(key, owner) != owner:
                     raise _duplicate(index, decode_values(key, exact))
+
+    def key_count(self, document: dict[str, Any]) -> int:
+        """Return how many keys a document has: its own, and its entries in all indexes."""
+        return 1 + sum(len(maker.entries(document).entries) for _, maker, _ in self._indexes)
 
     def successors(self, old: dict[str, Any]) -> set[bytes]:
         """Return the id keys of the new documents that have a value of an old one."""
