@@ -38,7 +38,7 @@ from raftdoc.limits import KIB, MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_S, PARSED_A
 from raftdoc.node.parser import Parser
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.entrance import ClientTls, Entrance
-from raftdoc.transport.standstills import STANDSTILL_S_MAX, STOOD_STILL, Standstills
+from raftdoc.transport.standstills import STANDSTILL_NS_MAX, STANDSTILL_S_MAX, STOOD_STILL, Standstills
 
 log = logging.getLogger("raftdoc.gateway")
 
@@ -217,7 +217,7 @@ class GatewayServer:
     async def _read(self, connection: Connection, data: bytes, size: int, came_ns: int) -> bytes | None:
         """Answer a message that takes long to read."""
         message = await self._parse(data, size)
-        if self._now_ns() - came_ns > STANDSTILL_S_MAX * NS_PER_S:
+        if self._now_ns() - came_ns > STANDSTILL_NS_MAX:
             raise DeadlineExceeded(f"a message took more than {STANDSTILL_S_MAX} s to be parsed", outcome="not_applied")
         if self._dispatcher.is_read(message):
             connection.work = asyncio.current_task()

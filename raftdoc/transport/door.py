@@ -41,6 +41,8 @@ class Door:
         self._at_once_max = at_once_max
         self._arriving: dict[asyncio.Task[None], bool] = {}
         """The tasks in `adopt`, oldest first, and whether each may be cancelled."""
+        self._unwanted: dict[socket.socket, int] = {}
+        """The queues that are still to be emptied, and how many connections each may hold."""
         self._gate = RepeatGate()
         self.sockets: list[socket.socket] = []
 
@@ -91,14 +93,12 @@ class Door:
         """End the connections that have no protocol yet, and up to `count_max` in the queue of each address."""
         for task in self._arriving:
             self._cancel(task)
+        self._unwanted = dict.fromkeys(self.sockets, count_max)
         for listening in self.sockets:
             try:
-                for _ in range(count_max):
-                    with suppress(ConnectionError):
-                        listening.accept()[0].close()
-            except BlockingIOError:
-                continue
+                self._empty(listening)
             except OSError as error:
+                # `_accept_one` tries again before it lets anybody in.
                 log.error("cannot end the waiting connections address=%s reason=%s", self.address, error)
 
     async def let_in(self, make: Callable[[], asyncio.Protocol], connection: socket.socket) -> None:
@@ -112,6 +112,13 @@ class Door:
     def _cancel(self, task: asyncio.Task[None]) -> None:
         if self._arriving[task]:
             task.cancel()
+
+    def _empty(self, listening: socket.socket) -> None:
+        with suppress(BlockingIOError):
+            for _ in range(self._unwanted[listening]):
+                with suppress(ConnectionError):
+                    listening.accept()[0].close()
+        del self._unwanted[listening]
 
     def _watch(self, listening: socket.socket) -> None:
         if listening.fileno() >= 0:
@@ -129,6 +136,8 @@ class Door:
         """
         loop = asyncio.get_running_loop()
         try:
+            if listening in self._unwanted:
+                self._empty(listening)
             connection, _ = listening.accept()
         except (BlockingIOError, InterruptedError, ConnectionError):
             return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from contextlib import ExitStack
-from errno import EAFNOSUPPORT
+from errno import EAFNOSUPPORT, EMFILE
 from typing import Any
 
 import pytest
@@ -129,6 +129,32 @@ def test_a_burst_beyond_the_limit_gets_in_to_hear_its_refusal() -> None:
 def test_a_burst_takes_the_last_descriptors_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(door, "is_reserved", lambda _: True)
     assert len(set(uvloop.run(arrivals(20, ClientTls())))) == 20
+
+
+async def test_a_client_that_is_turned_away_does_not_get_in_when_a_descriptor_becomes_free(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def greet(connection: socket.socket) -> None:
+        with connection:
+            connection.send(b"hello")
+
+    def exhausted(_: socket.socket) -> None:
+        raise OSError(EMFILE, "too many open files")
+
+    loop, gate = asyncio.get_running_loop(), door.Door(greet, arriving_max=4)
+    await gate.open("127.0.0.1", 0, backlog=4)
+    address = gate.sockets[0].getsockname()
+    with socket.create_connection(address) as old:
+        old.setblocking(False)
+        with monkeypatch.context() as patch:
+            patch.setattr(socket.socket, "accept", exhausted)
+            gate.turn_away(5)
+        heard = [await loop.sock_recv(old, 5)]
+    with socket.create_connection(address) as new:
+        new.setblocking(False)
+        heard.append(await loop.sock_recv(new, 5))
+    await gate.close()
+    assert heard == [b"", b"hello"]
 
 
 def test_an_address_of_a_family_that_the_system_lacks_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
