@@ -19,7 +19,8 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
      5  DELETE              1    collection, id key, expected revision or nil
      6  MODIFY              1    collection, [changes], step, answer, document bytes max, aim
      7  WRITE_MANY          1    collection, [changes], [steps], mode, resume or nil, document bytes max
-     8  TRANSACTION         2    [collections], [checks], [changes], [[collection, step]], document bytes max
+     8  TRANSACTION         2    [collections], [checks], [changes], [[collection, step]], document bytes max,
+                                 answer or nil, and true if missing documents are skipped
      9  GUARDED             2    [[collection, filter (JSON)]], a command of 1-8, 10 or 11: see `guards`
     10  PREPARE             2    those of TRANSACTION, transaction, [[position of each check], [position of each write]]
     11  DECIDE              2    those of PREPARE, [group], [result of each write or nil], refusal or nil
@@ -219,6 +220,8 @@ class Part(NamedTuple):
     changes: Sequence[EncodedChange] = ()
     numbers: tuple[Sequence[int], Sequence[int]] = ((), ())
     """The positions of these checks and writes in the whole request."""
+    skips_missing: bool = False
+    """Whether a write that finds no document only gets that as its result, and does not refuse the others."""
 
 
 def _encode(op: Op, idempotency: Idempotency | None, *fields: Any, needs: int = LEVEL_MIN) -> bytes:
@@ -380,6 +383,7 @@ def transaction(
     *,
     bytes_max: int = DOCUMENT_BYTES_MAX,
     answer: bytes | None = None,
+    skips_missing: bool = False,
     idempotency: Idempotency | None = None,
 ) -> bytes:
     """Do all writes if all checks pass, else nothing. Each write and check has its collection. Checks: see `checks`.
@@ -390,7 +394,7 @@ def transaction(
     Raises:
         TooLarge: more writes or checks than one command may have.
     """
-    fields = _transaction_fields(checks, writes, changes, bytes_max, answer)
+    fields = _transaction_fields(Part(checks, writes, changes, skips_missing=skips_missing), bytes_max, answer)
     return _encode(Op.TRANSACTION, idempotency, *fields, needs=2)
 
 
@@ -405,19 +409,15 @@ def check_counts(check_count: int, write_count: int) -> None:
             raise TooLarge("a transaction", limit=most, unit=what, came=count)
 
 
-def _transaction_fields(
-    checks: Sequence[tuple[str, Check]],
-    writes: Sequence[tuple[str, Step]],
-    changes: Sequence[EncodedChange],
-    bytes_max: int,
-    answer: bytes | None = None,
-) -> tuple[Any, ...]:
+def _transaction_fields(part: Part, bytes_max: int, answer: bytes | None = None) -> tuple[Any, ...]:
+    checks, writes = part.checks, part.writes
     check_counts(len(checks), len(writes))
     names = dict.fromkeys([name for name, _ in (*checks, *writes)])
     positions = {name: position for position, name in enumerate(names)}
     numbered = [(positions[name], *check) for name, check in checks]
     steps = [(positions[name], step) for name, step in writes]
-    return tuple(names), numbered, tuple(changes), steps, bytes_max, answer
+    fields = tuple(names), numbered, tuple(part.changes), steps, bytes_max, answer
+    return (*fields, True) if part.skips_missing else fields
 
 
 def transaction_id(deadline_ms: int, random: bytes, slow_count: int = 0) -> bytes:
@@ -439,7 +439,7 @@ def prepare(
     Outcome: that of `transaction`, with positions of the whole request, and {"collections"}: their ids; locked with
     {"transaction"}: another one has locked a document; aborted: the transaction is over.
     """
-    fields = _transaction_fields(part.checks, part.writes, part.changes, bytes_max)
+    fields = _transaction_fields(part, bytes_max)
     return _encode(Op.PREPARE, None, *fields, id, tuple(map(tuple, part.numbers)), needs=2)
 
 
@@ -463,7 +463,7 @@ def decide(
     Outcome: that of `transaction` with all results and {"transaction"}, the id under which it was committed; or locked,
     or aborted, which are not remembered.
     """
-    fields = _transaction_fields(part.checks, part.writes, part.changes, bytes_max, answer)
+    fields = _transaction_fields(part, bytes_max, answer)
     return _encode(
         Op.DECIDE,
         idempotency,

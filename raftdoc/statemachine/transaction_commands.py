@@ -39,6 +39,8 @@ class Transaction(NamedTuple):
     bytes_max: int
     answer: bytes | None
     """What the client wants to find with the key, if all was done."""
+    skips_missing: bool = False
+    """See `commands.Part`. A command has this field only if it is true."""
 
 
 def transact(target: DatabaseSlice, command: Command) -> Outcome:
@@ -61,7 +63,7 @@ def begin(target: DatabaseSlice, fields: Transaction) -> list[Run]:
 def do_writes(target: DatabaseSlice, fields: Transaction, runs: Sequence[Run]) -> Outcome:
     """Do all writes, or nothing."""
     steps = [(runs[collection], step) for collection, step in fields.writes]
-    outcome, _ = do_all(target, steps, None, level=fields.level)
+    outcome, _ = do_all(target, steps, None, level=fields.level, skips_missing=fields.skips_missing)
     return outcome
 
 

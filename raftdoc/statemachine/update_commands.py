@@ -340,17 +340,23 @@ def write_many(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def do_all(
-    target: DatabaseSlice, steps: Sequence[tuple[Run, Step]], resume: bytes | None, *, level: int
+    target: DatabaseSlice,
+    steps: Sequence[tuple[Run, Step]],
+    resume: bytes | None,
+    *,
+    level: int,
+    skips_missing: bool = False,
 ) -> tuple[Outcome, list[StepResult]]:
     """Do all steps, or nothing. If nothing, the last result is of the refused step, and the outcome has its reason."""
     savepoint = target.savepoint()
+    mode = Mode.ORDERED_PAST_MISSING if skips_missing else Mode.ORDERED
     try:
-        results = _do_steps(steps, mode=Mode.ATOMIC, limit=LIMIT_OF_ATOMIC, keys_max=keys_max(level))
+        results = _do_steps(steps, mode=mode, limit=LIMIT_OF_ATOMIC, keys_max=keys_max(level), is_atomic=True)
     except Undecided:
         target.roll_back(savepoint)
         raise
     time_ms = target.staged.time_ms
-    if not results or results[-1].code == OK:
+    if not results or mode.goes_on(results[-1].code):
         return _many(results, resume, time_ms), results
     target.roll_back(savepoint)
     code, _, _, reason = results[-1]
@@ -369,7 +375,12 @@ def _with_holder(outcome: Outcome, holder: bytes) -> Outcome:
 
 
 def _do_steps(
-    steps: Sequence[tuple[Run, Step]], *, mode: Mode, limit: WriteLimit, keys_max: int = ENDLESS
+    steps: Sequence[tuple[Run, Step]],
+    *,
+    mode: Mode,
+    limit: WriteLimit,
+    keys_max: int = ENDLESS,
+    is_atomic: bool = False,
 ) -> list[StepResult]:
     """Return the results of the steps in their order, up to the first refused one if they are ordered.
 
@@ -381,7 +392,7 @@ def _do_steps(
     """
     results = []
     for run, step in steps:
-        has_room = run.work_bytes < limit.work_bytes and (run.has_index_room or mode == Mode.ATOMIC)
+        has_room = run.work_bytes < limit.work_bytes and (run.has_index_room or is_atomic)
         result = run.do(step)[0] if has_room else limit.rest
         if run.work_keys > keys_max:
             result = TOO_MANY_KEYS

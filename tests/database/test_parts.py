@@ -521,6 +521,31 @@ async def test_an_ordered_bulk_ends_with_the_line_that_is_refused(
     assert (await database.collection_info(world.request(), "shop", "orders")).document_count == left
 
 
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_missing_documents_do_not_make_an_ordered_bulk_prepare_again(
+    world: World, monkeypatch: pytest.MonkeyPatch, key: str | None
+) -> None:
+    for id in IDS[::2]:
+        await put(world, "n1", id)
+    lines = [BulkItem(id, update_steps.delete(id_key(id)), None, 10) for id in [*IDS, IDS[0]]]
+    prepared: list[int] = []
+    prepare = commands.prepare
+
+    def noting(id: bytes, part: commands.Part, *, bytes_max: int) -> bytes:
+        prepared.extend(part.numbers[1])
+        return prepare(id, part, bytes_max=bytes_max)
+
+    monkeypatch.setattr(commands, "prepare", noting)
+    database = world.database("n1")
+    done = await database.write_bulk(
+        world.request(key=key), "shop", "orders", lines, mode=Mode.ORDERED_PAST_MISSING, bytes_max=MIB
+    )
+    missing = update_steps.MISSING
+    assert [result.code for result in done.results] == ["ok", missing] * (len(IDS) // 2) + [missing]
+    assert sorted(prepared) == list(range(len(lines)))
+    assert (await database.collection_info(world.request(), "shop", "orders")).document_count == 0
+
+
 async def test_an_ordered_bulk_whose_first_line_is_refused_does_nothing(world: World) -> None:
     database = world.database("n1")
     await put(world, "n1", IDS[0])

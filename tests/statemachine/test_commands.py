@@ -277,3 +277,11 @@ def test_size_of_a_bulk_is_told_without_decoding_it() -> None:
     assert commands.bulk_size(commands.write_many("orders", [], mode=update_steps.Mode.UNORDERED)) == (("orders",), 0)
     both = commands.transaction([("stock", checks.revision(A, 0))], [("orders", step) for step in steps], [change])
     assert commands.bulk_size(both) == (["stock", "orders"], 300)
+
+
+def test_a_leader_takes_the_command_with_the_most_fields() -> None:
+    """A longer array has another header, and then the operation is not the second byte."""
+    key = Idempotency("k", b"f" * 16, 7)
+    command = commands.decide(b"t" * 16, commands.Part(skips_missing=True), idempotency=key)
+    assert msgpack.unpackb(command)[9:11] == [True, b"t" * 16]
+    assert commands.is_known(command)

@@ -119,6 +119,18 @@ def test_an_aborted_transaction_leaves_nothing_but_a_tombstone(runner) -> None:
     assert is_sound(runner)
 
 
+def test_a_missing_document_that_is_skipped_stays_missing_until_the_transaction_ends(runner) -> None:
+    missing = ("stock", update_steps.update(id_key("pen")))
+    skipping = part(writes=[missing, TAKEN, missing])._replace(skips_missing=True)
+    vote = runner.one(commands.prepare(T, skipping))
+    codes = [result.code for result in decode_results(vote.data["results"])]
+    assert codes == ["document_not_found", "ok", "document_not_found"]
+    assert runner.one(commands.put("stock", "pen", b'{"_id":"pen","qty":1}')).code == "locked"
+    runner.one(commands.finish(T, is_committed=True))
+    assert (qty(runner), qty(runner, "pen")) == (2, None)
+    assert is_sound(runner)
+
+
 def test_a_repeated_prepare_has_the_same_vote_and_locks_once(runner) -> None:
     first, second = runner.one(prepare()), runner.one(prepare())
     assert second.data == first.data

@@ -115,6 +115,7 @@ class JoinedBulks:
                 answer=None,
                 undecided=REFUSALS,
                 refused=refused,
+                skips_missing=mode == Mode.ORDERED_PAST_MISSING,
             )
             outcome = as_told(request, database, collection, outcome)
             if outcome.is_ok:
@@ -135,7 +136,6 @@ class JoinedBulks:
                 refused |= dict.fromkeys(range(position, len(writes)), LIMIT_OF_BULK.rest)
                 continue
             refused[position] = StepResult(outcome.code, 0, 0, reason or None)
-            if not mode.goes_on(outcome.code):
-                # Lines behind it may have been refused first.
-                del writes[position + 1 :]
-                refused = {line: result for line, result in refused.items() if line <= position}
+            # Lines behind it may have been refused first.
+            del writes[position + 1 :]
+            refused = {line: result for line, result in refused.items() if line <= position}

@@ -81,6 +81,7 @@ class GroupTransactions:
         answer: bytes | None,
         undecided: Collection[str] = (),
         refused: Mapping[int, StepResult] = NONE,
+        skips_missing: bool = False,
     ) -> Outcome:
         """Return the outcome of a transaction, which may be a refusal with positions in the request.
 
@@ -88,7 +89,7 @@ class GroupTransactions:
         remains free for another search.
 
         `refused` has the results of writes that were refused before, by position. They are not done, and the key
-        remembers these results with the others.
+        remembers these results with the others. `skips_missing`: see `Part`.
 
         Raises:
             TooLarge: it has too many checks or writes.
@@ -101,6 +102,8 @@ class GroupTransactions:
         while True:
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
             parts = await self._divide(database, checks, writes, refused)
+            if skips_missing:
+                parts = {group: part._replace(skips_missing=True) for group, part in parts.items()}
             results: list[Any] = [None] * len(writes)
             for position, result in refused.items():
                 results[position] = encode_results([result])[0]
@@ -213,7 +216,13 @@ class GroupTransactions:
         ((group, part),) = parts.items()
         key = request.idempotency
         command = commands.transaction(
-            part.checks, part.writes, part.changes, bytes_max=bytes_max, answer=answer, idempotency=key
+            part.checks,
+            part.writes,
+            part.changes,
+            bytes_max=bytes_max,
+            answer=answer,
+            skips_missing=part.skips_missing,
+            idempotency=key,
         )
         command = guarded(request, database, command)
         has_key = key is not None
