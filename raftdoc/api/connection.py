@@ -346,8 +346,8 @@ class Connection(asyncio.Protocol):
             self._transport.write(head)
             if ends_with_connection:
                 end_with_reset(self._transport, is_wanted=False)
-            # The server may have begun to close since the answer began.
-            self._answered(is_last or self._host.is_closing)
+            # Since the answer began, the server may have begun to close, or the connection to take no more requests.
+            self._answered(is_last or self._is_last(call))
 
     def write_continue(self) -> None:
         self.flush()

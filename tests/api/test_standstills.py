@@ -98,3 +98,22 @@ async def test_a_node_without_requests_has_not_stood_still(
         server._date_answers(asyncio.get_running_loop())
     await wire.send(WRITE)
     assert (await wire.answer()).status == 201
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_a_connection_ends_with_the_stream_that_was_under_way(
+    backend: FakeBackend, server: HttpServer, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    documents, of = "/v1/dbs/shop/collections/orders/docs", server.heads.of
+    await wire.call("PUT", f"{documents}/1", b"{}", Content_Type="application/json")
+
+    def answer_late(status: int) -> str:
+        backend.ahead_ns += DAY_NS
+        server.standstills.notice()
+        return of(status)
+
+    monkeypatch.setattr(server.heads, "of", answer_late)
+    answer = await wire.call("GET", documents, Accept="application/x-ndjson")
+    assert answer.lines()[-1]["$end"]["count"] == 1
+    with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
+        await wire.call("GET", "/livez")
