@@ -133,7 +133,7 @@ class _Translated:
             self.on_fatal(error)
 
     def failed_once(self) -> DiskFailed:
-        """Return the error for a scan that ended early where its witness can read on: the files are not damaged."""
+        """Return the error for a read that worked at the second attempt: the files are not damaged."""
         return DiskFailed(
             f"the state in {self._directory}: a read failed, and succeeded when it was repeated. Check the disk, then "
             "start the node again"
@@ -144,6 +144,9 @@ class _Translated:
             return EngineBusy(text)
         if "No space left" in text:
             return DiskFull(f"the state in {self._directory} cannot be written: {text}")
+        if "Direct I/O is not supported" in text:
+            # RocksDB concludes this if it can open CURRENT only at the second attempt. No option here asks for it.
+            return self.failed_once()
         is_of_disk = "IO error" in text or OS_ERROR.search(text)
         if is_of_disk and "No such file" not in text:
             return DiskFailed(f"the state in {self._directory}: {text}")
@@ -485,8 +488,15 @@ def _move(iterator: RdictIter, key: bytes, *, reverse: bool) -> bytes | None:
 
 
 def has_tables(directory: Path) -> bool:
-    """Return whether an engine has flushed anything to a directory."""
-    return any(directory.glob("*.sst"))
+    """Return whether an engine has flushed anything to a directory.
+
+    Raises:
+        DiskFailed: it cannot be listed.
+    """
+    try:
+        return any(directory.glob("*.sst"))
+    except OSError as error:
+        raise DiskFailed(f"the state in {directory}: {error}") from error
 
 
 def _manifest_fault(directory: Path) -> str | None:

@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from errno import ENOSPC
+from errno import EIO, ENOSPC
 from itertools import islice
 from pathlib import Path
 from random import Random
@@ -19,7 +19,7 @@ import pytest
 from raftdoc.errors import DiskFailed, DiskFull, StateCorrupt
 from raftdoc.limits import KIB, MIB
 from raftdoc.storage.engine import EngineBusy
-from raftdoc.storage.rocksdb import BLOCK_BYTES, RocksEngine, _Translated
+from raftdoc.storage.rocksdb import BLOCK_BYTES, RocksEngine, _Translated, has_tables
 
 from .engines import small_rocks
 
@@ -326,6 +326,22 @@ def test_a_state_whose_current_file_cannot_be_opened_is_not_called_damaged(tmp_p
         "state/CURRENT: Permission denied"
     )
     assert isinstance(_Translated(tmp_path).translate(text), DiskFailed)
+
+
+def test_a_state_whose_current_file_opens_at_the_second_attempt_is_not_called_damaged(tmp_path: Path) -> None:
+    text = "Invalid argument: Direct I/O is not supported by the specified DB."
+    assert isinstance(_Translated(tmp_path).translate(text), DiskFailed)
+
+
+def test_a_state_that_cannot_be_listed_is_a_failure_of_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(EIO, os.strerror(EIO))
+
+    monkeypatch.setattr(Path, "glob", fail)
+    with pytest.raises(DiskFailed, match=os.strerror(EIO)):
+        has_tables(tmp_path)
 
 
 def test_a_stalled_engine_refuses_at_once_and_nothing_is_written(tmp_path: Path) -> None:

@@ -27,6 +27,7 @@ from pathlib import Path
 from struct import Struct
 from typing import Final, Protocol
 
+from raftdoc.errors import DiskFailed
 from raftdoc.limits import MIB
 from raftdoc.storage.log.descriptors import Descriptors
 
@@ -89,7 +90,7 @@ class LogFiles(Protocol):
         ...
 
     def free_bytes(self) -> int:
-        """Return the space that an unprivileged process can still allocate."""
+        """Return the space that an unprivileged process can still allocate. A failure is DiskFailed."""
         ...
 
     def path(self, name: str) -> Path:
@@ -215,8 +216,15 @@ class DirectoryFiles:
 
 
 def fullest_disk(paths: Sequence[Path]) -> tuple[int, int]:
-    """Return the free bytes and the size of the file system with the least free space among those of the paths."""
-    return min([(each.f_bavail * each.f_frsize, each.f_blocks * each.f_frsize) for each in map(os.statvfs, paths)])
+    """Return the free bytes and the size of the file system with the least free space among those of the paths.
+
+    Raises:
+        DiskFailed: a file system reports an error, or a path is gone.
+    """
+    try:
+        return min([(each.f_bavail * each.f_frsize, each.f_blocks * each.f_frsize) for each in map(os.statvfs, paths)])
+    except OSError as error:
+        raise DiskFailed(f"the free space of the disk cannot be read: {error}") from error
 
 
 def sync_directory(directory: Path) -> None:

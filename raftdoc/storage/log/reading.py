@@ -59,9 +59,8 @@ class FrameReader:
             self.forget(segment)
 
     def _read(self, segment: int, offset: int, size: int) -> bytes:
-        file = self._file(segment)
         try:
-            return file.read(offset, size)
+            return self._file(segment).read(offset, size)
         except OSError as error:
             raise DiskFailed(f"reading {self.path(segment)} from offset {offset} failed: {error}") from error
 

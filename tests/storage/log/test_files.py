@@ -184,6 +184,20 @@ def test_p10_a_page_that_cannot_be_read_is_not_the_end_of_the_log(
         SharedLog.open(tmp_path, segment_bytes=256 * 1024, reserve_bytes=0)
 
 
+def test_a_log_whose_volume_goes_away_reports_a_failure_of_the_disk(tmp_path: Path) -> None:
+    directory = tmp_path / "log"
+    directory.mkdir()
+    log = SharedLog.open(directory, segment_bytes=256 * 1024, reserve_bytes=0)
+    log.write([pending := log.append([log_record(GROUP, entries=entries(1))])])
+    log.durable(pending)
+    directory.rename(tmp_path / "away")
+    with pytest.raises(DiskFailed, match=r"free space.*/log"):
+        log.is_disk_full()
+    with pytest.raises(DiskFailed, match=r"0001\.log"):
+        log.reader(GROUP).read(Index(1), Index(1), 1 << 20)
+    log.close()
+
+
 class WatchedFiles(DirectoryFiles):
     """Counts how often names were made durable on demand."""
 
