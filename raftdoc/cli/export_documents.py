@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -73,7 +74,8 @@ def add_parser(commands: Subparsers) -> None:
 def run(arguments: argparse.Namespace) -> int:
     from raftdoc.client.errors import RaftdocError
 
-    is_folder = arguments.file.endswith("/") or Path(arguments.file).is_dir()
+    # Unlike Path.is_dir, this raises no error. The attempt to write reports it.
+    is_folder = arguments.file.endswith("/") or os.path.isdir(arguments.file)
     kind = arguments.format or ("parquet" if is_folder else format_of(arguments.file))
     fields = [name.strip() for name in arguments.fields.split(",")] if arguments.fields else None
     fault = _fault(arguments, kind, fields, is_folder=is_folder)

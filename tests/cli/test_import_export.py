@@ -481,6 +481,7 @@ def test_a_folder_that_is_exported_can_be_imported(
         ("import", ("a.csv", "--encoding", "martian"), "there is no encoding 'martian'"),
         ("export", ("file",), "use --format"),
         ("export", ("out.xlsx",), "cannot be written as excel"),
+        ("export", ("x" * 300 + ".json",), "File name too long"),
         ("export", ("out/", "--format", "json"), "a folder, which takes Parquet only"),
         ("export", ("out.csv", "--fields", "a,,b"), "names with commas between them"),
         ("export", ("out.json", "--plain"), "--plain is for tables of text (CSV, TSV), not for json"),
