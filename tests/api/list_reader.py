@@ -28,6 +28,10 @@ class ListReader:
     def document_count(self) -> int:
         return len(self._bodies)
 
+    @property
+    def document_bytes(self) -> int:
+        return sum(map(len, self._bodies.values()))
+
     def get(self, id_key: bytes) -> bytes | None:
         return self._bodies.get(id_key)
 

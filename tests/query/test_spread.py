@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import orjson
@@ -488,3 +489,16 @@ def test_an_index_finds_a_text_that_lacks_the_optional_end_of_a_prefix(pattern: 
     pair = Pair([{"a": "a"}, {"a": "ab"}, {"a": "b"}], [{"name": "a", "fields": {"a": 1}}])
     for hint in ("_id_", "a"):
         assert pair.check("count", {"filter": {"a": {"$regex": pattern}}, "hint": hint}) == told({"count": 2})
+
+
+@pytest.mark.parametrize("part_count", [1, 8])
+@pytest.mark.parametrize("more", [{}, {"sort": {"k": -1}}, {"filter": {"k": {"$gte": 0}}}, {"projection": {"k": 0}}])
+def test_a_sorted_page_that_ends_by_its_bytes_is_read_by_the_index(part_count: int, more: Body) -> None:
+    documents = [{"k": number * 7 % 400, "text": "x" * 1000} for number in range(400)]
+    pair = Pair(documents, [{"name": "by_k", "fields": {"k": 1}}], part_count)
+    body = {"sort": {"k": 1}, "limit": 1000} | more
+    query = replace(parse_find(body).query, bytes_max=70_000)
+    for database in (pair.one, pair.many):
+        page = ask(database, "find", body, query)
+        assert page.documents == ask(database, "find", body).documents[: len(page.documents)]
+        assert page.stats.documents_examined < len(documents) // 2

@@ -114,6 +114,9 @@ def _choose(query: Selection, reader: DocumentReader, wanted: Wanted) -> Plans:
         plans = [plan for plan in plans if _goes_on(plan, query.after, is_sorted=query.sort is not None)]
         if not plans:
             raise InvalidCursor("the index that the cursor is of cannot answer the query any more")
+    if plans[0].is_full_scan and plans[0].sort == "memory" and _may_end_by_bytes(query, reader):
+        # The costs are those of all wanted rows. But each of their pages would read the whole collection again.
+        plans.sort(key=lambda plan: plan.sort == "memory")
     chosen, *rejected = plans
     if query.require_index and chosen.is_full_scan and not query.filter.is_everything:
         raise IndexRequired(
@@ -122,6 +125,13 @@ def _choose(query: Selection, reader: DocumentReader, wanted: Wanted) -> Plans:
             mongo_code=NO_PLAN,
         )
     return Plans(chosen, tuple(rejected))
+
+
+def _may_end_by_bytes(query: Selection, reader: DocumentReader) -> bool:
+    """Return whether documents of the mean size fill a page before it has all wanted rows."""
+    if not isinstance(query, FindQuery):
+        return False
+    return min(query.limit, reader.document_count) * reader.document_bytes > query.bytes_max * reader.document_count
 
 
 def wanted_of(query: Selection, paths: tuple[Path, ...] | None = None) -> Wanted:

@@ -81,7 +81,7 @@ def find_share(
     A row is its place (the sort key and the id key), the length of the sort key, and the document.
     """
     position = None if after is None else decode_position(after)
-    query = replace(query, after=position, skip=passed, limit=limit)
+    query = replace(query, after=position, skip=passed, limit=limit, bytes_max=bytes_max // part_count)
     plans = PlansOfParts()
 
     def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
