@@ -502,3 +502,14 @@ def test_a_sorted_page_that_ends_by_its_bytes_is_read_by_the_index(part_count: i
         page = ask(database, "find", body, query)
         assert page.documents == ask(database, "find", body).documents[: len(page.documents)]
         assert page.stats.documents_examined < len(documents) // 2
+
+
+@pytest.mark.parametrize("first", [[{"$limit": 30}], [{"$skip": 30}, {"$limit": 1}]])
+def test_the_advice_for_parts_that_send_too_much_helps_a_pipeline_with_a_limit(
+    monkeypatch: pytest.MonkeyPatch, first: list[Body]
+) -> None:
+    monkeypatch.setattr("raftdoc.query.spread.rows.PIPELINE_BYTES_MAX", 20_000)
+    pair, project = Pair([{"text": "x" * 1000}] * 40), {"$project": {"_id": 1}}
+    with pytest.raises(QueryOverBudget, match=r"\$project"):
+        ask(pair.many, "aggregate", {"pipeline": [*first, project]})
+    pair.check("aggregate", {"pipeline": [project, *first]})

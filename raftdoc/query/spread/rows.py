@@ -74,8 +74,8 @@ def check_memory(answers: Iterable[ShareAnswer], pointer: str) -> None:
 
 def _over_memory(pointer: str) -> QueryOverBudget:
     return QueryOverBudget(
-        f"the parts of the database would send more than {PIPELINE_BYTES_MAX} bytes to the node that merges them: use "
-        "$match or $limit before this",
+        f"the parts of the database would send more than {PIPELINE_BYTES_MAX} bytes to the node that merges them: "
+        "select fewer documents or fields before this, for example with $match or $project",
         pointer=pointer,
         mongo_code=NO_DISK_USE_ALLOWED,
     )
