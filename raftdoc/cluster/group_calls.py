@@ -17,7 +17,7 @@ from raftdoc.errors import NoLeader
 from raftdoc.ids import GroupId, Index, NodeId, Term
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
-from raftdoc.raft import MembershipChange, Rejection
+from raftdoc.raft import CatchUp, MembershipChange, Rejection
 from raftdoc.wire.messages import GroupAnswer, GroupCall
 
 CALL_TIMEOUT_S: Final = 1.0
@@ -128,14 +128,22 @@ class GroupCalls:
             rejection = replica.core.transfer(call.target, now_ns, unfit)
         self._node.touch(replica)
         code = rejection.reason.value if isinstance(rejection, Rejection) else OK
-        return _describe(replica, call.request_id, code)
+        return _describe(self._node, replica, call.request_id, code)
 
 
-def _describe(replica: Replica, request_id: int, code: str) -> GroupAnswer:
+def _fitness(node: Node, replica: Replica, peer: NodeId) -> CatchUp:
+    """Return whether a learner may get its vote. It then answers requests, so it must also have applied the log."""
+    state = replica.core.catch_up(peer)
+    if state is CatchUp.CAUGHT_UP and node.staleness.is_still_applying(peer, replica.group):
+        return CatchUp.CATCHING_UP
+    return state
+
+
+def _describe(node: Node, replica: Replica, request_id: int, code: str) -> GroupAnswer:
     core = replica.core
     configuration = core.configuration
     progress = tuple(
-        (peer, match_index, core.catch_up(peer).value) for peer, match_index in sorted(core.match_indexes())
+        (peer, match_index, _fitness(node, replica, peer).value) for peer, match_index in sorted(core.match_indexes())
     )
     return GroupAnswer(
         request_id=request_id,

@@ -28,6 +28,7 @@ from raftdoc.limits import MIB
 from raftdoc.query.reads.answers import aggregate_work, count_work, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_aggregate, parse_count, parse_find
+from raftdoc.raft import CatchUp
 from raftdoc.statemachine.update_steps import Answer, ChangeKind
 
 
@@ -273,6 +274,38 @@ async def test_node_whose_copy_is_catching_up_has_others_answer() -> None:
         process.persister.flow()
         await world.until("it is complete", lambda: process.directory.replica("shop") is not None)
         assert await elsewhere.get("b") == {"_id": "b", "n": 2}
+
+
+async def test_copy_gets_no_vote_before_it_has_applied_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    """A log that arrives in a second can take minutes to apply, and a copy with a vote answers by itself."""
+    caplog.set_level("DEBUG", "raftdoc.database")
+    async with World() as world:
+        await world.create()
+        new = NodeId("n4")
+        await Elsewhere(world, NodeId("n1")).put("a", 1)
+        leader = await world.leader()
+        await world.join(new)
+        leaving = next(id for id in ("n2", "n3") if id != leader)
+        await world.database("n1").drain_member(world.request(), NodeId(leaving), undo=False)
+        process = world.processes[new]
+        group = process.directory.catalog.databases["shop"].group
+        await world.until("the copy is begun", lambda: group in process.node.replicas)
+        copy, core = process.node.replicas[group], world.node(leader).replicas[group].core
+        copy.is_working_out = True
+        await world.until("it has the log", lambda: core.catch_up(new) is CatchUp.CAUGHT_UP)
+        caplog.clear()
+        await world.until(
+            "the conductor has looked again",
+            lambda: caplog.text.count("n4 is catching up") >= 2 or process.directory.serves(copy),
+        )
+        assert copy.machine.applied_index == 0
+        for consistency in ("stale", "linearizable"):
+            request = world.request()
+            request.consistency = consistency
+            assert await Elsewhere(world, new).get("a", request) == {"_id": "a", "n": 1}
+        copy.is_working_out = False
+        process.node.touch(copy)
+        await world.until("it has its vote", lambda: process.directory.serves(copy))
 
 
 async def test_reads_do_not_stay_with_an_earlier_leader_whose_disk_is_full(
