@@ -546,6 +546,41 @@ async def test_missing_documents_do_not_make_an_ordered_bulk_prepare_again(
     assert (await database.collection_info(world.request(), "shop", "orders")).document_count == 0
 
 
+@pytest.mark.parametrize("key", [None, "k"])
+@pytest.mark.parametrize("mode", [Mode.ORDERED, Mode.ORDERED_PAST_MISSING])
+async def test_a_line_of_an_ordered_bulk_is_only_refused_after_those_before_it_are_done(
+    world: World, monkeypatch: pytest.MonkeyPatch, mode: Mode, key: str | None
+) -> None:
+    """The second line is refused at first. Then a rival writes, and the first line has another effect."""
+    await put(world, "n1", "x")
+
+    def line(step: update_steps.Step, update: JsonValue = None, guard: JsonValue = None) -> BulkItem:
+        return BulkItem("x", step, update_steps.change(ChangeKind.UPDATE, update or {}, guard=guard), 10)
+
+    if mode == Mode.ORDERED:
+        step = update_steps.update(id_key("x"))
+        lines = [line(step, {"$inc": {"n": 1}}), line(step, {"$set": {"n": 9}}, {"n": 3})]
+    else:
+        lines = [line(update_steps.delete(id_key("x"), change=0), guard={"n": 2})]
+        lines.append(BulkItem("x", update_steps.insert("x", b'{"_id":"x","n":9}'), None, 10))
+    lines += [BulkItem(id, update_steps.insert(id, orjson.dumps({"_id": id})), None, 10) for id in IDS]
+    commit = GroupTransactions.commit
+
+    async def overtaken(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.setattr(GroupTransactions, "commit", commit)
+        outcome = await commit(*arguments, **options)
+        assert outcome.data["position"] == 1
+        rival = Wanted(filter={"_id": "x"}, update={"$set": {"n": 2}})
+        await world.database("n2").change_documents(world.request(), "shop", "orders", rival)
+        return outcome
+
+    monkeypatch.setattr(GroupTransactions, "commit", overtaken)
+    database = world.database("n1")
+    done = await database.write_bulk(world.request(key=key), "shop", "orders", lines, mode=mode, bytes_max=MIB)
+    codes = [result.code for result in done.results]
+    assert (await get(world, "n1", "x"), codes) == ({"_id": "x", "n": 9}, ["ok"] * len(lines))
+
+
 async def test_an_ordered_bulk_whose_first_line_is_refused_does_nothing(world: World) -> None:
     database = world.database("n1")
     await put(world, "n1", IDS[0])

@@ -1,7 +1,8 @@
 """Bulks whose documents belong together, over several groups: all or nothing, or one line after the other.
 
 An ordered bulk is done in chunks, and each chunk is a transaction. If a line is refused, nothing of its chunk is done.
-Then the lines in front of it are a transaction, which remembers the refusal too: a retry gets the same results.
+Then the lines in front of it are a transaction, and the next one begins with that line. Only the refusal of a first
+line counts. Each transaction has a key that remembers its results, so a retry gets the same ones.
 """
 
 from __future__ import annotations
@@ -20,15 +21,12 @@ from raftdoc.database.writes.bulk import check_atomic, chunk_key, done_count, re
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, chunks_of, failed_results
 from raftdoc.errors import CATALOGUE, Moved, PreconditionFailed, RaftdocError
 from raftdoc.levels import LEVEL_MAX
-from raftdoc.statemachine.atomic_limit import TOO_MANY_KEYS
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_commands import LIMIT_OF_ATOMIC, LIMIT_OF_BULK
+from raftdoc.statemachine.update_commands import LIMIT_OF_BULK
 from raftdoc.statemachine.update_steps import MISSING, Mode, StepResult, decode_results
 
 REFUSALS: Final = frozenset(CATALOGUE) | {MISSING, NO_COLLECTION}
 """All codes: a refusal of a line decides nothing before the lines in front of it are done."""
-TOO_MUCH: Final = frozenset(limit["detail"] for limit in (LIMIT_OF_ATOMIC.rest.reason, TOO_MANY_KEYS.reason) if limit)
-"""What a line is refused for if those before it leave no room in the transaction."""
 
 
 class JoinedBulks:
@@ -100,7 +98,7 @@ class JoinedBulks:
     ) -> Outcome:
         """Do the lines of a chunk up to the first that is refused, and return the outcome with their results.
 
-        If they are too much for one transaction, the first of them are done. The others have the result `over_budget`.
+        Unless that line is the first of the chunk, its result is `over_budget`: the next transaction begins with it.
         """
         writes = [TransactionWrite(collection, item) for item in chunk]
         refused: dict[int, StepResult] = {}
@@ -132,10 +130,6 @@ class JoinedBulks:
                 continue
             reason = dict(outcome.data)
             position = reason.pop("position")
-            if position and reason.get("detail") in TOO_MUCH:
-                refused |= dict.fromkeys(range(position, len(writes)), LIMIT_OF_BULK.rest)
-                continue
-            refused[position] = StepResult(outcome.code, 0, 0, reason or None)
-            # Lines behind it may have been refused first.
+            # Safety: the locks are gone, so the lines in front of it may have another effect when they are done.
+            refused = {position: LIMIT_OF_BULK.rest if position else StepResult(outcome.code, 0, 0, reason or None)}
             del writes[position + 1 :]
-            refused = {line: result for line, result in refused.items() if line <= position}
