@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from raftdoc.database.database import Database
 from raftdoc.database.files.layout import CHUNKS
 from raftdoc.database.outcomes import error_of
 from raftdoc.database.requests import Request
-from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import encode_json, id_text
-from raftdoc.errors import DuplicateKey, NotFound, OnePartOnly, RaftdocError
+from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.command import Command, shown_bson
 from raftdoc.gateway.databases import in_database
@@ -25,14 +23,9 @@ from raftdoc.gateway.retries import ends_command, keyed_request, object_id
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.spread_chunks import taken_chunks
 from raftdoc.gateway.transactions import Transactions
-from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.statemachine import update_steps
-from raftdoc.statemachine.outcome import Idempotency
-from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, Mode
-
-_REFUSED: Final = re.compile(r"/writes/(\d+)/\w+(.*)", re.DOTALL)
-"""The pointer to a write that refused a transaction, and into its document."""
+from raftdoc.statemachine.update_steps import Mode
 
 
 class Inserts:
@@ -102,10 +95,7 @@ class Inserts:
         self, command: Command, place: _Place, items: Mapping[int, BulkItem], *, is_ordered: bool
     ) -> dict[int, RaftdocError]:
         mode = Mode.ORDERED if is_ordered else Mode.UNORDERED
-        try:
-            bulk = await self._database.write_bulk(*place, [*items.values()], mode=mode, bytes_max=self._bytes_max)
-        except OnePartOnly:
-            return await self._create_over_groups(place, items)
+        bulk = await self._database.write_bulk(*place, [*items.values()], mode=mode, bytes_max=self._bytes_max)
         refused = {}
         for (position, item), result in zip(items.items(), bulk.results, strict=False):
             if result.code != "ok":
@@ -115,47 +105,6 @@ class Inserts:
                     raise error
         return refused
 
-    async def _create_over_groups(self, place: _Place, items: Mapping[int, BulkItem]) -> dict[int, RaftdocError]:
-        """Create documents that several groups have, up to the first one that cannot be created."""
-        key = place.request.idempotency
-        for piece in _pieces(items):
-            place.request.check_wanted()
-            refused = await self._create_piece(place, piece, key)
-            if refused:
-                return refused
-        return {}
-
-    async def _create_piece(
-        self, place: _Place, items: Mapping[int, BulkItem], key: Idempotency | None
-    ) -> dict[int, RaftdocError]:
-        """Create the documents in front of the first that is refused: try all, then fewer, until none is refused."""
-        refused: dict[int, RaftdocError] = {}
-        while items:
-            if key is not None:
-                place.request.idempotency = key._replace(key=f"{key.key}/{min(items)}-{max(items)}")
-            create = self._create_one if len(items) == 1 else self._create_all
-            found = await create(place, items)
-            if not found:
-                break
-            refused = found
-            items = {position: item for position, item in items.items() if position < min(found)}
-        return refused
-
-    async def _create_all(self, place: _Place, items: Mapping[int, BulkItem]) -> dict[int, RaftdocError]:
-        """Create all documents or none; return what refused one."""
-        writes = [TransactionWrite(place.collection, item) for item in items.values()]
-        try:
-            await self._database.commit_transaction(
-                place.request, place.database, [], writes, bytes_max=self._bytes_max, answer=None
-            )
-        except RaftdocError as error:
-            found = _REFUSED.match(error.pointer or "")
-            if found is None or is_for_all(error):
-                raise
-            error.pointer = found[2] or None
-            return {[*items][int(found[1])]: error}
-        return {}
-
 
 class _Place(NamedTuple):
     """Where documents are created, and for whom."""
@@ -163,19 +112,6 @@ class _Place(NamedTuple):
     request: Request
     database: str
     collection: str
-
-
-def _pieces(items: Mapping[int, BulkItem]) -> Iterator[dict[int, BulkItem]]:
-    """Divide documents into what one transaction can create; a document that is larger is by itself."""
-    piece: dict[int, BulkItem] = {}
-    byte_count = 0
-    for position, item in items.items():
-        byte_count += item.byte_count
-        if piece and (len(piece) == ATOMIC_STEPS_MAX or byte_count > ATOMIC_BATCH_BYTES_MAX):
-            yield piece
-            piece, byte_count = {}, item.byte_count
-        piece[position] = item
-    yield piece
 
 
 class _Items(NamedTuple):

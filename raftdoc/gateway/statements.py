@@ -18,7 +18,7 @@ from raftdoc.database.updates.plan import Plan, Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import encode_json, id_text
-from raftdoc.errors import DuplicateKey, NotFound, OnePartOnly, RaftdocError
+from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.command import Command, shown_bson
 from raftdoc.gateway.databases import in_database
@@ -142,9 +142,6 @@ class Statements:
             if error.what not in ("database", "collection") or _makes(statements):
                 raise
             return [Changed() for _ in statements]
-        except OnePartOnly:
-            # Several groups have the documents, and the order matters.
-            return await self._run_in_turn(command, collection, statements, is_ordered=is_ordered)
         results = [_result_of(collection, *both) for both in zip(statements, bulk.results, strict=False)]
         for result in results:
             if isinstance(result, RaftdocError) and ends_command(command, result, len(results)):
