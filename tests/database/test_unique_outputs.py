@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import Any
@@ -19,6 +20,7 @@ from raftdoc.database.updates.plan import Wanted
 from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotIndexable, RaftdocError, SchemaViolation
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.statemachine import update_commands
+from raftdoc.statemachine.database_machine import DatabaseMachine
 
 OUT = {"$out": "stock"}
 OLD = [{"_id": number, "sku": sku} for number, sku in enumerate("abcdef")]
@@ -185,6 +187,60 @@ async def test_old_documents_count_when_exchanges_are_refused_before_a_deletion(
         await write(world, OUT, [{"_id": 0, "sku": "b"}, {"_id": 1, "sku": "a"}], key=key)
     assert await stock(world) == old
     assert refused.value.outcome == "not_applied"
+
+
+class Building:
+    """A store in which the build of an index ends just after the `$out` has listed the indexes."""
+
+    def __init__(self, world: World, patch: pytest.MonkeyPatch) -> None:
+        self._world = world
+        self._patch = patch
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._world.database("n1"), name)
+
+    async def list_indexes(self, *arguments: Any) -> Any:
+        listed = now = await self._world.database("n1").list_indexes(*arguments)
+        self._patch.undo()
+        while any(status.info.definition.state == "building" for status in now):
+            await asyncio.sleep(0.01)
+            now = await self._world.database("n1").list_indexes(*arguments)
+        return listed
+
+
+async def write_during_build(world: World, key: str | None, index: dict[str, object], made: list[Any]) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(DatabaseMachine, "index_builds", lambda _: [])
+        await world.database("n1").create_index(world.request(), "shop", "stock", index)
+        await write(world, OUT, made, key=key, store=Building(world, patch))
+
+
+@pytest.mark.parametrize(
+    ("made", "error"),
+    [
+        ([{"_id": 0, "sku": "b"}, {"_id": 1, "sku": "a"}], DuplicateKey),
+        ([{"_id": 0, "sku": "a", "tags": "x"}, {"_id": 1, "sku": "b", "tags": "x"}], DuplicateKey),
+        ([NEW[0], NEW[1] | {"tags": "x" * 3000}, {"_id": "z", "sku": "z"}], NotIndexable),
+    ],
+    ids=["too many entries", "a value twice", "a long key"],
+)
+async def test_an_index_that_is_being_built_counts_before_a_deletion(
+    world: World, key: str | None, monkeypatch: pytest.MonkeyPatch, made: list[Any], error: type[RaftdocError]
+) -> None:
+    old = [each | {"tags": [f"{each['sku']}{number}" for number in range(100)]} for each in OLD]
+    await write(world, OUT, old)
+    monkeypatch.setattr("raftdoc.statemachine.atomic_limit.ATOMIC_KEYS_MAX", 150)
+    with pytest.raises(error) as refused:
+        await write_during_build(world, key, {"fields": {"tags": 1}, "unique": True, "sparse": True}, made)
+    assert await stock(world) == old
+    assert refused.value.outcome == "not_applied"
+
+
+async def test_an_old_document_need_not_fit_an_index_that_is_being_built(world: World, key: str | None) -> None:
+    await write(world, OUT, [each | {"tags": "x" * 3000} for each in OLD])
+    made = [{"_id": 0, "sku": "b"}, {"_id": 1, "sku": "a"}]
+    await write_during_build(world, key, {"fields": {"tags": 1}, "unique": True, "sparse": True}, made)
+    assert await stock(world) == made
 
 
 @pytest.mark.parametrize("missing", ["discard", "fail", "insert"])

@@ -14,7 +14,7 @@ import orjson
 from raftdoc.database.outputs.merging import Made
 from raftdoc.document import encode_json, id_key
 from raftdoc.document.path import MISSING
-from raftdoc.errors import DuplicateKey
+from raftdoc.errors import DuplicateKey, NotIndexable
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.keys import IndexKeyMaker, decode_values
 from raftdoc.query.indexes.work import DocumentWork
@@ -22,8 +22,9 @@ from raftdoc.query.indexes.work import DocumentWork
 
 class UniqueValues:
     def __init__(self, indexes: Iterable[IndexDefinition]) -> None:
+        # Safety: a build can end between two steps, and apply counts its entries even before that.
         self._indexes = [
-            (index, IndexKeyMaker(index), dict[bytes, bytes]()) for index in indexes if index.state == "ready"
+            (index, IndexKeyMaker(index), dict[bytes, bytes]()) for index in indexes if index.state != "failed"
         ]
         """Each with the id keys of the new documents, by the keys of their unique values."""
         self.has_index = bool(self._indexes)
@@ -48,7 +49,7 @@ class UniqueValues:
 
     def key_count(self, document: dict[str, Any]) -> int:
         """Return how many keys a document has: its own, and its entries in all indexes."""
-        return 1 + sum(len(maker.entries(document).entries) for _, maker, _ in self._indexes)
+        return 1 + sum(len(_old_entries(maker, document)) for _, maker, _ in self._indexes)
 
     def successors(self, old: dict[str, Any]) -> set[bytes]:
         """Return the id keys of the new documents that have a value of an old one."""
@@ -56,9 +57,17 @@ class UniqueValues:
             owners[key]
             for index, maker, owners in self._indexes
             if index.unique
-            for key in maker.entries(old).entries
+            for key in _old_entries(maker, old)
             if key in owners
         }
+
+
+def _old_entries(maker: IndexKeyMaker, document: dict[str, Any]) -> dict[bytes, bytes]:
+    try:
+        return maker.entries(document).entries
+    except NotIndexable:
+        # The build of the index has not reached this document, or has failed at it.
+        return {}
 
 
 def _duplicate(index: IndexDefinition, values: list[Any]) -> DuplicateKey:
