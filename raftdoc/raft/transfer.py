@@ -92,7 +92,9 @@ class Transfer:
         """Return the voter that is asked for, or the best one. An unfit one is best only if no other can take over."""
         state = self._state
         if target is not None:
-            return target if target in self._progress and state.configuration.is_voter(target) else None
+            is_voter = target in self._progress and state.configuration.is_voter(target)
+            # A transfer that fails ends the term, and with it the snapshot for which it has waited.
+            return target if is_voter and not self._needs_snapshot(target) else None
         best = next(iter(self._ranked(now_ns)), None)
         return (self._heir(unfit, now_ns) or best) if best is not None and best in unfit else best
 
@@ -109,6 +111,9 @@ class Transfer:
         voters = [peer for peer in self._progress if peer in self._state.configuration.voters]
         rank = {peer: (self._is_heard(peer, now_ns), self._progress[peer].match_index) for peer in voters}
         return sorted(voters, key=lambda peer: (rank[peer], peer), reverse=True)
+
+    def _needs_snapshot(self, peer: NodeId) -> bool:
+        return self._progress[peer].next_index <= self._state.log.compacted_index
 
     def _is_heard(self, peer: NodeId, now_ns: int) -> bool:
         return now_ns - self._progress[peer].heard_ns < self._state.settings.election_timeout_ns

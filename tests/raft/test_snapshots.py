@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftdoc.ids import Incarnation, Index
-from raftdoc.raft import Configuration, SnapshotVerdict
+from raftdoc.raft import Configuration, Rejection, RejectReason, SnapshotVerdict
 from raftdoc.raft.messages import AppendEntries, AppendResponse, VoteRequest, VoteResponse
 
 from .lone import HEARTBEAT_MS, N1, N2, N3, N4, W_MS, Lone, entries
@@ -57,6 +57,16 @@ def test_peer_that_lacks_compacted_entries_gets_a_snapshot_and_no_more_entries()
         node.beat_of(N3, sent_ns=node.now_ns)
     assert node.snapshots == [N3]
     assert entries_to_n3(node) == []
+
+
+@pytest.mark.parametrize("has_failed", [False, True], ids=["during a stream", "between two streams"])
+def test_peer_that_needs_a_snapshot_is_no_target_of_a_transfer(has_failed: bool) -> None:
+    node = streaming_leader()
+    if has_failed:
+        node.status_of(N3, ok=False)
+    assert node.transfer(N3) == Rejection(RejectReason.NO_TARGET, N1)
+    node.ack_of(N3, 5)
+    assert node.transfer(N3) is None
 
 
 def test_heartbeats_go_on_while_a_snapshot_is_streamed() -> None:
