@@ -134,7 +134,9 @@ class GroupCalls:
 def _fitness(node: Node, replica: Replica, peer: NodeId) -> CatchUp:
     """Return whether a learner may get its vote. It then answers requests, so it must also have applied the log."""
     state = replica.core.catch_up(peer)
-    if state is CatchUp.CAUGHT_UP and node.staleness.is_still_applying(peer, replica.group):
+    # Applying can take minutes. A few seconds of slow storing meanwhile must not give the move up.
+    had_the_log = state is CatchUp.CAUGHT_UP or node.staleness.had_the_log(peer, replica.group)
+    if had_the_log and node.staleness.is_still_applying(peer, replica.group):
         return CatchUp.CATCHING_UP
     return state
 

@@ -43,6 +43,8 @@ class Staleness:
         self._applied: dict[NodeId, dict[GroupId, Index]] = {}
         self._applying: dict[NodeId, dict[GroupId, CatchUpRounds]] = {}
         """The rounds in which each peer applies the log, for the groups that this node leads and that peer learns."""
+        self._stored: dict[NodeId, set[GroupId]] = {}
+        """Those of these groups whose log the peer has once stored fast enough."""
         self._lacked: dict[GroupId, tuple[Index, int]] = {}
         """An index that a voter had applied before this node, and when it said so."""
         self._leads: dict[NodeId, frozenset[GroupId]] = {}
@@ -66,11 +68,14 @@ class Staleness:
         """Note a peer's Ping and answer it with the commits of the groups that this node leads by a valid lease."""
         applied = self._applied[peer] = dict(ping.applied)
         earlier, self._applying[peer] = self._applying.get(peer, {}), {}
+        stored, self._stored[peer] = self._stored.get(peer, set()), set()
         commits = []
         for replica in replicas:
             if peer in replica.core.configuration.learners and replica.is_leader:
                 group = replica.group
                 self._applying[peer][group] = _rounds(earlier.get(group), replica, applied.get(group, Index(0)), now_ns)
+                if group in stored or replica.core.catch_up(peer) is CatchUp.CAUGHT_UP:
+                    self._stored[peer].add(group)
             is_ahead = applied.get(replica.group, 0) > replica.machine.applied_index
             if is_ahead and replica.core.configuration.is_voter(peer) and self.behind_ms(replica, now_ns) is None:
                 self._lacked[replica.group] = applied[replica.group], now_ns
@@ -102,6 +107,7 @@ class Staleness:
             self._lost_ahead_ms[peer] = self._wall_ahead_ms.pop(peer)
         self._applied.pop(peer, None)
         self._applying.pop(peer, None)
+        self._stored.pop(peer, None)
         self._leads.pop(peer, None)
         self._answered_ns.pop(peer, None)
 
@@ -135,6 +141,10 @@ class Staleness:
     def applied_index(self, peer: NodeId, group: GroupId) -> Index | None:
         """Return the applied index of a group that a peer reported, or None."""
         return self._applied.get(peer, {}).get(group)
+
+    def had_the_log(self, learner: NodeId, group: GroupId) -> bool:
+        """Return whether the log of a learner has once caught up with that of a group that this node leads."""
+        return group in self._stored.get(learner, ())
 
     def is_still_applying(self, learner: NodeId, group: GroupId) -> bool:
         """Return whether to wait until a learner has applied more of a group that this node leads.
