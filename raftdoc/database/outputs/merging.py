@@ -99,6 +99,11 @@ class Merging:
         self.index: str | None = None
         """The unique index by which documents are found; None: they are found by their ids."""
 
+    @property
+    def meets_every_id(self) -> bool:
+        """Whether a document always meets the one that has its id. Then only a quicker write can take that id."""
+        return self._output.is_by_id and not self._sight
+
     async def check_index(self) -> None:
         """Refuse fields that may find more than one document.
 
@@ -160,8 +165,7 @@ class Merging:
     async def _found(self, made: Sequence[Made]) -> list[DocumentId | None]:
         """Return the id of the document that each one finds by its fields."""
         if len(self._output.on) > 1:
-            found = await together([self._find(self._filter(each)) for each in made])
-            return [check_id(documents[0]["_id"]) if documents else None for documents, _ in found]
+            return await together([self._found_alone(each) for each in made])
         # One query for all of them.
         (path,) = self._output.on
         values = [key_of(self._output, orjson.loads(each.text))[0] for each in made]
@@ -176,6 +180,10 @@ class Merging:
                 ids[identity_key(value)] = check_id(document["_id"])
         return [ids.get(identity_key(value)) for value in values]
 
+    async def _found_alone(self, made: Made) -> DocumentId | None:
+        documents, _ = await self._find(self._filter(made))
+        return check_id(documents[0]["_id"]) if documents else None
+
     async def _find(self, filter: JsonValue, limit: int = 1) -> tuple[list[dict[str, Any]], bool]:
         output = self._output
         shown = {"_id": 1, **{".".join(path): 1 for path in output.on if path[0] != "_id"}}
@@ -186,17 +194,21 @@ class Merging:
         return {name: {"$eq": value} for name, value in self._fields(made).items()}
 
     async def _met(self, made: Made, id: DocumentId | None) -> StoredDocument | None:
-        """Return a document, if it is still the one that was found, and the caller may write it."""
+        """Return the document that one meets, if the caller may write it. `id` is where a search has found it."""
         output = self._output
-        stored = None if id is None else await get(self._store, self._step(), output.database, output.collection, id)
-        wanted: list[JsonValue] = [*self._sight]
-        if not output.is_by_id:
-            wanted.append(self._filter(made))
-        if stored is None or not wanted:
-            return stored
-        filter_, body = parse_filter({"$and": wanted}), stored.body
-        is_met = await self._store.aside_if_large(len(body), lambda: filter_.matches(orjson.loads(body)))
-        return stored if is_met else None
+        while id is not None:
+            stored = await get(self._store, self._step(), output.database, output.collection, id)
+            if output.is_by_id or await self._passes(stored, [self._filter(made)]):
+                return stored if await self._passes(stored, self._sight) else None
+            # Safety: another document may have got the values since the search.
+            id = await self._found_alone(made)
+        return None
+
+    async def _passes(self, stored: StoredDocument | None, filters: Sequence[JsonValue]) -> bool:
+        if stored is None or not filters:
+            return stored is not None
+        filter_, body = parse_filter({"$and": [*filters]}), stored.body
+        return await self._store.aside_if_large(len(body), lambda: filter_.matches(orjson.loads(body)))
 
     def _step(self) -> Request:
         return Request(self._request.deadline_ns, caller=self._request.caller)

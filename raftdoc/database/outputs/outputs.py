@@ -170,7 +170,7 @@ class Outputs:
             except (PreconditionFailed, NotFound, DuplicateKey) as error:
                 if not _is_overtaken(error, merging.index):
                     raise
-                if isinstance(error, DuplicateKey) and len(step) == 1:
+                if isinstance(error, DuplicateKey) and len(step) == 1 and not merging.meets_every_id:
                     if refused == step[0].place:
                         # It was looked for again, and is still not one that this document can be merged into.
                         raise

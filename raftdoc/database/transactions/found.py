@@ -224,9 +224,11 @@ def _id_of(document: bytes) -> DocumentId:
 
 
 def _judged(plan: Plan, id: DocumentId, stored: StoredDocument, queried: bytes) -> Found | None:
-    """Return a document if it still matches. `queried` is the version that the query has returned."""
+    """Return a document if it still matches, and keeps its place. `queried` is the version that the query returned."""
     document = orjson.loads(stored.body)
     if not plan.matches(document, was_found=stored.body == queried):
+        return None
+    if stored.body != queried and plan.has_moved_back(document, queried):
         return None
     return Found(id_key(id), stored.revision, document, len(stored.body))
 

@@ -186,6 +186,10 @@ class Plan:
         seed = self.context.seed
         return self.filter.matches(document, self.context) or (was_found and self.context.seed != seed)
 
+    def has_moved_back(self, document: dict[str, JsonValue], queried: bytes) -> bool:
+        """Return whether a document sorts behind the version of it that a query has returned as the first."""
+        return self.sort is not None and self.sort.key(document) > self.sort.key(orjson.loads(queried))
+
     def shown(self, document: bytes) -> bytes:
         """Return what the answer shows of a document (JSON, or null).
 

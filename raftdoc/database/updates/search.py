@@ -23,6 +23,8 @@ from raftdoc.errors import DeadlineExceeded, NotFound, PreconditionFailed, Raftd
 from raftdoc.ids import GroupId
 from raftdoc.node.replica import Replica
 from raftdoc.query.context import Context
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.keys import IndexKeyMaker
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.execute import Counters
 from raftdoc.query.reader import DocumentReader
@@ -45,6 +47,10 @@ class Bounds(NamedTuple):
     key_bytes: int
     search_ns: int = 1 << 62
     """How long its documents are looked for. If that is over, there may be none."""
+
+
+class Overtaken(Exception):
+    """Another write has changed the first document since the query, so that another one may be the first now."""
 
 
 class _Ids(NamedTuple):
@@ -91,6 +97,7 @@ class Search:
             NotFound: there is no such collection.
             Moved: see `_barrier`.
             PreconditionFailed: it has not the revision that it has to have.
+            Overtaken: the caller has to search again.
         """
         query = FindQuery(filter=self._plan.filter, sort=self._plan.sort, limit=1)
 
@@ -109,7 +116,13 @@ class Search:
                 return None
             queried = page.documents[0]
             key = id_key((await self._queries.aside_if_large(len(queried), orjson.loads, queried))["_id"])
-            for found in await self._judge_all(self._stored(await self._barrier(), [key]), queried):
+            stored = self._stored(await self._barrier(), [key])
+            for found in await self._judge_all(stored, queried):
+                if stored[0].body != queried and await self._queries.aside_if_large(
+                    found.size + len(queried), self._plan.has_moved_back, found.document, queried
+                ):
+                    self._check_time()
+                    raise Overtaken
                 return self._checked(found)
             await self.turn()
 
@@ -181,10 +194,25 @@ class Search:
         if self._plan.has_to_be_shown_first and (found is not None or self._plan.wanted.upsert):
             await self._queries.aside(self._plan.check_shown, found)
 
-    async def is_other(self, key: bytes) -> bool:
-        """Return whether a document with this id key exists, but does not match."""
-        stored = self._stored(await self._barrier(), [key])
-        return bool(stored) and not await self._judge_all(stored)
+    async def is_other(self, key: bytes, index: str | None = None) -> bool:
+        """Return whether a document with this id key exists, but does not match.
+
+        `index` is a unique index that has refused an upsert for this document. Then it also has to have the value
+        still: it may have matched when it had it.
+        """
+        replica = await self._barrier()
+        stored = self._stored(replica, [key])
+        indexes = database_machine(replica).indexes(self._collection)
+        definition = next((each for each in indexes if each.name == index), None)
+        if not stored or await self._judge_all(stored):
+            return False
+        return definition is None or await self._queries.aside(self._has_value_of_upsert, definition, stored[0])
+
+    def _has_value_of_upsert(self, index: IndexDefinition, stored: StoredDocument) -> bool:
+        maker = IndexKeyMaker(index)
+        old, new = [maker.entries(orjson.loads(body)).entries for body in (stored.body, self._plan.created()[1])]
+        self._plan.rest()
+        return not old.keys().isdisjoint(new)
 
     async def is_decided(self, key: str) -> bool:
         """Return whether an outcome is remembered under an idempotency key: where no time is left, as known here."""

@@ -20,7 +20,7 @@ from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Found, Plan
 from raftdoc.database.updates.progress import Resume, missed, operation_id, resume_of
 from raftdoc.database.updates.rivals import Rivals
-from raftdoc.database.updates.search import Bounds, Search
+from raftdoc.database.updates.search import Bounds, Overtaken, Search
 from raftdoc.database.writes.bulk import chunk_key
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, check_id, decode_key, id_key, id_text
@@ -157,6 +157,8 @@ class UpdateTask:
             step = None if found is None else await self._step(found)
             made = self._plan.upsert_step() if found is None and self._plan.wanted.upsert else None
             await self._search.check_shown(found)
+        except Overtaken:
+            return None
         except RaftdocError as error:
             if _is_no_collection(error) and self._request.idempotency is not None:
                 return await self._record_no_collection()
@@ -479,7 +481,7 @@ class UpdateTask:
             DuplicateKey: see `_check_free`.
         """
         if isinstance(error, DuplicateKey) and error.index is not None:
-            return error.holder is not None and not await self._search.is_other(error.holder)
+            return error.holder is not None and not await self._search.is_other(error.holder, error.index)
         await self._check_free(id_)
         return True
 
