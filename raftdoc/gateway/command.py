@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 from bson.code import Code
@@ -22,6 +22,7 @@ from raftdoc.errors import InvalidName, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.absent import reason_for
 from raftdoc.gateway.collations import AS_STORED, Collation
+from raftdoc.gateway.drivers import Driver
 from raftdoc.gateway.failures import UNKNOWN_FIELD, UNKNOWN_WRITE_CONCERN, CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.values import json_of
@@ -75,8 +76,7 @@ class Session:
     """Whether the client is on this machine."""
     certificate: str = ""
     """The user whom the verified certificate of the connection names; empty without a certificate."""
-    driver: str = ""
-    """The name that the driver has given in its first hello."""
+    driver: Driver = field(default_factory=Driver)
     caller: Caller | None = None
     """None: nobody has logged in."""
     login: Login | None = None

@@ -35,6 +35,12 @@ def key_of(command: Command, position: int = 0) -> str | None:
     return f"m:{id.hex()}:{number}" + (f":{position}" if position else "")
 
 
+def next_key(command: Command) -> str | None:
+    """Return the key for the next number of a command's session."""
+    key = key_of(command)
+    return None if key is None else f"{key.rpartition(':')[0]}:{command.body['txnNumber'] + 1}"
+
+
 def check_key(command: Command) -> None:
     """Refuse a command that may be sent again, if its retry could not be told from a new one.
 

@@ -946,6 +946,57 @@ async def test_a_transaction_that_began_on_two_nodes_is_committed_by_neither(
     assert await shop.orders.distinct("_id") == [3, 4]
 
 
+async def as_mongoose(wires: tuple[Wire, Wire], version: str = "8.24.15") -> tuple[Wire, Wire]:
+    for wire in wires:
+        await wire.command(hello=1, client={"driver": {"name": "nodejs|Mongoose", "version": f"6.20.0|{version}"}})
+    return wires
+
+
+@pytest.mark.parametrize(("version", "is_interrupted"), [("8.24.15", True), ("9.2.0", True), ("9.12.2", False)])
+@pytest.mark.parametrize(("parts", "cause"), [(1, "conflict"), (3, "conflict"), (1, "lost node")])
+async def test_after_a_refused_commit_the_function_of_an_old_mongoose_meets_one_error(
+    world: World,
+    wires: tuple[Wire, Wire],
+    client: Any,
+    shop: Any,
+    parts: int,
+    cause: str,
+    version: str,
+    is_interrupted: bool,
+) -> None:
+    """Only then does it save its documents again."""
+    await renew(world, client, parts)
+    one, other = await as_mongoose(wires, version)
+    assert (await one.command(**first(1)))["ok"]
+    await shop.orders.insert_one({"_id": 1})
+    refusing, next_ = (one, other) if cause == "conflict" else (other, one)
+    assert (await refusing.command("admin", commitTransaction=1, **numbered(1)))["errorLabels"] == [TRANSIENT]
+    assert (await next_.command(**first(2, number=2))).get("errorLabels") == ([TRANSIENT] if is_interrupted else None)
+    await next_.command("admin", abortTransaction=1, **numbered(2))
+    for number in (3, 4):
+        assert (await next_.command(**first(number, number=number)))["ok"]
+        assert (await next_.command("admin", commitTransaction=1, **numbered(number)))["ok"]
+    assert await shop.orders.distinct("_id") == [1, 3, 4]
+
+
+async def test_an_old_mongoose_is_not_told_to_begin_again_before_its_next_run_is_barred(
+    wires: tuple[Wire, Wire], shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def silent(*_: object) -> None:
+        raise DeadlineExceeded("no answer")
+
+    one, other = await as_mongoose(wires)
+    assert (await one.command(**first(1)))["ok"]
+    await shop.orders.insert_one({"_id": 1})
+    with monkeypatch.context() as patch:
+        patch.setattr(Commits, "_take_claim", silent)
+        labels = (await one.command("admin", commitTransaction=1, **numbered(1)))["errorLabels"]
+    assert "RetryableWriteError" in labels
+    assert TRANSIENT not in labels
+    assert (await one.command("admin", commitTransaction=1, **numbered(1)))["errorLabels"] == [TRANSIENT]
+    assert "Mongoose" in (await other.command(**first(2, number=2)))["errmsg"]
+
+
 async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_many(client: Any, shop: Any) -> None:
     length = 1_000_000
     await shop.scans.insert_many([{"image": "x" * length} for _ in range(LIST_BYTES_MAX // length + 2)])

@@ -30,7 +30,7 @@ from raftdoc.gateway.command import Command, Row, settled
 from raftdoc.gateway.databases import in_database
 from raftdoc.gateway.failures import NO_SUCH_TRANSACTION, TRANSACTION_COMMITTED, TRANSIENT, CommandRefused
 from raftdoc.gateway.framing import Body
-from raftdoc.gateway.retries import RETENTION_MS, key_of
+from raftdoc.gateway.retries import RETENTION_MS, key_of, next_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import LIFE_S_MAX, Transaction, Transactions, gone, overtaken
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
@@ -43,8 +43,8 @@ FOLLOWED_MS: Final = 3600 * 1000
 COMMIT: Final = b"commit"
 BURN: Final = b"burn"
 """What is done under the key of a commit: the commit itself, and what takes its place when it is lost."""
-BEGINS_SEVERAL_TIMES: Final = frozenset({"nodejs"})
-"""Drivers that send `startTransaction` with every command until they have an answer."""
+NOBODY: Final = "nobody"
+"""The owner of a transaction that no node may begin."""
 CLAIMED_MS: Final = 2 * LIFE_S_MAX * 1000
 """Longer than a node keeps a transaction."""
 TOKEN: Final = "recoveryToken"
@@ -96,20 +96,17 @@ class Commits:
         the commit tells of the other node. A claim costs an entry of the log, so other drivers do without it.
 
         Raises:
-            CommandRefused: another node has it. Now neither can commit it.
+            CommandRefused: another node has it. Now neither can commit it. Or see `_bar_next`.
         """
-        if transaction.is_claimed or command.session.driver not in BEGINS_SEVERAL_TIMES:
+        if transaction.is_claimed or not command.session.driver.begins_several_times:
             return
         request, database = command.step(), transaction.database
         if request.caller is not None and not request.caller.rights.sees(database):
             # A bulkWrite is refused only later. Its sender must leave nothing in this database.
             return
-        owner = Fingerprint([f"{self._database.node}:{transaction.started_ns}".encode()], request.caller)
-        request.idempotency = Idempotency(f"{transaction.key}:node", owner.digest(), CLAIMED_MS)
+        owner = f"{self._database.node}:{transaction.started_ns}"
         try:
-            await self._database.commit_transaction(
-                request, database, [], [], bytes_max=self._settings.document_bytes_max, answer=None
-            )
+            await self._take_claim(request, database, transaction.key, owner)
         except NotFound as error:
             raise overtaken(error) from None
         except KeyReused:
@@ -118,18 +115,58 @@ class Commits:
                 "the first commands of the transaction have reached two nodes: name the nodes in the URI instead of a "
                 "load balancer, or let the first command return before the next one is sent"
             )
+            if command.session.driver.forgets_saves:
+                detail = (
+                    "begin the transaction again. If the last commit of this session was refused, this version of "
+                    f"Mongoose needs this error to save its documents again. Otherwise {detail}"
+                )
             raise CommandRefused(detail, NO_SUCH_TRANSACTION, labels=(TRANSIENT,)) from None
         transaction.is_claimed = True
 
+    async def _take_claim(self, request: Request, database: str, key: str, owner: str) -> None:
+        """Raises: KeyReused: the transaction with this key has another owner."""
+        fingerprint = Fingerprint([owner.encode()], request.caller)
+        request.idempotency = Idempotency(f"{key}:node", fingerprint.digest(), CLAIMED_MS)
+        await self._database.commit_transaction(
+            request, database, [], [], bytes_max=self._settings.document_bytes_max, answer=None
+        )
+
     async def commit(self, command: Command) -> Body:
-        transaction = self._transactions.find(command)
         try:
-            return await (self._recover(command) if transaction is None else self._commit_own(command, transaction))
+            return await self._commit_or_recover(command)
         except DeadlineExceeded as error:
             if "maxTimeMS" in command.body:
                 raise
             # The client has set no time. By this error its driver asks again what became of the commit.
             raise OutcomeUnknown(error.detail) from None
+
+    async def _commit_or_recover(self, command: Command) -> Body:
+        transaction = self._transactions.find(command)
+        try:
+            return await (self._recover(command) if transaction is None else self._commit_own(command, transaction))
+        except CommandRefused as error:
+            if TRANSIENT in error.labels and command.session.driver.forgets_saves:
+                await self._bar_next(command, transaction)
+            raise
+
+    async def _bar_next(self, command: Command, transaction: Transaction | None) -> None:
+        """Have the first command of the session's next transaction fail on every node, by taking its claim.
+
+        Safety: see `Driver.forgets_saves`. The next run of the function would commit only some of its writes. MongoDB
+        reports a conflict within the function, so such programs work there.
+        """
+        key = next_key(command)
+        if key is None:
+            return
+
+        async def bar(name: str) -> None:
+            # Without the database, or if the session has gone on already, there is no run to bar.
+            with suppress(NotFound, KeyReused):
+                await self._take_claim(self._short_step(command), name, key, NOBODY)
+
+        names = await self._databases_of(command) if transaction is None else [transaction.database]
+        for start in range(0, len(names), ASKED_AT_ONCE):
+            await together(map(bar, names[start : start + ASKED_AT_ONCE]))
 
     async def _commit_own(self, command: Command, transaction: Transaction) -> Body:
         """Commit a transaction that this node has."""
@@ -222,15 +259,13 @@ class Commits:
         self._transactions.end(command)
         return {"ok": 1.0}
 
-    async def _recover(self, command: Command) -> Body:
-        """Tell what became of a commit that another node was given, or this one before it started.
+    async def _databases_of(self, command: Command) -> list[str]:
+        """Return the databases in which a transaction may be that this node does not know.
 
         Drivers return the token that names the database to a router only. Of a replica set, all are asked.
         """
-        token, key = command.body.get(TOKEN), key_of(command)
+        token = command.body.get(TOKEN)
         named = token.get("database") if isinstance(token, dict) else None
-        if key is None:
-            raise gone("")
         caller = command.request.caller
         names = [named] if isinstance(named, str) else []
         if names and caller is not None and not caller.rights.sees(names[0]):
@@ -238,6 +273,14 @@ class Commits:
             raise caller.rights.denied(Verb.WRITE, names[0])
         if token is None:
             names = [info.name for info in await self._database.databases(self._short_step(command))]
+        return names
+
+    async def _recover(self, command: Command) -> Body:
+        """Tell what became of a commit that another node was given, or this one before it started."""
+        key = key_of(command)
+        if key is None:
+            raise gone("")
+        names = await self._databases_of(command)
         silences: list[RaftdocError] = []
 
         async def has_done(name: str) -> bool:

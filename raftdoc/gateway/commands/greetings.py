@@ -21,6 +21,7 @@ from raftdoc.errors.mongo_codes import INVALID_OPTIONS
 from raftdoc.gateway.command import Command, Row
 from raftdoc.gateway.commands.logins import MECHANISMS, Logins
 from raftdoc.gateway.compression import COMPRESSORS
+from raftdoc.gateway.drivers import driver_of
 from raftdoc.gateway.failures import CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.replica_set import ROUTER, ReplicaSet, Role
@@ -117,9 +118,8 @@ class Greetings:
 
     async def hello(self, command: Command) -> Body:
         match command.body:
-            case {"client": {"driver": {"name": str(driver)}}}:
-                # What is built on a driver appends its own name.
-                command.session.driver = driver.partition("|")[0]
+            case {"client": {"driver": {"name": str(names), **rest}}}:
+                command.session.driver = driver_of(names, rest.get("version"))
         role = await self._role(command)
         answer: Body = {
             # Clients believe either name: only one is given.
