@@ -136,7 +136,7 @@ def _fitness(node: Node, replica: Replica, peer: NodeId) -> CatchUp:
     state = replica.core.catch_up(peer)
     # Applying can take minutes. A few seconds of slow storing meanwhile must not give the move up.
     had_the_log = state is CatchUp.CAUGHT_UP or node.staleness.had_the_log(peer, replica.group)
-    if had_the_log and node.staleness.is_still_applying(peer, replica.group):
+    if had_the_log and node.staleness.is_still_applying(peer, replica.group, node.clock.now_ns()):
         return CatchUp.CATCHING_UP
     return state
 
