@@ -140,3 +140,12 @@ async def test_a_merge_by_id_goes_on_however_often_a_rival_inserts_first(shop: S
     shop.before(Merging, "step", None, partial(shop.change, filter={"_id": "a"}, is_delete=True))
     await write(shop.world, {"$merge": "jobs"}, [{"_id": "a", "n": 1}])
     assert await shop.numbers() == {"a": 1}
+
+
+@pytest.mark.parametrize("options", [{}, {"multi": True}, {"multi": True, "atomic": True}], ids=str)
+async def test_an_upsert_is_refused_for_the_value_that_it_has_drawn(shop: Shop, options: dict[str, Any]) -> None:
+    await shop.create(*[{"_id": str(number), "n": number} for number in range(200)], index={"fields": {"n": 1}})
+    shop.before(Search, "is_other", None, partial(pytest.fail, "the upsert was sent again"))
+    draw = [{"$set": {"n": {"$floor": {"$multiply": [{"$rand": {}}, 200]}}}}]
+    with pytest.raises(DuplicateKey):
+        await shop.change(filter={"user": "ada"}, update=draw, upsert=True, new_id="new", **options)

@@ -136,6 +136,7 @@ class Plan:
                 raise InvalidQuery(detail, pointer="/update", mongo_code=FAILED_TO_PARSE)
         self._change_size = 0 if wanted.is_delete else len(encode_json(wanted.update))
         self._has_portable_filter = is_portable(self.filter.root) and fits(wanted.filter, for_apply=True)
+        self._upserted: bytes | None = None
 
     @cached_property
     def is_brief(self) -> bool:
@@ -282,9 +283,13 @@ class Plan:
             base = self._base()
             id_ = check_id(base["_id"])
             return update_steps.update(id_key(id_), expected=0, base=encode_json(base)), id_
-        id_, made = self.created()
+        id_, self._upserted = self.created()
         # An insert would neither make the collection nor answer with the document.
-        return update_steps.replace(id_key(id_), made, expected=0, upsert=True), id_
+        return update_steps.replace(id_key(id_), self._upserted, expected=0, upsert=True), id_
+
+    def upserted(self) -> bytes:
+        """Return the document of the last `upsert_step`. With `$rand`, `created` would return another one."""
+        return self._upserted or self.created()[1]
 
     def replacement(self, found: Found | None) -> tuple[Step, DocumentId, bytes]:
         """Do the change here. Return the step that stores its result, the id and the new document, null after a

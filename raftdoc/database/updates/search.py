@@ -210,7 +210,7 @@ class Search:
 
     def _has_value_of_upsert(self, index: IndexDefinition, stored: StoredDocument) -> bool:
         maker = IndexKeyMaker(index)
-        old, new = [maker.entries(orjson.loads(body)).entries for body in (stored.body, self._plan.created()[1])]
+        old, new = [maker.entries(orjson.loads(body)).entries for body in (stored.body, self._plan.upserted())]
         self._plan.rest()
         return not old.keys().isdisjoint(new)
 
