@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -15,16 +16,20 @@ from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, find, get
 from raftdoc.database.together import together
 from raftdoc.database.transactions.asked import TransactionWrite
+from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, JsonValue, check_id, document_of, encode_json, id_key
 from raftdoc.document.path import MISSING, Path, values_at
-from raftdoc.errors import DuplicateKey, InvalidQuery, NotFound, UpdateRefused
+from raftdoc.errors import DuplicateKey, InvalidQuery, NotFound, PreconditionFailed, UpdateRefused
 from raftdoc.errors.mongo_codes import IMMUTABLE_FIELD
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.expressions.expression import evaluate
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.reads.answers import get_many_work
+from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.requests import parse_get_many
 from raftdoc.query.updates.pipeline import run_update_pipeline
 from raftdoc.query.values.order import identity_key
 from raftdoc.statemachine import update_steps
@@ -156,6 +161,30 @@ class Merging:
                     writes.append(TransactionWrite(self._output.collection, item))
                 count += 1
         return made, writes
+
+    async def is_outdated(self, error: DuplicateKey, made: Sequence[Made], writes: Sequence[TransactionWrite]) -> bool:
+        """Return whether a step was refused for an insert that is no longer needed, or that can be done by now.
+
+        A rival may have inserted the counterpart since the search. Then its id or any unique index can refuse the step.
+        """
+        position = (error.pointer or "").removeprefix("/writes/").removesuffix("/insert")
+        if self._output.is_by_id or not position.isdecimal():
+            return False
+        tried = writes[: int(position) + 1]
+        item = tried[-1].item
+        refused = next(each for each in made if update_steps.insert(each.id, each.text) == item.step)
+        return await self._present([refused]) != [None] or not await self._has_duplicate(tried)
+
+    async def _has_duplicate(self, writes: Sequence[TransactionWrite]) -> bool:
+        """Return whether a duplicate key would refuse these writes now. Nothing is written."""
+        output, read = self._output, parse_get_many({"ids": [writes[-1].item.id], "projection": {"_id": 1}})
+        pending = encode_transaction([], writes, bytes_max=self._bytes_max)
+        asked = Asked.of(replace(read, pending=pending), get_many_work)
+        try:
+            await self._store.run_query(self._step(), output.database, output.collection, asked, max_time_ms=None)
+        except (DuplicateKey, PreconditionFailed, NotFound) as error:
+            return isinstance(error, DuplicateKey)
+        return False
 
     async def _present(self, made: Sequence[Made]) -> list[StoredDocument | None]:
         """Return the document that each one meets."""

@@ -168,9 +168,10 @@ class Outputs:
                         raise
                     count = count_max = len(step) // 2
             except (PreconditionFailed, NotFound, DuplicateKey) as error:
-                if not _is_overtaken(error, merging.index):
+                stands = not (isinstance(error, DuplicateKey) and await merging.is_outdated(error, step, writes))
+                if stands and not _is_overtaken(error, merging.index):
                     raise
-                if isinstance(error, DuplicateKey) and len(step) == 1 and not merging.meets_every_id:
+                if stands and isinstance(error, DuplicateKey) and len(step) == 1 and not merging.meets_every_id:
                     if refused == step[0].place:
                         # It was looked for again, and is still not one that this document can be merged into.
                         raise

@@ -1,0 +1,99 @@
+"""A `$merge` by fields is not refused for the document that it has to merge into."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+from world import World
+from writing_outputs import write
+
+from raftdoc.database.outputs.progress import Progress
+from raftdoc.database.store import find
+from raftdoc.database.updates.plan import Wanted
+from raftdoc.errors import DuplicateKey
+
+ADD = [{"$set": {"n": {"$add": ["$n", "$$new.n"]}}}]
+ADA = {"mail": "ada@example.org", "user": {"name": "ada"}, "n": 1}
+
+
+def merge(on: str) -> dict[str, Any]:
+    return {"$merge": {"into": "visits", "on": on, "whenMatched": ADD}}
+
+
+@pytest_asyncio.fixture(params=[1, 2])
+async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
+    async with World(3) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": request.param})
+        await database.create_collection(world.request(), "shop", "visits", {"whole": request.param > 1})
+        for field in ("mail", "user.name"):
+            await database.create_index(world.request(), "shop", "visits", {"unique": True, "fields": {field: 1}})
+        yield world
+
+
+async def put(world: World, document: dict[str, Any]) -> None:
+    text = orjson.dumps({"_id": "a", **document})
+    await world.database("n1").put_document(
+        world.request(), "shop", "visits", "a", text, if_match=None, if_none_match=False
+    )
+
+
+async def numbers(world: World) -> list[int]:
+    documents, _ = await find(world.database("n1"), world.request(), "shop", "visits", {})
+    return [document["n"] for document in documents]
+
+
+@pytest.mark.parametrize("on", ["mail", "user.name"])
+async def test_merges_at_the_same_time_meet_each_other_whichever_index_notices_it(world: World, on: str) -> None:
+    documents = [{"mail": name, "user": {"name": name}, "n": 1} for name in "abc"]
+    await asyncio.gather(
+        *[
+            write(world, merge(on), [{"_id": f"{key}{each['mail']}", **each} for each in documents], key=key)
+            for key in "xy"
+        ]
+    )
+    assert await numbers(world) == [2, 2, 2]
+
+
+@pytest.mark.parametrize("on", ["mail", "user.name"])
+@pytest.mark.parametrize("id", ["a", "b"])
+async def test_a_merge_goes_on_however_often_its_counterpart_comes_and_goes(
+    world: World, monkeypatch: pytest.MonkeyPatch, on: str, id: str
+) -> None:
+    commit, rivals = Progress.commit, [ADA] * 3
+
+    async def overtaken(*arguments: Any) -> bool:
+        if not rivals:
+            return await commit(*arguments)
+        await put(world, rivals.pop())
+        try:
+            return await commit(*arguments)
+        finally:
+            await world.database("n1").change_documents(
+                world.request(), "shop", "visits", Wanted(filter={}, is_delete=True)
+            )
+
+    monkeypatch.setattr(Progress, "commit", overtaken)
+    await write(world, merge(on), [{"_id": id, **ADA, "n": 7}])
+    assert await numbers(world) == [7]
+
+
+@pytest.mark.parametrize(
+    "documents",
+    [
+        [{"_id": "a", "mail": "b", "user": {"name": "b"}}],
+        [ADA | {"user": {"name": "b"}}, {"mail": "c", "user": {"name": "c"}}],
+        [{"mail": "b", "user": {"name": name}} for name in "bc"],
+    ],
+    ids=["id", "stored value", "value twice"],
+)
+async def test_a_real_duplicate_refuses_the_step(world: World, documents: list[dict[str, Any]]) -> None:
+    await put(world, ADA)
+    with pytest.raises(DuplicateKey):
+        await write(world, merge("user.name"), documents)
+    assert await numbers(world) == [1]
