@@ -467,6 +467,11 @@ class Attempts:
             await self._rest(conflict)
             return True
         except RaftdocError as error:
+            if (code := (error.problem or {}).get("code")) == "transaction_conflict":
+                # The answer to an earlier attempt was lost. That one had no writes either, so its outcome is no matter.
+                detail = "what the function has read has changed; nothing was done"
+                await self._rest(TransactionConflict(detail, code=code, status=error.status, problem=error.problem))
+                return True
             if _is_of_another_database(error):
                 await self._rest(error)
                 return True

@@ -125,6 +125,18 @@ async def test_an_exception_after_reads_that_are_no_longer_so_has_the_function_r
     assert [request.method for request in shop.server.received] == ["GET", "GET", "POST"] * 2
 
 
+async def test_an_exception_does_not_stand_if_its_reads_were_refused_between_lost_answers() -> None:
+    runs = [compare, take]
+    lost = problem(503, "outcome_unknown", outcome="unknown", retryable=True)
+    shop = Shop(lost, CONFLICT, lost, DONE)
+
+    async def compare_then_take(txn: AsyncTransaction) -> object:
+        return await runs.pop(0)(txn)
+
+    async with running(shop.server) as urls, AsyncClient(urls) as client:
+        assert await client["shop"].transaction(compare_then_take) == 5
+
+
 class Remembering(Shop):
     """A node that also tells what was decided under a key."""
 
