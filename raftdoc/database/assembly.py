@@ -44,6 +44,7 @@ from raftdoc.database.places import Places
 from raftdoc.database.road import Road
 from raftdoc.database.router import Router
 from raftdoc.database.surroundings import Surroundings
+from raftdoc.database.transactions.intents import Intents
 from raftdoc.database.transactions.keeper import TransactionKeeper
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, NodeId
 from raftdoc.limits import ACCESS_GRACE_MS, FLUSH_APPLIED_BYTES, NODE_GROUPS_MAX, REPLICAS, SNAPSHOT_BYTES_PER_S
@@ -242,6 +243,7 @@ class Assembly:
             backups,
             self.diagnostics,
             keeper,
+            Intents(node, road, leaders),
             MemoryBreaker(platform.resident_bytes, platform.object_count, settings.memory_bytes_max),
             random,
         )

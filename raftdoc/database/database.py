@@ -62,7 +62,9 @@ from raftdoc.database.restores import Restores
 from raftdoc.database.road import Road
 from raftdoc.database.router import Router
 from raftdoc.database.transactions.bulks import JoinedBulks
+from raftdoc.database.transactions.early_checks import EarlyChecks
 from raftdoc.database.transactions.found import FoundChanges
+from raftdoc.database.transactions.intents import Intents
 from raftdoc.database.transactions.keeper import TransactionKeeper
 from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.transactions.transactions import Transactions
@@ -107,6 +109,7 @@ class Database:
         backups: BackupSchedules,
         diagnostics: Diagnostics,
         keeper: TransactionKeeper,
+        intents: Intents,
         breaker: MemoryBreaker,
         random: Random,
     ) -> None:
@@ -128,10 +131,7 @@ class Database:
         self._writes = Writes(directory, router, places, home)
         self._indexes = Indexes(directory, self._reads, self._writes)
         self._fates = RequestFates(directory, self._reads, router, node.passed_time_ms)
-        own = DatabaseOperations(directory, road, {"index": self._indexes.operation, "update": self._fates.operation})
-        finders = dict.fromkeys(KINDS, membership.operation)
-        finders |= {"index": own.get, "update": own.get, KIND: rebalancing.operation}
-        self._operations = Operations(finders)
+        self._operations = self._all_operations()
         self._changes = ChangeSettings(directory, places, road, self._reads, self._writes)
         self._queries = Queries(node, self._reads, diagnostics.indexes.uses, breaker)
         self.finish_steps, self.aside_if_large = self._queries.finish, self._queries.aside_if_large
@@ -147,6 +147,8 @@ class Database:
         self.write_bulk = places.newest(places.bound(bulks.write))
         transactions = Transactions(road, self._reads, self._writes, places, over_groups)
         self.commit_transaction = places.newest(transactions.commit)
+        self.intents = intents
+        self.are_outdated = EarlyChecks(road, self._reads, self._queries).are_outdated
         self.refuse_write = transactions.refuse
         self.get_document = self._reads.get
         self.put_document = self._writes.put
@@ -160,6 +162,14 @@ class Database:
         PartFeeds(places, road, home, self.cuts, node.clock.now_ns)
         self.note_restore = Restores(catalog, places, road, self.cuts, self._writes, self._queries).note
         FoundChanges(road, router, places, over_groups, self._updates, self._reads, self._queries, self._parts.change)
+
+    def _all_operations(self) -> Operations:
+        own = DatabaseOperations(
+            self._directory, self._road, {"index": self._indexes.operation, "update": self._fates.operation}
+        )
+        finders = dict.fromkeys(KINDS, self._membership.operation)
+        finders |= {"index": own.get, "update": own.get, KIND: self._rebalancing.operation}
+        return Operations(finders)
 
     def _open_road(self) -> None:
         """Register the operations on this node's replicas, for its own callers and for other nodes."""

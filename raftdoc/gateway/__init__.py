@@ -21,7 +21,7 @@ The other modules, by subject:
 - BSON: `documents`, `codec_losses`
 - reads: `cursors`, `sizes`, `without_input`
 - writes: `inserts`, `statements`, `retries`, `outputs`, `databases`, `spread_chunks`
-- transactions: `transactions`, `held_writes`, `pending`, `drivers`
+- transactions: `transactions`, `held_writes`, `pending`, `write_conflicts`, `unique_values`, `drivers`
 - change streams: `change_streams`, `differences`
 
 BSON is encoded and decoded by the package `bson` of PyMongo, which comes with the extra `raftdoc[mongo]`; nothing else

@@ -5,7 +5,7 @@ So a duplicate key or a broken rule is told by the command that has it, as clien
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -14,6 +14,7 @@ import orjson
 
 from raftdoc.database.access.permits import narrowed
 from raftdoc.database.database import Database
+from raftdoc.database.requests import Request
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.updates.plan import Plan, Wanted
 from raftdoc.database.updates.task import Changed
@@ -24,6 +25,8 @@ from raftdoc.gateway.command import Command
 from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions, encode_pending, overtaken, refused_write, seeing
+from raftdoc.gateway.unique_values import UniqueValues, Versions
+from raftdoc.gateway.write_conflicts import check_reads, check_rivals
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, MIB
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
@@ -45,6 +48,7 @@ class HeldWrites:
         self._database = database
         self._transactions = transactions
         self._pending = Pending(database)
+        self._unique = UniqueValues(database, parser)
         self._bytes_max = settings.document_bytes_max
         self._parser = parser
 
@@ -53,8 +57,8 @@ class HeldWrites:
     ) -> dict[int, RaftdocError]:
         """Hold new documents; return the error of the first that cannot be created, by its position."""
         transaction.check_database(command.database)
-        self._transactions.hold(transaction, [TransactionWrite(collection, item) for item in items.values()])
-        refused = await self._refused(transaction, command, collection, items.values())
+        written = [Versions(None, item.step[2]) for item in items.values()]
+        refused = await self._hold(transaction, command, collection, items.values(), written)
         return {} if refused is None else {[*items][refused.position]: refused.error}
 
     async def change(self, transaction: Transaction, command: Command, collection: str, wanted: Wanted) -> Changed:
@@ -67,17 +71,20 @@ class HeldWrites:
         filter_ = narrowed(command.request, command.database, collection, wanted.filter, tells=wanted.tells)
         wanted = wanted.narrowed_to(filter_)
         plan = _plan(wanted, self._database.wall_ms(), seed=self._database.now_ns())
-        found = await self._found(transaction, command, collection, wanted)
+        request = command.step()
+        found = await self._found(transaction, command, request, collection, wanted)
         work = partial(_changed, plan, found)
-        changed, items = await self._parser.run(work, sum(map(len, found)), command.request.deadline_ns)
-        if items:
-            self._transactions.hold(transaction, [TransactionWrite(collection, item) for item in items])
-            refused = await self._refused(transaction, command, collection, items)
-            if refused is not None:
-                raise refused.error
+        changed, items, written = await self._parser.run(work, sum(map(len, found)), command.request.deadline_ns)
+        if not items:
+            # Another client may have changed the version that the filter asks for.
+            await check_reads(self._database, transaction, request)
+        elif (refused := await self._hold(transaction, command, collection, items, written)) is not None:
+            raise refused.error
         return changed
 
-    async def _found(self, transaction: Transaction, command: Command, collection: str, wanted: Wanted) -> list[bytes]:
+    async def _found(
+        self, transaction: Transaction, command: Command, request: Request, collection: str, wanted: Wanted
+    ) -> list[bytes]:
         """Return the documents that are meant, as the transaction sees them."""
         # A full page does not tell whether another document matches.
         body: dict[str, Any] = {"filter": wanted.filter, "limit": ATOMIC_STEPS_MAX + 1 if wanted.multi else 1}
@@ -88,7 +95,6 @@ class HeldWrites:
         if id is not None:
             writes = await self._pending.seen(transaction, command, collection, [id])
         read = replace(requests.parse_find(body), pending=encode_pending(writes, self._bytes_max))
-        request = command.step()
         try:
             with seeing(len(writes)):
                 page = await self._database.run_query(
@@ -103,10 +109,19 @@ class HeldWrites:
             raise TooLarge("what a transaction changes", limit=ATOMIC_STEPS_MAX, unit=unit)
         return page.documents
 
-    async def _refused(
-        self, transaction: Transaction, command: Command, collection: str, items: Collection[BulkItem]
+    async def _hold(
+        self,
+        transaction: Transaction,
+        command: Command,
+        collection: str,
+        items: Collection[BulkItem],
+        written: Sequence[Versions],
     ) -> _Refused | None:
-        """Return which of the newest writes cannot be done behind the others: read their documents as if all were."""
+        """Hold writes. Return which of them cannot be done behind the others: read their documents as if all were."""
+        self._transactions.hold(transaction, [TransactionWrite(collection, item) for item in items])
+        keys = [item.step[1] for item in items] + await self._unique.taken(command, collection, written)
+        # This comes before the read, which then sees what an earlier owner of the documents has committed.
+        await check_rivals(self._database, transaction, command, collection, keys)
         # In a database with parts, only those are asked that have some of these documents.
         ids = [item.id for item in items]
         writes = await self._pending.seen(transaction, command, collection, ids)
@@ -115,9 +130,10 @@ class HeldWrites:
             pending=encode_pending(writes, self._bytes_max),
         )
         asked, before = Asked.of(read, answers.get_many_work), len(writes) - len(items)
+        request = command.step()
         try:
             with seeing(before):
-                await self._database.run_query(command.step(), command.database, collection, asked, max_time_ms=None)
+                await self._database.run_query(request, command.database, collection, asked, max_time_ms=None)
         except RaftdocError as error:
             if isinstance(error, NotFound) and error.what == "database":
                 # It was dropped. The next transaction creates it again.
@@ -127,6 +143,7 @@ class HeldWrites:
                 raise
             error.pointer = None
             return _Refused(position - before, error)
+        await check_reads(self._database, transaction, request)
         return None
 
 
@@ -153,14 +170,14 @@ def _plan(wanted: Wanted, now_ms: int, *, seed: int) -> Plan:
     return Plan(replace(wanted, update=update), now_ms, seed)
 
 
-def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem]]:
-    """Return what becomes of documents, and the writes that do it.
+def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem], list[Versions]]:
+    """Return what becomes of documents, the writes that do it, and the documents that these store.
 
     Raises:
         TooLarge: no transaction can hold the new documents.
     """
     wanted, changed = plan.wanted, Changed(matched=len(found))
-    items, changes = [], plan.changes()
+    items, written, changes = [], [], plan.changes()
     if len(found) > 1 and changes and sum(len(text or b"") for text in changes[0][1:]) > REPEATED_BYTES_MAX:
         changes = []
     shown, byte_count = b"null", 0
@@ -172,6 +189,7 @@ def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem]]:
         elif (after := with_id(plan.changed(document), id)) != before:
             step = update_steps.update(id_key(id)) if changes else plan.result_step(id_key(id), after)
             items.append(BulkItem(id, step, changes[0] if changes else None, len(after)))
+            written.append(Versions(before, after))
             byte_count += len(after)
             if byte_count > ATOMIC_BATCH_BYTES_MAX:
                 raise TooLarge("a transaction", limit=ATOMIC_BATCH_BYTES_MAX)
@@ -181,7 +199,8 @@ def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem]]:
     if not found and wanted.upsert:
         changed.upserted_id, made = plan.created()
         items.append(BulkItem(changed.upserted_id, update_steps.insert(changed.upserted_id, made), None, len(made)))
+        written.append(Versions(None, made))
         shown = made if wanted.answer == Answer.AFTER else b"null"
     if wanted.answer != Answer.NONE and shown != b"null":
         changed.document = plan.shown(shown)
-    return changed, items
+    return changed, items, written

@@ -2,7 +2,8 @@
 
 Nothing is locked, and nothing is written before the commit. Writes are held back here, and every later read of the
 transaction answers as if they were done. What was read becomes checks: the commit is one command of the database, which
-does all writes if nothing that was read has changed since, and else nothing.
+does all writes if nothing that was read has changed since, and else nothing. Most conflicts show earlier: see
+`write_conflicts`.
 
 A driver sends all commands of a transaction to one node. If that node is lost, another one tells by the idempotency key
 of the commit what became of it (`commands.commits`).
@@ -21,7 +22,7 @@ from raftdoc.database.transactions.asked import TransactionCheck, TransactionWri
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.errors import OverBudget, RaftdocError, TooLarge
-from raftdoc.gateway.command import Command, Handler
+from raftdoc.gateway.command import Command, Handler, Session
 from raftdoc.gateway.failures import (
     ILLEGAL_OPERATION,
     NO_SUCH_TRANSACTION,
@@ -31,6 +32,7 @@ from raftdoc.gateway.failures import (
 )
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.retries import key_of
+from raftdoc.ids import GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_S
 from raftdoc.query.filters.portable import portable_part
 from raftdoc.statemachine import checks, commands
@@ -46,7 +48,7 @@ PENDING: Final = "/pending/"
 """In front of the position of a held write, where an error of a read points to it."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, weakref_slot=True)
 class Transaction:
     key: str
     """The idempotency key of its commit."""
@@ -58,9 +60,13 @@ class Transaction:
     """By collection and filter: the first read counts."""
     checks_bytes: int = 0
     """Of the filters of the checks."""
+    passed: dict[GroupId, Index] = field(default_factory=dict)
+    """How far its writes have looked for changes of what it has read. The commit does not rely on this."""
     moment_count: int = 0
     """Of how many moments the reads are: two need not be of the same, nor need the parts of a database."""
     writes: list[TransactionWrite] = field(default_factory=list)
+    connection: Session | None = None
+    """The connection of its last write, until a commit was tried."""
     has_unique_index: dict[str, bool] = field(default_factory=dict)
     """By collection, as far as it was asked for."""
     made: list[tuple[Handler, Body]] = field(default_factory=list)
@@ -79,6 +85,15 @@ class Transaction:
     """It was aborted, it took too long, or its session has begun another one."""
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Its commands are done one after the other: each works out its writes from what the ones before have left."""
+
+    @property
+    def session(self) -> str:
+        return self.key.rpartition(":")[0]
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether it keeps its write intents. A program that has crashed must not hold up others for a minute."""
+        return self.connection is not None and not self.connection.is_gone
 
     def check_open(self) -> None:
         """Refuse what comes after the end of the transaction.
@@ -270,6 +285,7 @@ class Transactions:
         self._held_bytes -= transaction.byte_count + transaction.checks_bytes + transaction.made_bytes
         transaction.writes, transaction.checks, transaction.made = [], {}, []
         transaction.byte_count = transaction.checks_bytes = transaction.made_bytes = 0
+        transaction.connection = None
 
 
 def encode_pending(writes: Sequence[TransactionWrite], bytes_max: int) -> bytes | None:

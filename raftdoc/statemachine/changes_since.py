@@ -82,14 +82,20 @@ def outdated(target: DatabaseSlice, queries: Sequence[Query]) -> set[int]:
         and query.after < end_of(staged.index)
         and _reaches(log, query.after, with_old=query.filter is not None)
     ]
-    found = {query.number for query in queries} - {query.number for query in told}
-    if not told:
+    untold = {query.number for query in queries} - {query.number for query in told}
+    return untold | changed(staged, told)
+
+
+def changed(staged: Staged, queries: Sequence[Query]) -> set[int]:
+    """Return the numbers of the queries that a change in the log concerns; all, if there are too many changes."""
+    found = set[int]()
+    if not queries:
         return found
     places: dict[tuple[str, bytes], list[Query]] = {}
-    for query in told:
+    for query in queries:
         places.setdefault((query.collection, query.id_key), []).append(query)
     byte_count = 0
-    for count, (key, value) in enumerate(_records(staged, min([query.after for query in told])), start=1):
+    for count, (key, value) in enumerate(_records(staged, min([query.after for query in queries])), start=1):
         byte_count += len(value)
         if count > CHANGES_MAX or byte_count > BYTES_MAX:
             return {query.number for query in queries}
@@ -99,7 +105,7 @@ def outdated(target: DatabaseSlice, queries: Sequence[Query]) -> set[int]:
         if change.id_key:
             concerned = [query for id in (change.id_key, b"") for query in places.get((change.collection, id), ())]
         else:
-            concerned = [query for query in told if _has_other_documents(change, query.collection)]
+            concerned = [query for query in queries if _has_other_documents(change, query.collection)]
         concerned = [query for query in concerned if query.after < position and query.number not in found]
         documents = _parsed(change.old, change.document) if any(query.filter for query in concerned) else []
         for query in concerned:

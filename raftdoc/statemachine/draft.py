@@ -9,13 +9,15 @@ So every plan and every index reads exactly what it would read after the commit.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Final
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
 
 import msgpack
 
+from raftdoc.errors import InvalidRequest
 from raftdoc.ids import Index
 from raftdoc.query.indexes.keys import IndexKeyMaker
+from raftdoc.statemachine.changes_since import changed, query_of
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.database_slice import EMPTY_OPTIONS, DatabaseSlice
 from raftdoc.statemachine.outcome import Outcome
@@ -72,6 +74,15 @@ class Draft:
             return self._target.handlers[fields[0]](self._target, fields)
         except (Refused, Undecided) as refusal:
             return refusal.outcome
+
+    def has_changed(self, reads: Iterable[Sequence[Any]]) -> bool:
+        """Return whether the change log outdates a read, which is a collection, a condition and an entry."""
+        try:
+            queries = [query_of(number, *read) for number, read in enumerate(reads)]
+        except InvalidRequest:
+            # The commit names the filter that it cannot check.
+            return False
+        return bool(changed(self._target.staged, queries))
 
     def reader(self) -> DatabaseReader:
         """Return the state after the writes."""

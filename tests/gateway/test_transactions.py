@@ -19,7 +19,7 @@ from world import World
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.errors import DeadlineExceeded, DiskFull, KeyReused, OutcomeUnknown, OverBudget, RaftdocError
-from raftdoc.gateway import transactions
+from raftdoc.gateway import transactions, write_conflicts
 from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.pending import FEW
 from raftdoc.gateway.server import GatewayServer
@@ -267,7 +267,11 @@ async def test_who_comes_second_is_told_to_begin_again(client: Any, shop: Any) -
     assert await shop.stock.find_one({"_id": "pen"}) == {"_id": "pen", "qty": 5}
 
 
-async def test_an_update_that_another_client_has_just_done_alike_is_not_lost(client: Any, shop: Any) -> None:
+async def test_an_update_that_another_client_has_just_done_alike_is_not_lost(
+    client: Any, shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The commit must notice this by itself, because a write checks only some of the reads."""
+    monkeypatch.setattr(write_conflicts, "WATCHED_BYTES_MAX", 0)
     async with client.start_session() as session:
         await session.start_transaction()
         ink = await shop.stock.find_one({"_id": "ink"}, session=session)

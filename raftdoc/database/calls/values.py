@@ -8,6 +8,9 @@
     FOLLOW          what a feed is of, since when, for how long       what comes next in it
     CHECKSUMS       -                                                 the checksum of each collection
     DECISIONS       transactions                                      what home has decided about them
+    OUTDATED        what a transaction has read, and when             whether it has changed since
+    INTEND          an open transaction, and its documents            whether no other one has them
+    ARE_WRITING     open transactions                                 whether the node still has one of them
     UNSETTLED       -                                                 collections of home that parts do not have yet
     DIAGNOSE        topic, and what it needs                          what a node tells about itself
     SHARES          collection, what parts are asked, how the         what each part answers for a query over them
@@ -259,6 +262,9 @@ OPERATION: Final[Kind[OperationInfo]] = Kind("operation", _same, lambda value: O
 UNSETTLED: Final[Kind[Unsettled]] = Kind("unsettled", _same, lambda value: (Index(value[0]), value[1], value[2]))
 DIAGNOSE: Final[Kind[Any]] = Kind("diagnose", _same, _same, has_lists=True, is_of_node=True)
 DECISIONS: Final[Kind[Sequence[bool | None]]] = Kind("decisions", _same, _same)
+OUTDATED: Final[Kind[bool]] = Kind("outdated", _same, _same)
+INTEND: Final[Kind[bool]] = Kind("intend", _same, _same, is_of_node=True)
+ARE_WRITING: Final[Kind[bool]] = Kind("are_writing", _same, _same, is_of_node=True)
 CUT: Final[Kind[Cut]] = Kind(
     "cut", _same, lambda value: Cut(Pin(*value[0]), tuple([Pinned(*place) for place in value[1]]))
 )
@@ -276,7 +282,7 @@ KINDS: Final[dict[str, Kind[Any]]] = {
     for kind in (
         GET, QUERY, CHANGE, COLLECTIONS, COLLECTION, CREATE_COLLECTION, SET_COLLECTION, INDEXES, CREATE_INDEX, REQUEST,
         OPERATION, FOLLOW, CHANGES, UNSETTLED, SHARES, DECISIONS, DIAGNOSE, CUT, HOLD, PIN, LET_GO, CHECKSUMS,
-        IS_SETTLED,
+        IS_SETTLED, OUTDATED, INTEND, ARE_WRITING,
     )
 }  # fmt: skip
 

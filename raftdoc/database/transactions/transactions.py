@@ -65,7 +65,7 @@ class Transactions:
             RaftdocError: what refused a write; nothing was done.
         """
         if request.caller is not None:
-            checks = [_permitted(request, database, check) for check in checks]
+            checks = [permitted_check(request, database, check) for check in checks]
             writes = [_permitted_write(request, database, write) for write in writes]
         check_atomic([write.item.byte_count for write in writes], "a transaction")
         self._refuse_strange_tokens(request, database, checks)
@@ -137,7 +137,7 @@ class Transactions:
                 raise InvalidRequest(detail, pointer=f"/checks/{position}/since")
 
 
-def _permitted(request: Request, database: str, check: TransactionCheck) -> TransactionCheck:
+def permitted_check(request: Request, database: str, check: TransactionCheck) -> TransactionCheck:
     """Return a check over the documents that there are for the caller of a request."""
     sight = filter_of(request, Verb.READ, database, check.collection)
     kind, *rest = check.check

@@ -148,6 +148,10 @@ class Commits:
             if TRANSIENT in error.labels and command.session.driver.forgets_saves:
                 await self._bar_next(command, transaction)
             raise
+        finally:
+            if transaction is not None:
+                # If the outcome is unknown, the driver may ask another node, and never come back.
+                transaction.connection = None
 
     async def _bar_next(self, command: Command, transaction: Transaction | None) -> None:
         """Have the first command of the session's next transaction fail on every node, by taking its claim.

@@ -1,0 +1,109 @@
+"""Write intents: the first open transaction that writes a document has it, and a second one learns that at its write.
+
+Intents are advice, and no result depends on them: the checks of the commit decide. So they are only in the memory of
+the node that leads the database's home group. If that node fails, conflicts come at the commit for a moment.
+
+No message gives an intent back, because a late or lost one would refuse writes that have no rival. Instead, the next
+writer of the document has the owner's node asked whether that transaction is still open.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple, Protocol
+from weakref import WeakValueDictionary
+
+from raftdoc.cluster.leaders import Leaders
+from raftdoc.database.calls.values import ARE_WRITING, INTEND
+from raftdoc.database.requests import Request
+from raftdoc.database.road import Road
+from raftdoc.database.together import together
+from raftdoc.errors import NOT_NOW
+from raftdoc.ids import GroupId, NodeId
+from raftdoc.limits import NS_PER_MS
+from raftdoc.node.node import Node
+
+INTENTS_MAX: Final = 65_536
+"""The newest intents that a node keeps."""
+PATIENCE_MS: Final = 2000
+"""A write goes on without advice that takes longer."""
+
+
+class Writer(Protocol):
+    """An open transaction, on the node that holds its writes."""
+
+    @property
+    def session(self) -> str:
+        """A session has one transaction at a time."""
+
+    @property
+    def number(self) -> int: ...
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether others should still leave its documents alone."""
+
+
+class Owner(NamedTuple):
+    node: NodeId
+    session: str
+    number: int
+
+
+class Intents:
+    def __init__(self, node: Node, road: Road, leaders: Leaders) -> None:
+        self._node = node
+        self._road = road
+        self._leaders = leaders
+        self._writers: WeakValueDictionary[Owner, Writer] = WeakValueDictionary()
+        self._owners: OrderedDict[bytes, Owner] = OrderedDict()
+        """By the digest of a document's place, the oldest first."""
+        road.open(INTEND, self._take_here)
+        road.open(ARE_WRITING, self._are_writing_here)
+
+    async def take(self, writer: Writer, home: GroupId, collection: str, keys: Iterable[bytes], end_ns: int) -> bool:
+        """Give a transaction the keys of ids or unique values. Return False if another one is known to have one."""
+        leader = self._leaders.of(home)
+        if leader is None:
+            return True
+        owner = Owner(self._node.node, writer.session, writer.number)
+        self._writers[owner] = writer
+        prefix = f"{home}/{collection}/".encode()
+        documents = [blake2b(prefix + key, digest_size=12).digest() for key in keys]
+        request = self._road.own_request(min(end_ns, self._node.clock.now_ns() + PATIENCE_MS * NS_PER_MS))
+        try:
+            return await self._road.do_on(leader, INTEND, request, owner, documents)
+        except NOT_NOW:
+            return True
+
+    async def _take_here(self, request: Request, fields: Sequence[Any], documents: Sequence[bytes]) -> bool:
+        owner, ended = Owner(*fields), set[Owner]()
+        # Another transaction may take a document while the nodes are asked.
+        while rivals := self._rivals(owner, documents) - ended:
+            nodes = sorted({rival.node for rival in rivals})
+            if any(await together(self._are_writing(node, rivals, request.deadline_ns) for node in nodes)):
+                return False
+            ended |= rivals
+        for document in documents:
+            self._owners[document] = owner
+            self._owners.move_to_end(document)
+        while len(self._owners) > INTENTS_MAX:
+            self._owners.popitem(last=False)
+        return True
+
+    def _rivals(self, owner: Owner, documents: Sequence[bytes]) -> set[Owner]:
+        return {each for each in map(self._owners.get, documents) if each and each.session != owner.session}
+
+    async def _are_writing(self, node: NodeId, owners: Iterable[Owner], deadline_ns: int) -> bool:
+        """Return whether a node says that one of these transactions is still writing there."""
+        its_own = [owner for owner in owners if owner.node == node]
+        try:
+            return await self._road.do_on(node, ARE_WRITING, self._road.own_request(deadline_ns), its_own)
+        except NOT_NOW:
+            return False
+
+    async def _are_writing_here(self, _: Request, owners: Sequence[Sequence[Any]]) -> bool:
+        writers = [self._writers.get(Owner(*fields)) for fields in owners]
+        return any(writer is not None and writer.is_writing for writer in writers)

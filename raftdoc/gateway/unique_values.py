@@ -1,0 +1,80 @@
+"""The values of unique indexes that the writes of a transaction take. Each gets a write intent, as a document does."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Final, NamedTuple
+
+import orjson
+
+from raftdoc.database.database import Database
+from raftdoc.errors import NotFound, NotIndexable
+from raftdoc.gateway.command import Command
+from raftdoc.limits import NS_PER_S
+from raftdoc.node.parser import Parser
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.keys import IndexKeyMaker
+from raftdoc.query.indexes.work import DocumentWork
+
+KNOWN_NS: Final = 5 * NS_PER_S
+"""How long a node goes by the indexes that it has seen. Intents are only advice."""
+VALUES_MAX: Final = 4096
+"""Of one statement. Arrays can have far more, which are left to the commit."""
+
+
+class Versions(NamedTuple):
+    """A document around a write, as JSON."""
+
+    before: bytes | None
+    after: bytes
+
+
+class UniqueValues:
+    def __init__(self, database: Database, parser: Parser) -> None:
+        self._database = database
+        self._parser = parser
+        self._known: dict[tuple[str, str], list[IndexDefinition]] = {}
+        self._known_until_ns = 0
+
+    async def taken(self, command: Command, collection: str, written: Sequence[Versions]) -> list[bytes]:
+        """Return a key for each unique value that these documents get."""
+        indexes = await self._indexes(command, collection) if written else []
+        if not indexes:
+            return []
+        byte_count = sum([len(before or b"") + len(after) for before, after in written]) * len(indexes)
+        keys = islice(_new_keys(indexes, written), VALUES_MAX)
+        return await self._parser.run(lambda: [*keys], byte_count, command.request.deadline_ns)
+
+    async def _indexes(self, command: Command, collection: str) -> list[IndexDefinition]:
+        database, now_ns = self._database, self._database.now_ns()
+        if now_ns > self._known_until_ns:
+            self._known, self._known_until_ns = {}, now_ns + KNOWN_NS
+        known, place = self._known, (command.database, collection)
+        if place not in known:
+            request, indexes = command.step(), []
+            # Only the home group has unique indexes, so a write does not depend on all parts for this.
+            request.part = database.home_of(command.database)
+            with suppress(NotFound):
+                indexes = [status.info.definition for status in await database.list_indexes(request, *place)]
+            known[place] = [index for index in indexes if index.unique and index.state != "failed"]
+        return known[place]
+
+
+def _new_keys(indexes: Iterable[IndexDefinition], written: Iterable[Versions]) -> Iterator[bytes]:
+    makers = [IndexKeyMaker(index) for index in indexes]
+    # The trial of the write reports this error.
+    with suppress(NotIndexable):
+        for before, after in written:
+            yield from sorted(_keys(makers, after) - _keys(makers, before))
+
+
+def _keys(makers: Iterable[IndexKeyMaker], text: bytes | None) -> set[bytes]:
+    if text is None:
+        return set()
+    document, work = orjson.loads(text), DocumentWork(len(text))
+    # No id key begins with a zero.
+    return {
+        b"\0%b\0%b" % (maker.name.encode(), key) for maker in makers for key in maker.entries(document, work).entries
+    }

@@ -1,0 +1,231 @@
+"""A transaction meets a conflict at its write where it can. Libraries of MongoDB mishandle a refused commit."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from random import Random
+from typing import Any
+from uuid import UUID
+
+import bson
+import pytest
+import pytest_asyncio
+from pymongo import AsyncMongoClient
+from world import World
+
+from raftdoc.access.grants import parse_grants
+from raftdoc.errors import OutcomeUnknown
+from raftdoc.gateway.commands.commits import Commits
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.telemetry.metrics import Registry
+
+from .users import PASSWORD, add_user
+from .wire import Wire
+
+CONFLICT = (112, ["TransientTransactionError"])
+DONE = (None, None)
+
+
+def update(id: object, collection: str = "stock", **filter: Any) -> dict[str, Any]:
+    return {"update": collection, "updates": [{"q": {"_id": id, **filter}, "u": {"$inc": {"qty": 1}}}]}
+
+
+def insert(id: object, collection: str = "stock") -> dict[str, Any]:
+    return {"insert": collection, "documents": [{"_id": id}]}
+
+
+WRITES: dict[str, dict[str, Any]] = {
+    "update": update("ink"),
+    "update by version": update("ink", qty=3),
+    "same result": {"update": "stock", "updates": [{"q": {"_id": "ink"}, "u": {"$set": {"qty": 4}}}]},
+    "update many": {"update": "stock", "updates": [{"q": {}, "u": {"$inc": {"qty": 1}}, "multi": True}]},
+    "second statement": {"update": "stock", "updates": update("pen")["updates"] + update("ink")["updates"]},
+    "delete": {"delete": "stock", "deletes": [{"q": {"_id": "ink"}, "limit": 1}]},
+    "find and modify": {"findAndModify": "stock", "query": {"_id": "ink"}, "update": {"qty": 9}},
+    "insert": insert("red"),
+}
+
+
+class Program:
+    """A session on one node. Each command returns its error code and its labels."""
+
+    def __init__(self, node: str, server: GatewayServer, wire: Wire) -> None:
+        self.node, self.server, self.wire = node, server, wire
+        self.session = {"id": bson.Binary(UUID(int=server.port).bytes, 4)}
+        self.number = 0
+
+    async def begin(self, command: dict[str, Any]) -> tuple[Any, Any]:
+        self.number += 1
+        return await self.do(command | {"startTransaction": True})
+
+    async def do(self, command: dict[str, Any]) -> tuple[Any, Any]:
+        told = await self.wire.command(
+            **command, lsid=self.session, txnNumber=bson.Int64(self.number), autocommit=False
+        )
+        return told.get("writeErrors", [told])[0].get("code"), told.get("errorLabels")
+
+    async def commit(self) -> tuple[Any, Any]:
+        return await self.do({"commitTransaction": 1})
+
+    async def stock(self) -> dict[str, int]:
+        return {each["_id"]: each["qty"] for each in (await self.wire.command(find="stock"))["cursor"]["firstBatch"]}
+
+
+async def home_leader(world: World) -> str:
+    def leaders() -> set[Any]:
+        return {world.router(node).seen(home)[0] for node in world.processes}
+
+    home = world.database("n1").home_of("shop")
+    await world.until("the nodes know the leader", lambda: len(leaders()) == 1 and None not in leaders())
+    return leaders().pop()
+
+
+@pytest_asyncio.fixture(params=[1, 3], ids=["one part", "three parts"])
+async def world(request: Any) -> AsyncIterator[World]:
+    async with World(3) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": request.param})
+        yield world
+
+
+@pytest_asyncio.fixture
+async def programs(world: World, client: Any) -> AsyncIterator[list[Program]]:
+    """Return two programs, on the nodes that do not lead the database."""
+    await client.shop.stock.insert_many([{"_id": "ink", "qty": 3}, {"_id": "pen", "qty": 5}])
+    programs = []
+    for node in sorted({*world.members} - {await home_leader(world)}):
+        server = GatewayServer(
+            world.database(node), GatewaySettings(), Registry(), Random(2), world.members[node].fatal.append
+        )
+        await server.start("127.0.0.1", 0)
+        programs.append(Program(node, server, await Wire.open(server.port)))
+    yield programs
+    for program in programs:
+        await program.wire.close()
+        await program.server.close(drain_s=5)
+
+
+@pytest.mark.parametrize("name", WRITES)
+async def test_the_second_transaction_that_writes_a_document_is_refused_at_its_write(
+    programs: list[Program], name: str
+) -> None:
+    one, other = programs
+    assert await one.begin(update("ink")) == await one.do(insert("red")) == DONE
+    assert await other.begin(WRITES[name]) == CONFLICT
+    assert await one.do(update("pen")) == await one.commit() == DONE
+
+
+@pytest.mark.parametrize("name", WRITES)
+async def test_a_write_of_what_has_changed_since_it_was_read_is_refused(programs: list[Program], name: str) -> None:
+    one, other = programs
+    assert await one.begin({"find": "stock"}) == DONE
+    for write in (update("ink"), insert("red")):
+        await other.wire.command(**write)
+    assert await one.do(WRITES[name]) == CONFLICT
+
+
+@pytest.mark.parametrize("how", ["insert", "update", "upsert"])
+async def test_the_second_transaction_that_takes_a_unique_value_is_refused_at_its_write(
+    world: World, programs: list[Program], client: Any, how: str
+) -> None:
+    def take(name: str) -> dict[str, Any]:
+        if how == "insert":
+            return {"insert": "people", "documents": [{"_id": 3, "name": name}]}
+        change = {"q": {"_id": 0 if how == "update" else 3}, "u": {"$set": {"name": name}}, "upsert": True}
+        return {"update": "people", "updates": [change]}
+
+    one, other = programs
+    await world.database("n1").create_collection(world.request(), "shop", "people", {"whole": True})
+    await client.shop.people.create_index("name", unique=True)
+    await client.shop.people.insert_many([{"_id": 0, "name": "eve"}, {"_id": 1, "name": "bob"}])
+    assert await one.begin({"insert": "people", "documents": [{"_id": 2, "name": "ada"}]}) == DONE
+    assert await one.do(update(1, "people")) == DONE
+    assert await other.begin(take("ada")) == CONFLICT
+    assert await other.begin(take("bob")) == (11000, None)
+    assert await other.begin(take("joe")) == await other.commit() == await one.commit() == DONE
+
+
+async def test_a_long_transaction_still_notices_that_its_first_read_is_outdated(programs: list[Program]) -> None:
+    one, other = programs
+    assert await one.begin({"find": "stock"}) == DONE
+    for id in range(40):
+        assert await one.do(update(id)) == DONE
+    await other.wire.command(**update("ink"))
+    assert await one.do(update("ink")) == CONFLICT
+
+
+async def test_transactions_that_write_different_documents_are_both_committed(programs: list[Program]) -> None:
+    one, other = programs
+    assert await one.begin(update("ink")) == await other.begin(update("pen")) == DONE
+    assert await other.do(insert("ink", "orders")) == await other.commit() == DONE
+    assert await one.do(update("ink")) == await one.commit() == DONE
+    assert await one.stock() == {"ink": 5, "pen": 6}
+
+
+@pytest.mark.parametrize("end", ["commit", "abort", "error", "next transaction", "unknown commit"])
+async def test_a_transaction_that_has_ended_is_in_nobodys_way(
+    programs: list[Program], end: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lost(*_: object) -> None:
+        raise OutcomeUnknown("no answer")
+
+    one, other = programs
+    assert await one.begin(update("ink")) == DONE
+    if end == "error":
+        assert await one.do(insert("pen")) == (11000, None)
+    elif end == "next transaction":
+        assert await one.begin(update("pen")) == DONE
+    elif end == "unknown commit":
+        with monkeypatch.context() as patch:
+            patch.setattr(Commits, "_commit", lost)
+            assert await one.commit() != DONE
+    else:
+        assert await one.do({f"{end}Transaction": 1}) == DONE
+    assert await other.begin(update("ink")) == await other.commit() == DONE
+
+
+async def test_a_session_that_begins_again_on_another_node_is_not_in_its_own_way(programs: list[Program]) -> None:
+    one, other = programs
+    assert await one.begin(update("ink")) == DONE
+    other.session, other.number = one.session, one.number
+    assert await other.begin(update("ink")) == await other.commit() == DONE
+
+
+async def test_a_transaction_on_a_lost_node_is_in_nobodys_way(world: World, programs: list[Program]) -> None:
+    one, other = programs
+    assert await one.begin(update("ink")) == DONE
+    await world.kill(one.node)
+    assert await other.begin(update("ink")) == await other.commit() == DONE
+
+
+@pytest.mark.parametrize("lost", ["connection", "leader"])
+async def test_the_commit_refuses_a_transaction_that_has_lost_its_intents(
+    world: World, programs: list[Program], lost: str
+) -> None:
+    one, other = programs
+    assert await one.begin(update("ink")) == DONE
+    if lost == "leader":
+        await world.kill(await home_leader(world))
+    else:
+        await one.wire.close()
+        one.wire = await Wire.open(one.server.port)
+    assert await other.begin(update("ink")) == await other.commit() == DONE
+    assert await one.commit() == CONFLICT
+    assert await one.stock() == {"ink": 4, "pen": 5}
+
+
+async def test_a_change_that_a_grant_hides_refuses_no_write(world: World, client: Any, gateway: GatewayServer) -> None:
+    await client.shop.stock.insert_many([{"_id": id, "owner": "bob" if id else "ada"} for id in range(20)])
+    own = {"filter": {"owner": "$user.name"}}
+    grants = [{"database": "shop", "collection": "stock", "verbs": {"read": own, "write": own}}]
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=parse_grants(grants))
+    async with (
+        AsyncMongoClient("127.0.0.1", gateway.port, username="ada", password=PASSWORD) as ada,
+        AsyncMongoClient("127.0.0.1", gateway.port, username="bob", password=PASSWORD) as bob,
+    ):
+        async with bob.start_session() as session, await session.start_transaction():
+            await bob.shop.stock.count_documents({}, session=session)
+            await ada.shop.stock.delete_one({"_id": 0})
+            await bob.shop.stock.delete_many({}, session=session)
+        assert await ada.shop.stock.count_documents({}) == 0
