@@ -17,7 +17,7 @@ from raftdoc.errors import NoLeader
 from raftdoc.ids import GroupId, Index, NodeId, Term
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
-from raftdoc.raft import CatchUp, MembershipChange, Rejection
+from raftdoc.raft import MembershipChange, Rejection
 from raftdoc.wire.messages import GroupAnswer, GroupCall
 
 CALL_TIMEOUT_S: Final = 1.0
@@ -131,21 +131,12 @@ class GroupCalls:
         return _describe(self._node, replica, call.request_id, code)
 
 
-def _fitness(node: Node, replica: Replica, peer: NodeId) -> CatchUp:
-    """Return whether a learner may get its vote. It then answers requests, so it must also have applied the log."""
-    state = replica.core.catch_up(peer)
-    # Applying can take minutes. A few seconds of slow storing meanwhile must not give the move up.
-    had_the_log = state is CatchUp.CAUGHT_UP or node.staleness.had_the_log(peer, replica.group)
-    if had_the_log and node.staleness.is_still_applying(peer, replica.group, node.clock.now_ns()):
-        return CatchUp.CATCHING_UP
-    return state
-
-
 def _describe(node: Node, replica: Replica, request_id: int, code: str) -> GroupAnswer:
     core = replica.core
-    configuration = core.configuration
+    configuration, now_ns = core.configuration, node.clock.now_ns()
     progress = tuple(
-        (peer, match_index, _fitness(node, replica, peer).value) for peer, match_index in sorted(core.match_indexes())
+        (peer, match_index, node.applying.fitness(peer, replica, now_ns).value)
+        for peer, match_index in sorted(core.match_indexes())
     )
     return GroupAnswer(
         request_id=request_id,

@@ -26,6 +26,7 @@ from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, Index, NodeId
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.limits import APPLY_SLICE_MS, NS_PER_MS, PROPOSALS_WAITING_MAX, READ_QUEUE_MAX, WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.node.admission import admit
+from raftdoc.node.applying import Applying
 from raftdoc.node.beside import Beside
 from raftdoc.node.campaigns import put_off
 from raftdoc.node.clock import Clock
@@ -114,6 +115,7 @@ class Node:
         self.clock = clock
         self.replicas: dict[GroupId, Replica] = {}
         self.staleness = Staleness()
+        self.applying = Applying(self.staleness)
         self.loads = Loads()
         self.metrics = metrics
         self.health = Health(clock, log, election_timeout_ms)
@@ -190,6 +192,7 @@ class Node:
         for companion in self._companions:
             companion.unreachable(peer)
         self.staleness.forget(peer)
+        self.applying.forget(peer)
         self.loads.forget(peer)
         for replica in self.replicas.values():
             replica.core.on_unreachable(peer, now_ns)
@@ -536,6 +539,7 @@ class Node:
             elif kind is Ping:
                 pong = self.staleness.pong(peer, message, self.replicas.values(), now_ns, self.clock.wall_ms())
                 self._outbox.put(peer, group, pong)
+                self.applying.heard(peer, self.replicas.values(), now_ns)
             elif kind is Pong:
                 self.staleness.heard(peer, message, now_ns, self.clock.raw_ns())
             elif kind is ReplicaLoads:

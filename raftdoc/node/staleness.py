@@ -13,10 +13,8 @@ from statistics import median_low
 
 from raftdoc.errors import Unavailable
 from raftdoc.ids import GroupId, Index, NodeId
-from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS, NS_PER_S, PEER_SILENCE_MS_MAX, WALL_CLOCK_SKEW_MS_MAX
+from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS, PEER_SILENCE_MS_MAX, WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.node.replica import Replica
-from raftdoc.raft import CatchUp
-from raftdoc.raft.catch_up import CatchUpRounds
 from raftdoc.wire.messages import Ping, Pong
 
 PENDING_MAX = 64
@@ -24,11 +22,6 @@ SILENT_NS = PEER_SILENCE_MS_MAX * NS_PER_MS
 """A peer that is asked for this long, and does not answer, is silent."""
 PING_GAP_NS_MAX = 5 * HEARTBEAT_INTERVAL_MS * NS_PER_MS
 """Of a longer time between two Pings, the rest was a pause of this node."""
-APPLY_ROUND_NS_MAX = SILENT_NS
-"""A learner that applies a round within this time has caught up. Only its Pings tell that, so it cannot be short."""
-APPLY_WAIT_NS_MAX = 300 * NS_PER_S
-"""How long a learner with the log waits for its vote at most. Its rounds grow if clients write faster than it applies,
-and meanwhile the group may lack a voter."""
 
 
 class Staleness:
@@ -44,10 +37,6 @@ class Staleness:
         self._raw_ahead_ms: dict[NodeId, int] = {}
         """The same of both kinds of peers, against the clock that stands still while this machine sleeps."""
         self._applied: dict[NodeId, dict[GroupId, Index]] = {}
-        self._applying: dict[NodeId, dict[GroupId, CatchUpRounds]] = {}
-        """The rounds in which each peer applies the log, for the groups that this node leads and that peer learns."""
-        self._stored: dict[NodeId, dict[GroupId, int]] = {}
-        """When the peer first stored the log of one of these groups fast enough."""
         self._lacked: dict[GroupId, tuple[Index, int]] = {}
         """An index that a voter had applied before this node, and when it said so."""
         self._leads: dict[NodeId, frozenset[GroupId]] = {}
@@ -70,15 +59,8 @@ class Staleness:
     def pong(self, peer: NodeId, ping: Ping, replicas: Iterable[Replica], now_ns: int, wall_ms: int) -> Pong:
         """Note a peer's Ping and answer it with the commits of the groups that this node leads by a valid lease."""
         applied = self._applied[peer] = dict(ping.applied)
-        earlier, self._applying[peer] = self._applying.get(peer, {}), {}
-        stored, self._stored[peer] = self._stored.get(peer, {}), {}
         commits = []
         for replica in replicas:
-            if peer in replica.core.configuration.learners and replica.is_leader:
-                group = replica.group
-                self._applying[peer][group] = _rounds(earlier.get(group), replica, applied.get(group, Index(0)), now_ns)
-                if group in stored or replica.core.catch_up(peer) is CatchUp.CAUGHT_UP:
-                    self._stored[peer][group] = stored.get(group, now_ns)
             is_ahead = applied.get(replica.group, 0) > replica.machine.applied_index
             if is_ahead and replica.core.configuration.is_voter(peer) and self.behind_ms(replica, now_ns) is None:
                 self._lacked[replica.group] = applied[replica.group], now_ns
@@ -109,8 +91,6 @@ class Staleness:
         if peer in self._wall_ahead_ms:
             self._lost_ahead_ms[peer] = self._wall_ahead_ms.pop(peer)
         self._applied.pop(peer, None)
-        self._applying.pop(peer, None)
-        self._stored.pop(peer, None)
         self._leads.pop(peer, None)
         self._answered_ns.pop(peer, None)
 
@@ -144,20 +124,6 @@ class Staleness:
     def applied_index(self, peer: NodeId, group: GroupId) -> Index | None:
         """Return the applied index of a group that a peer reported, or None."""
         return self._applied.get(peer, {}).get(group)
-
-    def had_the_log(self, learner: NodeId, group: GroupId) -> bool:
-        """Return whether the log of a learner has once caught up with that of a group that this node leads."""
-        return group in self._stored.get(learner, ())
-
-    def is_still_applying(self, learner: NodeId, group: GroupId, now_ns: int) -> bool:
-        """Return whether to wait until a learner has applied more of a group that this node leads.
-
-        Nobody waits for one that is too slow: its log still protects the data.
-        """
-        if now_ns - self._stored.get(learner, {}).get(group, now_ns) > APPLY_WAIT_NS_MAX:
-            return False
-        rounds = self._applying.get(learner, {}).get(group)
-        return rounds is None or rounds.state is CatchUp.CATCHING_UP
 
     def staleness_ms(self, replica: Replica, now_ns: int) -> int | None:
         """Return the maximum age of the group's state here, or None if it is not known."""
@@ -233,13 +199,3 @@ class Staleness:
         while pending and pending[0][0] <= applied_index:
             sent_ns = pending.popleft()[1]
             self._fresh_ns[replica.group] = max(sent_ns, self._fresh_ns.get(replica.group, 0))
-
-
-def _rounds(earlier: CatchUpRounds | None, leader: Replica, applied_index: Index, now_ns: int) -> CatchUpRounds:
-    """Return the rounds of a learner that has now applied up to this index."""
-    # A new leader does not know yet what is committed.
-    goal = max(leader.core.commit_index, leader.core.term_start_index)
-    rounds = earlier or CatchUpRounds(goal, now_ns)
-    rounds.tick(applied_index, goal, APPLY_ROUND_NS_MAX, now_ns)
-    rounds.matched(applied_index, goal, APPLY_ROUND_NS_MAX, now_ns)
-    return rounds

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from raftdoc.ids import Index, NodeId
 from raftdoc.limits import NS_PER_MS
-from raftdoc.node.staleness import APPLY_ROUND_NS_MAX, APPLY_WAIT_NS_MAX, Staleness
-from raftdoc.raft.catch_up import ROUNDS_MAX
+from raftdoc.node.staleness import Staleness
 from raftdoc.wire.messages import Ping, Pong
-from tests.raft.lone import N2, N3, N4, Lone
+from tests.raft.lone import N2, N3, Lone
 
 from .replicas import GROUP, replica_of
 
@@ -116,36 +115,3 @@ def test_two_of_four_clocks_do_not_move_the_time_ahead() -> None:
     for peer, wall_ms in ((N2, right_ms), (N3, right_ms), (NodeId("n4"), wrong_ms)):
         staleness.heard(peer, Pong(NOW_NS, wall_ms, ()), NOW_NS, NOW_NS)
     assert staleness.wall_skew_ms(NOW_NS, wrong_ms) == 60_000
-
-
-def waits_after(rounds_ns: list[int], *, has_the_log: bool = False) -> bool:
-    """Return whether a leader waits for a learner that is always one entry behind, and takes so long for each."""
-    staleness, node = Staleness(), Lone(learners=(N4,)).elect()
-    replica, now_ns = replica_of(node), 0
-    for round_ns in (0, *rounds_ns):
-        now_ns += round_ns
-        _, index = node.propose()
-        node.persist()
-        node.ack_of(N2, index)
-        if has_the_log:
-            node.ack_of(N4, index)
-        assert node.core.commit_index == index
-        staleness.pong(N4, Ping(now_ns, 0, ((GROUP, Index(index - 1)),)), [replica], now_ns, 0)
-    return staleness.is_still_applying(N4, GROUP, now_ns)
-
-
-def test_learner_must_also_apply_what_was_written_during_a_long_round() -> None:
-    assert waits_after([])
-    assert waits_after([APPLY_ROUND_NS_MAX + 1])
-    assert not waits_after([APPLY_ROUND_NS_MAX + 1, APPLY_ROUND_NS_MAX])
-
-
-def test_learner_that_applies_too_slowly_is_not_waited_for_without_end() -> None:
-    assert waits_after([APPLY_ROUND_NS_MAX + 1] * (ROUNDS_MAX - 1))
-    assert not waits_after([APPLY_ROUND_NS_MAX + 1] * ROUNDS_MAX)
-
-
-def test_rounds_that_grow_do_not_keep_a_learner_with_the_log_from_its_vote() -> None:
-    assert waits_after([APPLY_WAIT_NS_MAX], has_the_log=True)
-    assert not waits_after([APPLY_WAIT_NS_MAX + 1], has_the_log=True)
-    assert waits_after([APPLY_WAIT_NS_MAX + 1])

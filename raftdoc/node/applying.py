@@ -1,0 +1,70 @@
+"""Whether peers keep up with applying the log. The core knows only what they store; their Pings tell the rest."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.limits import NS_PER_S
+from raftdoc.node.replica import Replica
+from raftdoc.node.staleness import SILENT_NS, Staleness
+from raftdoc.raft import CatchUp
+from raftdoc.raft.catch_up import CatchUpRounds
+
+APPLY_ROUND_NS_MAX = SILENT_NS
+"""A learner that applies a round within this time has caught up. Only its Pings tell that, so it cannot be short."""
+APPLY_WAIT_NS_MAX = 300 * NS_PER_S
+"""How long a learner with the log waits for its vote at most. Its rounds grow if clients write faster than it applies,
+and meanwhile the group may lack a voter."""
+
+
+class Applying:
+    def __init__(self, staleness: Staleness) -> None:
+        self._applied_index = staleness.applied_index
+        self._rounds: dict[NodeId, dict[GroupId, CatchUpRounds]] = {}
+        """The rounds in which each peer applies the log, for the groups that this node leads and that peer learns."""
+        self._stored: dict[NodeId, dict[GroupId, int]] = {}
+        """When the peer first stored the log of one of these groups fast enough."""
+
+    def heard(self, peer: NodeId, replicas: Iterable[Replica], now_ns: int) -> None:
+        """Follow the progress of a peer whose Ping `Staleness` has just noted."""
+        earlier, self._rounds[peer] = self._rounds.get(peer, {}), {}
+        stored, self._stored[peer] = self._stored.get(peer, {}), {}
+        for replica in replicas:
+            if peer in replica.core.configuration.learners and replica.is_leader:
+                group = replica.group
+                applied_index = self._applied_index(peer, group) or Index(0)
+                self._rounds[peer][group] = _advanced(earlier.get(group), replica, applied_index, now_ns)
+                if group in stored or replica.core.catch_up(peer) is CatchUp.CAUGHT_UP:
+                    self._stored[peer][group] = stored.get(group, now_ns)
+
+    def forget(self, peer: NodeId) -> None:
+        self._rounds.pop(peer, None)
+        self._stored.pop(peer, None)
+
+    def fitness(self, peer: NodeId, leader: Replica, now_ns: int) -> CatchUp:
+        """Return whether a learner may get its vote. It then answers requests, so it must also have applied the log."""
+        state = leader.core.catch_up(peer)
+        # Applying can take minutes. A few seconds of slow storing meanwhile must not give the move up.
+        had_the_log = state is CatchUp.CAUGHT_UP or leader.group in self._stored.get(peer, ())
+        return CatchUp.CATCHING_UP if had_the_log and self.is_still_applying(peer, leader.group, now_ns) else state
+
+    def is_still_applying(self, learner: NodeId, group: GroupId, now_ns: int) -> bool:
+        """Return whether to wait until a learner has applied more of a group that this node leads.
+
+        Nobody waits for one that is too slow: its log still protects the data.
+        """
+        if now_ns - self._stored.get(learner, {}).get(group, now_ns) > APPLY_WAIT_NS_MAX:
+            return False
+        rounds = self._rounds.get(learner, {}).get(group)
+        return rounds is None or rounds.state is CatchUp.CATCHING_UP
+
+
+def _advanced(earlier: CatchUpRounds | None, leader: Replica, applied_index: Index, now_ns: int) -> CatchUpRounds:
+    """Return the rounds of a learner that has now applied up to this index."""
+    # A new leader does not know yet what is committed.
+    goal = max(leader.core.commit_index, leader.core.term_start_index)
+    rounds = earlier or CatchUpRounds(goal, now_ns)
+    rounds.tick(applied_index, goal, APPLY_ROUND_NS_MAX, now_ns)
+    rounds.matched(applied_index, goal, APPLY_ROUND_NS_MAX, now_ns)
+    return rounds

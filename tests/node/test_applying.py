@@ -1,0 +1,46 @@
+"""How long a leader waits for a peer that has not applied its log."""
+
+from __future__ import annotations
+
+from raftdoc.ids import Index
+from raftdoc.node.applying import APPLY_ROUND_NS_MAX, APPLY_WAIT_NS_MAX, Applying
+from raftdoc.node.staleness import Staleness
+from raftdoc.raft.catch_up import ROUNDS_MAX
+from raftdoc.wire.messages import Ping
+from tests.raft.lone import N2, N4, Lone
+
+from .replicas import GROUP, replica_of
+
+
+def waits_after(rounds_ns: list[int], *, has_the_log: bool = False) -> bool:
+    """Return whether a leader waits for a learner that is always one entry behind, and takes so long for each."""
+    staleness, node = Staleness(), Lone(learners=(N4,)).elect()
+    applying, replica, now_ns = Applying(staleness), replica_of(node), 0
+    for round_ns in (0, *rounds_ns):
+        now_ns += round_ns
+        _, index = node.propose()
+        node.persist()
+        node.ack_of(N2, index)
+        if has_the_log:
+            node.ack_of(N4, index)
+        assert node.core.commit_index == index
+        staleness.pong(N4, Ping(now_ns, 0, ((GROUP, Index(index - 1)),)), [replica], now_ns, 0)
+        applying.heard(N4, [replica], now_ns)
+    return applying.is_still_applying(N4, GROUP, now_ns)
+
+
+def test_learner_must_also_apply_what_was_written_during_a_long_round() -> None:
+    assert waits_after([])
+    assert waits_after([APPLY_ROUND_NS_MAX + 1])
+    assert not waits_after([APPLY_ROUND_NS_MAX + 1, APPLY_ROUND_NS_MAX])
+
+
+def test_learner_that_applies_too_slowly_is_not_waited_for_without_end() -> None:
+    assert waits_after([APPLY_ROUND_NS_MAX + 1] * (ROUNDS_MAX - 1))
+    assert not waits_after([APPLY_ROUND_NS_MAX + 1] * ROUNDS_MAX)
+
+
+def test_rounds_that_grow_do_not_keep_a_learner_with_the_log_from_its_vote() -> None:
+    assert waits_after([APPLY_WAIT_NS_MAX], has_the_log=True)
+    assert not waits_after([APPLY_WAIT_NS_MAX + 1], has_the_log=True)
+    assert waits_after([APPLY_WAIT_NS_MAX + 1])
