@@ -101,7 +101,7 @@ class JoinedBulks:
         Unless that line is the first of the chunk, its result is `over_budget`: the next transaction begins with it.
         """
         writes = [TransactionWrite(collection, item) for item in chunk]
-        refused: dict[int, StepResult] = {}
+        refused: StepResult | None = None
         moved_count = 0
         while True:
             outcome = await self._transactions.commit(
@@ -112,7 +112,7 @@ class JoinedBulks:
                 bytes_max=bytes_max,
                 answer=None,
                 undecided=REFUSALS,
-                refused=refused,
+                last_refused=refused,
                 skips_missing=mode == Mode.ORDERED_PAST_MISSING,
             )
             outcome = as_told(request, database, collection, outcome)
@@ -131,5 +131,5 @@ class JoinedBulks:
             reason = dict(outcome.data)
             position = reason.pop("position")
             # Safety: the locks are gone, so the lines in front of it may have another effect when they are done.
-            refused = {position: LIMIT_OF_BULK.rest if position else StepResult(outcome.code, 0, 0, reason or None)}
+            refused = LIMIT_OF_BULK.rest if position else StepResult(outcome.code, 0, 0, reason or None)
             del writes[position + 1 :]

@@ -18,7 +18,6 @@ from collections import Counter
 from collections.abc import Awaitable, Collection, Container, Mapping, Sequence
 from functools import partial
 from random import Random
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -48,7 +47,6 @@ from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.service import Spread, is_claim
 from raftdoc.statemachine.update_steps import StepResult, creates_document, encode_results, reason_of
 
-NONE: Final[Mapping[int, StepResult]] = MappingProxyType({})
 KEPT: Final = "kept"
 """The code for a transaction that was not tried, because a part may have done it under the same key."""
 
@@ -80,7 +78,7 @@ class GroupTransactions:
         bytes_max: int,
         answer: bytes | None,
         undecided: Collection[str] = (),
-        refused: Mapping[int, StepResult] = NONE,
+        last_refused: StepResult | None = None,
         skips_missing: bool = False,
     ) -> Outcome:
         """Return the outcome of a transaction, which may be a refusal with positions in the request.
@@ -88,8 +86,8 @@ class GroupTransactions:
         `undecided` are codes of refusals that decide nothing, because the documents were found by a filter: the key
         remains free for another search.
 
-        `refused` has the results of writes that were refused before, by position. They are not done, and the key
-        remembers these results with the others. `skips_missing`: see `Part`.
+        `last_refused` is the result of the last write, if that was refused before. It is not done, and the key
+        remembers this result with the others. `skips_missing`: see `Part`.
 
         Raises:
             TooLarge: it has too many checks or writes.
@@ -101,12 +99,12 @@ class GroupTransactions:
         attempt = 0
         while True:
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
-            parts = await self._divide(database, checks, writes, refused)
+            parts = await self._divide(database, checks, writes if last_refused is None else writes[:-1])
             if skips_missing:
                 parts = {group: part._replace(skips_missing=True) for group, part in parts.items()}
             results: list[Any] = [None] * len(writes)
-            for position, result in refused.items():
-                results[position] = encode_results([result])[0]
+            if last_refused is not None:
+                results[-1] = encode_results([last_refused])[0]
             outcome, answers = await self._commit(
                 request, database, record.group, parts, results, bytes_max, answer, undecided
             )
@@ -230,11 +228,7 @@ class GroupTransactions:
         return Decided(outcome, {group: outcome})
 
     async def _divide(
-        self,
-        database: str,
-        checks: Sequence[TransactionCheck],
-        writes: Sequence[TransactionWrite],
-        refused: Container[int],
+        self, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
     ) -> dict[GroupId, Part]:
         """Return what each group has to check and to write."""
         checked: dict[GroupId, dict[int, tuple[str, Check]]] = {}
@@ -247,8 +241,7 @@ class GroupTransactions:
             else:
                 checked.setdefault(self._group(database, collection, id), {})[position] = collection, check
         for position, (collection, item) in enumerate(writes):
-            if position not in refused:
-                written.setdefault(self._group(database, collection, item.id), []).append(position)
+            written.setdefault(self._group(database, collection, item.id), []).append(position)
         # Safety: this wait comes last, so that all checks and writes go by the places of one moment.
         byte_count = sum([len(read.check[1] or b"") for read in reads])
         for group, read, sent in await self._queries.aside_if_large(byte_count, _divide_reads, reads):
