@@ -25,7 +25,7 @@ from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.document import JsonValue, check_id, id_text
 from raftdoc.document.key import decode_key
-from raftdoc.errors import DeadlineExceeded, Fatal, RaftdocError
+from raftdoc.errors import DeadlineExceeded, DuplicateKey, Fatal, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
 from raftdoc.node.node import Node
@@ -47,6 +47,8 @@ T = TypeVar("T")
 SLICE_NS: Final = SCAN_SLICE_MS * NS_PER_MS
 THREAD_SLICE_NS: Final = 20 * NS_PER_MS
 """In a thread, only other queries wait for its end."""
+TRIAL: Final = b'"trial"'
+"""Pending writes with this `answer` are only tried: if the last one has a duplicate key, the read sees none of them."""
 
 
 class Queries:
@@ -153,7 +155,7 @@ class Queries:
             if numbers is not None:
                 draft.create_collections(Transaction(*msgpack.unpackb(pending)).collections)
             outcome = await self.aside(draft.do, command)
-            if not outcome.is_ok:
+            if not outcome.is_ok and not _is_failed_trial(pending, outcome):
                 raise _refusal_of_pending(pending, outcome, numbers)
             return draft.reader()
         except BaseException:
@@ -239,6 +241,13 @@ def let_go(held: list[Any]) -> None:
     held.reverse()
     while held:
         held.pop()
+
+
+def _is_failed_trial(pending: bytes, outcome: Outcome) -> bool:
+    fields = Transaction(*msgpack.unpackb(pending))
+    if fields.answer != TRIAL or outcome.code != DuplicateKey.code:
+        return False
+    return bool(outcome.data["position"] == len(fields.writes) - 1)
 
 
 def _refusal_of_pending(pending: bytes, outcome: Outcome, numbers: Sequence[int] | None) -> RaftdocError:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import orjson
@@ -97,3 +98,30 @@ async def test_a_real_duplicate_refuses_the_step(world: World, documents: list[d
     with pytest.raises(DuplicateKey):
         await write(world, merge("user.name"), documents)
     assert await numbers(world) == [1]
+
+
+@pytest.mark.parametrize("on", ["mail", "user.name"])
+@pytest.mark.parametrize("id", ["a", "b"])
+async def test_a_merge_goes_on_if_its_counterpart_is_there_for_every_insert_and_for_no_search(
+    world: World, monkeypatch: pytest.MonkeyPatch, on: str, id: str
+) -> None:
+    database, rivals = world.database("n1"), [ADA] * 6
+    commit, run_query = database.commit_transaction, database.run_query
+
+    async def overtaken(insert: Any, *arguments: Any, **options: Any) -> Any:
+        if not rivals:
+            return await insert(*arguments, **options)
+        await put(world, rivals.pop())
+        try:
+            return await insert(*arguments, **options)
+        finally:
+            await database.change_documents(world.request(), "shop", "visits", Wanted(filter={}, is_delete=True))
+
+    async def read(*arguments: Any, **options: Any) -> Any:
+        run = run_query if arguments[-1].value.pending is None else partial(overtaken, run_query)
+        return await run(*arguments, **options)
+
+    monkeypatch.setattr(database, "commit_transaction", partial(overtaken, commit))
+    monkeypatch.setattr(database, "run_query", read)
+    await write(world, merge(on), [{"_id": id, **ADA, "n": 7}])
+    assert await numbers(world) == [7]

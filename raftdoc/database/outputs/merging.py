@@ -12,6 +12,7 @@ import orjson
 from raftdoc.access.grants import Verb
 from raftdoc.database.access.permits import filter_of
 from raftdoc.database.outputs.asked import Change, Output
+from raftdoc.database.queries import TRIAL
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, find, get
 from raftdoc.database.together import together
@@ -27,9 +28,9 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.expressions.expression import evaluate
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.reads.answers import get_many_work
+from raftdoc.query.reads.answers import find_work
 from raftdoc.query.reads.asked import Asked
-from raftdoc.query.reads.requests import parse_get_many
+from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.updates.pipeline import run_update_pipeline
 from raftdoc.query.values.order import identity_key
 from raftdoc.statemachine import update_steps
@@ -104,11 +105,6 @@ class Merging:
         self.index: str | None = None
         """The unique index by which documents are found; None: they are found by their ids."""
 
-    @property
-    def meets_every_id(self) -> bool:
-        """Whether a document always meets the one that has its id. Then only a quicker write can take that id."""
-        return self._output.is_by_id and not self._sight
-
     async def check_index(self) -> None:
         """Refuse fields that may find more than one document.
 
@@ -168,23 +164,23 @@ class Merging:
         A rival may have inserted the counterpart since the search. Then its id or any unique index can refuse the step.
         """
         position = (error.pointer or "").removeprefix("/writes/").removesuffix("/insert")
-        if self._output.is_by_id or not position.isdecimal():
+        if not position.isdecimal():
             return False
         tried = writes[: int(position) + 1]
         item = tried[-1].item
         refused = next(each for each in made if update_steps.insert(each.id, each.text) == item.step)
-        return await self._present([refused]) != [None] or not await self._has_duplicate(tried)
-
-    async def _has_duplicate(self, writes: Sequence[TransactionWrite]) -> bool:
-        """Return whether a duplicate key would refuse these writes now. Nothing is written."""
-        output, read = self._output, parse_get_many({"ids": [writes[-1].item.id], "projection": {"_id": 1}})
-        pending = encode_transaction([], writes, bytes_max=self._bytes_max)
-        asked = Asked.of(replace(read, pending=pending), get_many_work)
+        # Safety: one read finds the inserted document or the counterpart. Between two reads, that could come and go.
+        read = parse_find({"filter": {"$and": [self._filter(refused), *self._sight]}, "projection": {"_id": 1}})
+        pending = encode_transaction([], tried, bytes_max=self._bytes_max, answer=TRIAL)
+        output, asked = self._output, Asked.of(replace(read, pending=pending), find_work)
         try:
-            await self._store.run_query(self._step(), output.database, output.collection, asked, max_time_ms=None)
-        except (DuplicateKey, PreconditionFailed, NotFound) as error:
-            return isinstance(error, DuplicateKey)
-        return False
+            page = await self._store.run_query(
+                self._step(), output.database, output.collection, asked, max_time_ms=None
+            )
+        except (DuplicateKey, PreconditionFailed, NotFound):
+            # An earlier write of the step is refused by now, or the collection is gone.
+            return True
+        return bool(page.documents)
 
     async def _present(self, made: Sequence[Made]) -> list[StoredDocument | None]:
         """Return the document that each one meets."""

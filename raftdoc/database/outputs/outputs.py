@@ -24,6 +24,7 @@ from raftdoc.database.outputs.replacing import Replacing
 from raftdoc.database.outputs.staging import Staging
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store
+from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
 from raftdoc.errors import (
     DuplicateKey,
@@ -144,7 +145,7 @@ class Outputs:
         await progress.find()
         await merging.check_index()
         places = [each.place for each in made]
-        count, count_max, refused = MERGED_AT_ONCE, MERGED_AT_ONCE, b""
+        count = count_max = MERGED_AT_ONCE
         while (start := bisect_right(places, progress.place)) < len(made):
             try:
                 step, writes = await merging.step(_step(made[start : start + count]))
@@ -168,14 +169,8 @@ class Outputs:
                         raise
                     count = count_max = len(step) // 2
             except (PreconditionFailed, NotFound, DuplicateKey) as error:
-                stands = not (isinstance(error, DuplicateKey) and await merging.is_outdated(error, step, writes))
-                if stands and not _is_overtaken(error, merging.index):
+                if not await _is_overtaken(error, merging, step, writes):
                     raise
-                if stands and isinstance(error, DuplicateKey) and len(step) == 1 and not merging.meets_every_id:
-                    if refused == step[0].place:
-                        # It was looked for again, and is still not one that this document can be merged into.
-                        raise
-                    refused = step[0].place
                 # Somebody has changed one of the documents since it was read. The fewer there are, the rarer is that.
                 count = max(1, len(step) // 2)
             else:
@@ -276,11 +271,11 @@ def _step(made: Sequence[Made]) -> Sequence[Made]:
     return made
 
 
-def _is_overtaken(error: RaftdocError, index: str | None) -> bool:
-    """Return whether a write was refused only because its document was changed after it was read.
-
-    `index`: the unique one by which documents are found; None: they are found by their ids.
-    """
-    if isinstance(error, NotFound):
-        return error.what == "document"
-    return not isinstance(error, DuplicateKey) or error.index in (None, index)
+async def _is_overtaken(
+    error: RaftdocError, merging: Merging, step: Sequence[Made], writes: Sequence[TransactionWrite]
+) -> bool:
+    """Return whether a step may have been refused only because a document was changed after it was read."""
+    if not isinstance(error, DuplicateKey):
+        return not isinstance(error, NotFound) or error.what == "document"
+    # An earlier write of the same step may have made the counterpart.
+    return (len(step) > 1 and error.index in (None, merging.index)) or await merging.is_outdated(error, step, writes)
