@@ -17,7 +17,7 @@ from raftdoc.errors import NoLeader
 from raftdoc.ids import GroupId, Index, NodeId, Term
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
-from raftdoc.raft import MembershipChange, Rejection
+from raftdoc.raft import MembershipChange, Rejection, RejectReason
 from raftdoc.wire.messages import GroupAnswer, GroupCall
 
 CALL_TIMEOUT_S: Final = 1.0
@@ -124,11 +124,17 @@ class GroupCalls:
         if call.act == GroupAct.CHANGE:
             rejection = replica.core.change_membership(MembershipChange(call.voters, call.learners), now_ns)
         elif call.act == GroupAct.TRANSFER:
-            unfit = [node for node in replica.core.configuration.voters if not self._node.can_lead(node)]
-            rejection = replica.core.transfer(call.target, now_ns, unfit)
+            rejection = self._transfer(replica, call.target, now_ns)
         self._node.touch(replica)
         code = rejection.reason.value if isinstance(rejection, Rejection) else OK
         return _describe(self._node, replica, call.request_id, code)
+
+    def _transfer(self, replica: Replica, target: NodeId | None, now_ns: int) -> Rejection | None:
+        lagging = self._node.applying.lagging(replica)
+        if target in lagging:
+            return Rejection(RejectReason.NOT_CAUGHT_UP, self._node.node)
+        unfit = {node for node in replica.core.configuration.voters if not self._node.can_lead(node)}
+        return replica.core.transfer(target, now_ns, unfit | lagging)
 
 
 def _describe(node: Node, replica: Replica, request_id: int, code: str) -> GroupAnswer:

@@ -2,29 +2,39 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
 
 from raftdoc.ids import GroupId, Index, NodeId
-from raftdoc.limits import NS_PER_S
+from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_S
 from raftdoc.node.replica import Replica
 from raftdoc.node.staleness import SILENT_NS, Staleness
 from raftdoc.raft import CatchUp
 from raftdoc.raft.catch_up import CatchUpRounds
+from raftdoc.wire.messages import Ping
 
 APPLY_ROUND_NS_MAX = SILENT_NS
 """A learner that applies a round within this time has caught up. Only its Pings tell that, so it cannot be short."""
 APPLY_WAIT_NS_MAX = 300 * NS_PER_S
 """How long a learner with the log waits for its vote at most. Its rounds grow if clients write faster than it applies,
 and meanwhile the group may lack a voter."""
+LAG_PINGS_MIN = 4
+"""With fewer, a peer would seem to lag only because its last Ping is old."""
 
 
 class Applying:
-    def __init__(self, staleness: Staleness) -> None:
+    def __init__(self, staleness: Staleness, election_timeout_ms: int) -> None:
         self._applied_index = staleness.applied_index
         self._rounds: dict[NodeId, dict[GroupId, CatchUpRounds]] = {}
         """The rounds in which each peer applies the log, for the groups that this node leads and that peer learns."""
         self._stored: dict[NodeId, dict[GroupId, int]] = {}
         """When the peer first stored the log of one of these groups fast enough."""
+        ping_count = max(LAG_PINGS_MIN, election_timeout_ms // HEARTBEAT_INTERVAL_MS)
+        self._own: deque[dict[GroupId, Index]] = deque([{}], maxlen=ping_count)
+        """What this node had applied at each of its Pings of the last election timeout."""
+
+    def sent(self, ping: Ping) -> None:
+        self._own.append(dict(ping.applied))
 
     def heard(self, peer: NodeId, replicas: Iterable[Replica], now_ns: int) -> None:
         """Follow the progress of a peer whose Ping `Staleness` has just noted."""
@@ -42,8 +52,23 @@ class Applying:
         self._rounds.pop(peer, None)
         self._stored.pop(peer, None)
 
+    def lagging(self, replica: Replica) -> set[NodeId]:
+        """Return the voters that have not applied what this node had applied an election timeout ago.
+
+        If such a voter lacks the entries, a transfer to it holds all writes, and fails. If it has them, it leads, but
+        answers nothing until it has applied them.
+        """
+        goal = self._own[0].get(replica.group, 0)
+        told = {peer: self._applied_index(peer, replica.group) for peer in replica.core.configuration.voters}
+        return {peer for peer, index in told.items() if index is not None and index < goal}
+
     def fitness(self, peer: NodeId, leader: Replica, now_ns: int) -> CatchUp:
-        """Return whether a learner may get its vote. It then answers requests, so it must also have applied the log."""
+        """Return whether a learner may get its vote. It then answers requests, so it must also have applied the log.
+
+        A voter that lags is catching up too.
+        """
+        if peer in self.lagging(leader):
+            return CatchUp.CATCHING_UP
         state = leader.core.catch_up(peer)
         # Applying can take minutes. A few seconds of slow storing meanwhile must not give the move up.
         had_the_log = state is CatchUp.CAUGHT_UP or leader.group in self._stored.get(peer, ())

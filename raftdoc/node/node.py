@@ -115,7 +115,7 @@ class Node:
         self.clock = clock
         self.replicas: dict[GroupId, Replica] = {}
         self.staleness = Staleness()
-        self.applying = Applying(self.staleness)
+        self.applying = Applying(self.staleness, election_timeout_ms)
         self.loads = Loads()
         self.metrics = metrics
         self.health = Health(clock, log, election_timeout_ms)
@@ -446,6 +446,7 @@ class Node:
     def ping(self, peers: Iterable[NodeId]) -> None:
         """Ask the peers how new the state here is, and tell them what their leases may rest on."""
         ping = self.staleness.ping(self.replicas.values(), self._now_ns(), self.clock.wall_ms())
+        self.applying.sent(ping)
         for peer in peers:
             if self._transport.connected(peer):
                 self.staleness.expect(peer)
@@ -681,7 +682,8 @@ class Node:
             self.health.state_refuses_since_ns = None
         verdict = self.health.check(now_ns, self._persister.oldest_submitted_ns(), self.wall_skew_ms())
         verdict = verdict._replace(is_stopping=self.is_draining)
-        if verdict.is_stopping or verdict.is_wall_clock_skewed or verdict.is_state_hung:
+        hands_over = verdict.is_stopping or verdict.is_wall_clock_skewed or verdict.is_state_hung
+        if hands_over:
             voters = {node for replica in self.replicas.values() for node in replica.core.configuration.voters}
             verdict = verdict._replace(unfit=frozenset(node for node in voters if not self.can_lead(node)))
         self._forwarding.sweep(now_ns)
@@ -693,8 +695,9 @@ class Node:
         for replica in due:
             if replica.group not in later or replica.due_ns == 0 or concerns_all:
                 own = verdict
-                if verdict.is_state_hung:
-                    own = verdict._replace(unfit=verdict.unfit | self._not_ahead(replica))
+                if hands_over:
+                    behind = self._not_ahead(replica) if verdict.is_state_hung else self.applying.lagging(replica)
+                    own = verdict._replace(unfit=verdict.unfit | behind)
                 replica.tick(own, now_ns, may_campaign=replica.group not in later)
                 # The core's remaining work is collected, and its next due time set, at the end of this turn.
                 self._touched[replica.group] = replica

@@ -35,7 +35,7 @@ class RejectReason(Enum):
     NOT_READY = "not_ready"
     """The leader has not yet committed an entry of its own term."""
     NOT_CAUGHT_UP = "not_caught_up"
-    """A new voter is not a learner that has caught up."""
+    """A new voter is not a learner that has caught up. The host also says this of a new leader that lags."""
 
 
 class Rejection(NamedTuple):

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raftdoc.ids import Index, NodeId
 
+CATCHING_UP: Final = "catching_up"
 CAUGHT_UP: Final = "caught_up"
 TOO_SLOW: Final = "too_slow"
 
@@ -30,7 +31,7 @@ class GroupState(NamedTuple):
     matches: Mapping[NodeId, Index]
     """How much of the log each of the leader's peers has."""
     fitness: Mapping[NodeId, str]
-    """Of learners: CAUGHT_UP, TOO_SLOW, or something else, which is neither yet."""
+    """Of learners: CAUGHT_UP, TOO_SLOW, or something else, which is neither yet. Of voters that lag: CATCHING_UP."""
 
 
 class Wait(NamedTuple):
@@ -102,7 +103,7 @@ def next_step(
         # Safety: such a change could be begun and never be committed, and nothing else after it.
         return Wait("most of the new voters are not connected")
     staying = wanted_voters & group.voters & frozenset(living)
-    heirs = staying.difference(unfit)
+    heirs = [node for node in staying.difference(unfit) if group.fitness.get(node) != CATCHING_UP]
     if group.leader in wanted_voters or (staying and not heirs):
         # A leader that loses its vote by this steps down when the change is committed.
         return _change(wanted_voters, wanted_learners)

@@ -7,7 +7,7 @@ from raftdoc.node.applying import APPLY_ROUND_NS_MAX, APPLY_WAIT_NS_MAX, Applyin
 from raftdoc.node.staleness import Staleness
 from raftdoc.raft.catch_up import ROUNDS_MAX
 from raftdoc.wire.messages import Ping
-from tests.raft.lone import N2, N4, Lone
+from tests.raft.lone import N2, N3, N4, W_MS, Lone
 
 from .replicas import GROUP, replica_of
 
@@ -15,7 +15,7 @@ from .replicas import GROUP, replica_of
 def waits_after(rounds_ns: list[int], *, has_the_log: bool = False) -> bool:
     """Return whether a leader waits for a learner that is always one entry behind, and takes so long for each."""
     staleness, node = Staleness(), Lone(learners=(N4,)).elect()
-    applying, replica, now_ns = Applying(staleness), replica_of(node), 0
+    applying, replica, now_ns = Applying(staleness, W_MS), replica_of(node), 0
     for round_ns in (0, *rounds_ns):
         now_ns += round_ns
         _, index = node.propose()
@@ -44,3 +44,13 @@ def test_rounds_that_grow_do_not_keep_a_learner_with_the_log_from_its_vote() -> 
     assert waits_after([APPLY_WAIT_NS_MAX], has_the_log=True)
     assert not waits_after([APPLY_WAIT_NS_MAX + 1], has_the_log=True)
     assert waits_after([APPLY_WAIT_NS_MAX + 1])
+
+
+def test_under_steady_writes_only_a_voter_that_is_an_election_timeout_behind_lags() -> None:
+    staleness, replica = Staleness(), replica_of(Lone().elect())
+    applying = Applying(staleness, W_MS)
+    for index in range(10, 50):
+        applying.sent(Ping(0, 0, ((GROUP, Index(index)),)))
+        for peer, pings_behind in ((N2, 9), (N3, 10)):
+            staleness.pong(peer, Ping(0, 0, ((GROUP, Index(index - pings_behind)),)), [], 0, 0)
+        assert applying.lagging(replica) == ({N3} if index >= 19 else set())
