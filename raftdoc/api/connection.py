@@ -7,6 +7,7 @@ the dispatcher is called from `data_received`, so that a read under a lease is a
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections import deque
 from collections.abc import AsyncIterator
@@ -37,6 +38,10 @@ NO_REQUEST: Final = RequestHead("?", "", "1.1", read_header(b""), True)
 """Takes the place of a request if the bytes were not one."""
 WRITE_BUFFER_BYTES_MAX: Final = 64 * 1024
 """Of a connection with TLS; without, it is that by itself."""
+PROBE_S: Final = 0.5
+"""How often the server checks whether a client that sends no more still waits for its read."""
+FIRST_BYTE: Final = b"H"
+"""Of every answer."""
 SPEAKS_PLAIN: Final = "this port speaks plain HTTP, not TLS: the URL must begin with http://"
 
 
@@ -88,6 +93,8 @@ class Connection(asyncio.Protocol):
         self._is_deaf = False
         """Later data is dropped: the connection ends after the answers to the requests that are here."""
         self._has_eof = False
+        self._is_begun = False
+        """The first byte of this answer was sent ahead, or its stream has started."""
         self._is_over = False
         """The last answer is sent."""
         self._is_payload_full = False
@@ -170,7 +177,10 @@ class Connection(asyncio.Protocol):
         if self.has_tls:
             self._transport = None
             return False
-        return self._owes_answers and not self._is_over
+        stays = self._owes_answers and not self._is_over
+        if stays:
+            self._loop.call_later(PROBE_S, self._probe)
+        return stays
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
@@ -278,7 +288,7 @@ class Connection(asyncio.Protocol):
             fields += f"Content-Length: {len(body)}\r\n"
         if message.method == "HEAD":
             body = b""
-        self._held += f"{self._host.heads.of(status)}{fields}\r\n".encode() + body
+        self._held += self._head(status, fields) + body
         if is_last:
             held, self._held = self._held, b""
             self._write(held, is_last=True)
@@ -288,6 +298,11 @@ class Connection(asyncio.Protocol):
         else:
             self._host.outbox.add(self)
         self._answered(is_last)
+
+    def _head(self, status: int, fields: str) -> bytes:
+        """Return the head of an answer, without what `_probe` has sent of it."""
+        head = f"{self._host.heads.of(status)}{fields}\r\n".encode()
+        return head.removeprefix(FIRST_BYTE) if self._is_begun else head
 
     def flush(self) -> None:
         """Write the answers that were held back."""
@@ -327,7 +342,8 @@ class Connection(asyncio.Protocol):
         if is_last or call.message.version == "1.0":
             fields += f"Connection: {'close' if is_last else 'keep-alive'}\r\n"
         self.flush()
-        head = f"{self._host.heads.of(status)}{fields}\r\n".encode()
+        head = self._head(status, fields)
+        self._is_begun = True
         if call.message.method != "HEAD":
             async for piece in pieces:
                 if self._transport is None:
@@ -351,7 +367,7 @@ class Connection(asyncio.Protocol):
 
     def write_continue(self) -> None:
         self.flush()
-        if self._transport is not None:
+        if self._transport is not None and not self._is_begun:
             self._transport.write(CONTINUE)
 
     def abort(self) -> None:
@@ -377,7 +393,7 @@ class Connection(asyncio.Protocol):
         if is_last:
             self._linger()
             return
-        self.is_busy = False
+        self.is_busy = self._is_begun = False
         self._idle_checks = 0
         if self._waiting or self._fault is not None:
             self._take_up()
@@ -428,6 +444,25 @@ class Connection(asyncio.Protocol):
                 transport.abort()
             else:
                 transport.close()
+
+    def _probe(self) -> None:
+        """End a read if its client has closed both directions, and not only its own.
+
+        TCP shows the difference only after a write: the system of a client that is gone answers with a reset.
+        """
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return
+        if self._watched is not None and not self._watched.done():
+            # The loop reads no more from this socket, so it does not see the reset.
+            if transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                transport.abort()
+                return
+            if not self._is_begun:
+                self._is_begun = True
+                self._held += FIRST_BYTE
+                self.flush()
+        self._loop.call_later(PROBE_S, self._probe)
 
     def _linger(self) -> None:
         """Close the connection in a way that lets the last answer arrive: closing with unread bytes would destroy

@@ -121,6 +121,32 @@ async def test_a_client_that_ends_in_mid_body_is_told(shop: Api, wire: Wire, bac
     assert backend.index == written
 
 
+async def test_a_read_ends_when_its_client_closes_the_connection(
+    shop: Api, wire: Wire, backend: FakeBackend, server: HttpServer
+) -> None:
+    backend.gate = asyncio.Event()
+    await wire.send(request_bytes("GET", DOCS, Raftdoc_Timeout="600s"))
+    await until(lambda: backend.waiting_count == 1)
+    (read,) = server.dispatcher.waiting
+    await wire.close()
+    await until(read.cancelled)
+
+
+@pytest.mark.parametrize("has_tls", [False], ids=["http"])  # TLS cannot end one direction only.
+@pytest.mark.parametrize("media", ["application/json", "application/x-ndjson"])
+async def test_a_client_that_has_closed_its_direction_gets_the_whole_answer_of_a_long_read(
+    shop: Api, wire: Wire, backend: FakeBackend, media: str
+) -> None:
+    await shop("PUT", f"{DOCS}/1", {})
+    backend.gate = asyncio.Event()
+    await wire.send(request_bytes("GET", DOCS, Accept=media) * 2)
+    wire.end()
+    first = await wire.exactly(1)
+    backend.gate.set()
+    before, *answers = (first + await wire.rest()).split(b"HTTP/1.1 200 OK\r\n")
+    assert (before, [b'{"_id":"1"}' in answer for answer in answers]) == (b"", [True, True])
+
+
 async def test_a_client_that_vanishes_hurts_nobody(
     shop: Api, connect: Connect, backend: FakeBackend, server: HttpServer
 ) -> None:
