@@ -18,8 +18,10 @@ from raftdoc.errors.panics import is_panic
 SCHEMES: Final = tuple(f"{scheme}://" for scheme in (*STORES, "memory"))
 PATIENCE: Final[Any] = {"max_retries": 5, "retry_timeout": timedelta(seconds=30)}
 """Who writes backups tries again by himself, and says meanwhile why."""
+PART_BYTES: Final = 5 << 20
+"""A longer file goes to the store in parts of this size."""
 PARTS_AT_ONCE: Final = 2
-"""Of a long file, each of 5 MiB. They share the line, and each has to arrive in time (`server.config.STORE_TIMES`)."""
+"""Of a long file. They share the line, and each has to arrive in time (`server.config.STORE_TIMES`)."""
 MISSING: Final = 'object stores need the extra: pip install "raftdoc[backup]"'
 ABSENT: Final = "raftdoc-never-writes-this.file"
 PROXY: Final = "check whether a proxy answers in place of the store"
@@ -96,12 +98,26 @@ class ObjectStore:
             raise FileNotFoundError(f"{self._url} has no {name}") from None
 
     def write(self, name: str, data: bytes) -> None:
+        try:
+            with self._told():
+                self._library.put(self._store, name, data, chunk_size=PART_BYTES, max_concurrency=PARTS_AT_ONCE)
+        except OSError:
+            # Only the answer may be lost. A store that has joined the parts can refuse to do it again (NoSuchUpload).
+            if len(data) > PART_BYTES and self._has(name, data):
+                return
+            raise
         with self._told():
-            self._library.put(self._store, name, data, max_concurrency=PARTS_AT_ONCE)
             # Safety: the library follows a 303 with a GET, and takes the page that it gets for the store's consent.
             is_missing = self._lacks(name, len(data))
         if is_missing:
             raise OSError(f"{self._url} has not stored {name}: {PROXY}")
+
+    def _has(self, name: str, data: bytes) -> bool:
+        """Return whether the store hands out a file with exactly these bytes."""
+        try:
+            return self.read(name) == data
+        except OSError:
+            return False
 
     def _lacks(self, name: str, byte_count: int) -> bool:
         """Return whether the store shows that it has no such file of this size."""

@@ -164,6 +164,51 @@ def test_a_write_fails_if_the_store_shows_that_it_lacks_the_file(
         store.write(status, b"data")
 
 
+class LostCompletion(BaseHTTPRequestHandler):
+    """Takes a file in pieces, and loses the answer to their completion. It then knows the upload no more."""
+
+    lost = b""
+    """What arrives of that answer."""
+    stored: bytes | None = None
+    is_complete = False
+
+    def do_PUT(self) -> None:
+        self._answer(200, b"")
+
+    def do_POST(self) -> None:
+        if "uploadId" not in self.path:
+            self._answer(200, b"<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>")
+        elif self.is_complete:
+            self.do_DELETE()
+        else:
+            LostCompletion.is_complete = True
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.wfile.write(self.lost)
+
+    def do_DELETE(self) -> None:
+        self._answer(404, b"<Error><Code>NoSuchUpload</Code><Message>It is over.</Message></Error>")
+
+    def do_GET(self) -> None:
+        self._answer(404 if self.stored is None else 200, self.stored or b"")
+
+    def _answer(self, status: int, body: bytes) -> None:
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.wfile.write(b'HTTP/1.0 %d -\r\nETag: "1"\r\nContent-Length: %d\r\n\r\n%b' % (status, len(body), body))
+
+
+@pytest.mark.parametrize("lost", [b"", b"HTTP/1.0 200 OK\r\nContent-Length: 99\r\n\r\n "], ids=["all", "body"])
+@pytest.mark.parametrize("letter", [b"a", b"b", None])
+def test_a_long_file_whose_last_answer_is_lost_counts_if_the_store_has_its_bytes(
+    lost: bytes, letter: bytes | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    size = (5 << 20) + 1
+    for name, value in {"lost": lost, "stored": letter and letter * size, "is_complete": False}.items():
+        monkeypatch.setattr(LostCompletion, name, value)
+    expected = nullcontext() if letter == b"a" else pytest.raises(OSError, match=f"{PLACE}: ")
+    with behind(LostCompletion, monkeypatch) as store, expected:
+        store.write("file", b"a" * size)
+
+
 class OnePage(BaseHTTPRequestHandler):
     """Shows the same page to every reader, and knows no route for deletions."""
 
