@@ -159,9 +159,18 @@ class Store:
                 raise Refused(f"{file} exists, and is not overwritten{remedy}")
 
     def _write(self, name: str, pair: Pair) -> Certificate:
-        # The key first: a node that reads both in between finds that they do not match, and reads them again later.
-        _replace(self.key(name), pair.key, PRIVATE)
-        _replace(self.certificate(name), pair.certificate, PUBLIC)
+        key, certificate = files = self.key(name), self.certificate(name)
+        try:
+            # Safety: if the disk has no room for both, the old certificate still needs the old key.
+            _write_beside(key, pair.key, PRIVATE)
+            _write_beside(certificate, pair.certificate, PUBLIC)
+            # A node that reads both in between finds that they do not match, and reads them again later.
+            for file in files:
+                _beside(file).rename(file)
+        finally:
+            for file in files:
+                _beside(file).unlink(missing_ok=True)
+        sync_folder(self._directory)
         return read_certificates(pair.certificate)[0]
 
 
@@ -171,9 +180,13 @@ def _refuse_dead_link(file: Path) -> None:
         raise Refused(f"{fault}: mount that disk, or delete the link")
 
 
-def _replace(file: Path, text: bytes, mode: int) -> None:
-    """Write a file that appears whole, or not at all."""
-    new = file.with_name(f".{file.name}.new")
+def _beside(file: Path) -> Path:
+    return file.with_name(f".{file.name}.new")
+
+
+def _write_beside(file: Path, text: bytes, mode: int) -> None:
+    """Write the durable successor of a file, under another name."""
+    new = _beside(file)
     new.unlink(missing_ok=True)
     descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with open(descriptor, "wb") as stream:
@@ -189,5 +202,3 @@ def _replace(file: Path, text: bytes, mode: int) -> None:
         stream.write(text)
         stream.flush()
         os.fsync(descriptor)
-    new.rename(file)
-    sync_folder(file.parent)

@@ -44,6 +44,23 @@ def hosts(file: Path) -> tuple[str, ...]:
     return read_certificates(file.read_bytes())[0].hosts
 
 
+@pytest.mark.parametrize("room", [0, 1])
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_a_disk_without_room_for_both_files_keeps_what_it_has(
+    cert: Cert, issued: Path, monkeypatch: pytest.MonkeyPatch, node: str, room: int
+) -> None:
+    fits = iter([True] * room)
+
+    def sync(descriptor: int) -> None:
+        if stat.S_ISREG(os.fstat(descriptor).st_mode) and not next(fits, False):
+            raise OSError("no room")
+
+    before = {file: file.read_bytes() for file in issued.iterdir()}
+    monkeypatch.setattr(os, "fsync", sync)
+    assert cert("issue", "--node", node, "--replace")[0] == 1
+    assert {file: file.read_bytes() for file in issued.iterdir()} == before
+
+
 def test_only_the_owner_can_read_a_key(issued: Path) -> None:
     modes = {file.name: stat.S_IMODE(file.stat().st_mode) for file in issued.iterdir()}
     keys = {"ca.key": 0o600, "n1.key": 0o600, "ada.key": 0o600}
