@@ -65,11 +65,16 @@ def make_key(path: Path) -> None:
         OSError: there is a file, or it cannot be written.
     """
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    with open(descriptor, "wb") as file:
-        file.write(base64.b64encode(secrets.token_bytes(KEY_BYTES)) + b"\n")
-        file.flush()
-        os.fsync(descriptor)
-    sync_folder(path.parent)
+    try:
+        with open(descriptor, "wb") as file:
+            file.write(base64.b64encode(secrets.token_bytes(KEY_BYTES)) + b"\n")
+            file.flush()
+            os.fsync(descriptor)
+        sync_folder(path.parent)
+    except BaseException:
+        # The next attempt would refuse to replace it.
+        path.unlink(missing_ok=True)
+        raise
 
 
 def read_key(path: Path) -> bytes:

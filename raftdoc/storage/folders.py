@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import tempfile
-from contextlib import suppress
 from pathlib import Path
 
 
@@ -14,7 +13,11 @@ def sync_folder(folder: Path) -> None:
 
     Source: fsync(2), EINVAL. Some shares are like this, and write names at once or when they want to.
     """
-    file = os.open(folder, os.O_RDONLY)
+    try:
+        file = os.open(folder, os.O_RDONLY)
+    except PermissionError:
+        # A user who may write to a folder, but not read it, cannot sync it.
+        return
     try:
         os.fsync(file)
     except OSError as error:
@@ -43,9 +46,7 @@ def make_folder(folder: Path, mode: int = 0o777) -> None:
     missing = [each for each in (folder, *folder.parents) if not each.exists()]
     folder.mkdir(mode, parents=True, exist_ok=True)
     for each in missing:
-        # A user who may write to a folder, but not read it, cannot sync it.
-        with suppress(PermissionError):
-            sync_folder(each.parent)
+        sync_folder(each.parent)
 
 
 def write_private_file(file: Path, text: str) -> None:

@@ -78,6 +78,22 @@ def test_a_file_and_a_key_are_durable_with_the_names_of_all_new_folders(
     assert {path.stat().st_ino for path in (tmp_path, *tmp_path.rglob("*"))} == synced
 
 
+@pytest.mark.parametrize("fails_for", [stat.S_ISREG, stat.S_ISDIR])
+def test_a_key_that_cannot_be_stored_leaves_no_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails_for: Callable[[int], bool]
+) -> None:
+    def sync(descriptor: int) -> None:
+        if fails_for(os.fstat(descriptor).st_mode):
+            raise OSError(errno.ENOSPC, "no room")
+
+    monkeypatch.setattr(os, "fsync", sync)
+    (tmp_path / "old").write_text("kept")
+    for name in ("new", "old"):
+        with pytest.raises(OSError, match=r"no room|exists"):
+            make_key(tmp_path / name)
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["kept"]
+
+
 def test_a_share_whose_folders_cannot_be_synced_takes_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def sync(descriptor: int) -> None:
         if stat.S_ISDIR(os.fstat(descriptor).st_mode):

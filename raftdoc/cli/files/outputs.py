@@ -67,10 +67,10 @@ def open_output(name: str) -> Iterator[IO[bytes]]:
     target = Path(name).resolve()
     part = beside(target, ".part")
     with open_alone(part) as stored:
-        # What was left of a killed export is overwritten.
-        stored.truncate()
-        keep_permissions(target, stored)
         try:
+            # What was left of a killed export is overwritten.
+            stored.truncate()
+            keep_permissions(target, stored)
             with _compressed(stored, name.lower()) as file:
                 yield file
             stored.flush()

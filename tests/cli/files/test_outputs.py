@@ -291,3 +291,29 @@ def test_a_private_file_that_is_written_again_stays_private(tmp_path: Path) -> N
     with open_output(str(tmp_path / "a")) as file:
         file.write(b"secret")
     assert (tmp_path / "a").stat().st_mode & 0o777 == 0o600
+
+
+def test_a_file_that_cannot_be_emptied_leaves_no_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Failing(io.FileIO):
+        def truncate(self, size: int | None = None) -> int:
+            raise OSError("planted")
+
+    monkeypatch.setattr(os, "fdopen", Failing)
+    with pytest.raises(OSError, match="planted"), open_output(str(tmp_path / "a.json")):
+        pass
+    assert not any(tmp_path.iterdir())
+
+
+def test_a_folder_that_cannot_be_read_takes_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    real = os.open
+
+    def open_files_only(path: Path, *rest: int) -> int:
+        if path.is_dir():
+            raise PermissionError
+        return real(path, *rest)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", open_files_only)
+        with open_output(str(tmp_path / "a.json")) as file:
+            file.write(b"[]")
+    assert (tmp_path / "a.json").read_bytes() == b"[]"
