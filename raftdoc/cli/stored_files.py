@@ -376,7 +376,11 @@ def run_ls(database: Database, arguments: argparse.Namespace) -> int:
 
 
 def _time(ms: int) -> str:
-    return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
+    try:
+        return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
+    except ValueError:
+        # A driver can store any year.
+        return f"{ms} ms"
 
 
 def run_rm(database: Database, arguments: argparse.Namespace) -> int:

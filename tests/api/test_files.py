@@ -309,3 +309,21 @@ async def test_http_1_0_is_told_that_its_connection_stays_after_a_file(shop: Api
         await wire.send(f"GET {PATH}/ink.png HTTP/1.0\r\nConnection: keep-alive\r\n\r\n".encode())
         answer = await wire.answer()
         assert (answer["Connection"], answer.body) == ("keep-alive", PICTURE)
+
+
+async def store_as_driver(shop: Api, name: str, uploaded_ms: int) -> None:
+    file = {"filename": name, "length": 0, "chunkSize": 1, "uploadDate": {"$date": {"$numberLong": str(uploaded_ms)}}}
+    assert (await shop("POST", f"/v1/dbs/shop/collections/{FILES}/docs", file)).status == 201
+
+
+@pytest.mark.parametrize("uploaded_ms", [2**50, -(2**63)])
+async def test_a_file_is_sent_without_a_date_that_no_header_can_have(shop: Api, uploaded_ms: int) -> None:
+    await store_as_driver(shop, "logo", uploaded_ms)
+    assert (await shop("GET", f"{PATH}/logo")).status == 200
+
+
+async def test_a_list_goes_on_behind_an_empty_name(shop: Api) -> None:
+    for name in ("", "logo"):
+        await store_as_driver(shop, name, 0)
+    cursor = (await shop("GET", f"{PATH}?limit=1")).json()["cursor"]
+    assert [file["name"] for file in (await shop("GET", f"{PATH}?cursor={cursor}")).json()["files"]] == ["logo"]

@@ -268,3 +268,9 @@ def test_a_variable_without_a_value_deletes_no_files(shop: Database, name: str) 
     with pytest.raises(CannotRun, match="name the folders"):
         run_rm(shop, argparse.Namespace(names=["a", name], recursive=True))
     assert [info.name for info in shop.files()] == ["a/b"]
+
+
+def test_a_list_shows_a_date_after_the_year_9999(raftdoc_cluster: LocalCluster, shop: Database, tmp_path: Path) -> None:
+    uploaded = {"$date": {"$numberLong": str(2**50)}}
+    shop["fs.files"].insert_one({"filename": "logo", "length": 0, "chunkSize": 1, "uploadDate": uploaded})
+    assert b"%d ms" % 2**50 in files(raftdoc_cluster, "ls", cwd=tmp_path).stdout

@@ -41,6 +41,8 @@ HIDDEN_TYPE: Final = "image/svg"
 NO_TYPES: Final = frozenset({b"", b"application/x-www-form-urlencoded"})
 """What `curl --data-binary` says of everything."""
 FORM: Final = b"multipart/form-data"
+MARK: Final = b"/"
+"""Comes before the name in a cursor. A cursor cannot be empty, but the name that a driver gives a file can."""
 
 
 class Checksum(Protocol):
@@ -65,18 +67,18 @@ class Files:
         prefix = call.query.get("prefix", "")
         limit = read_number("limit", call.query.get("limit", str(LIST_LIMIT_DEFAULT)), 1, LIST_LIMIT_MAX)
         scope, cursor = (database, "files", prefix), call.query.get("cursor")
-        after = None if cursor is None else self._backend.cursor_key().open(scope, cursor).decode()
+        after = None if cursor is None else self._backend.cursor_key().open(scope, cursor).removeprefix(MARK).decode()
         found = await self._backend.files.list(call.request, database, prefix=prefix, limit=limit, after=after)
         onward = None
         if found.after is not None:
-            onward = self._backend.cursor_key().seal(scope, found.after.encode())
+            onward = self._backend.cursor_key().seal(scope, MARK + found.after.encode())
         return json_response({"files": [_described(file) for file in found.files], "cursor": onward})
 
     async def get(self, call: Call) -> Reply:
         database, name = checked_name(call.parameters[0]), call.parameters[1]
         file = await self._backend.files.get(call.request, database, name)
-        tag, modified = _tag(file), http_date(file.uploaded_ms // 1000)
-        fields = f"ETag: {tag}\r\nLast-Modified: {modified}\r\n"
+        tag = _tag(file)
+        fields = f"ETag: {tag}\r\n{_modified_field(file)}"
         condition = condition_of(call.fields, is_write=False)
         if condition is not None:
             condition(file)
@@ -251,6 +253,14 @@ def _media_type(fields: Fields, name: str) -> str:
 
 def _tag(file: StoredFile) -> str:
     return f'"{file.tag}"'
+
+
+def _modified_field(file: StoredFile) -> str:
+    """Return the line `Last-Modified`, or nothing if a driver has stored a year that the header cannot have."""
+    try:
+        return f"Last-Modified: {http_date(file.uploaded_ms // 1000)}\r\n"
+    except ValueError:
+        return ""
 
 
 def _shown_fields(file: StoredFile) -> str:
