@@ -891,3 +891,62 @@ async def test_chunks_are_unique_where_one_group_has_them_all(world: World, opti
     await database.files.write(world.request(), "big", "film", pieces(SMALL), media_type="video/mp4")
     (index,) = await database.list_indexes(world.request(), "big", CHUNKS)
     assert index.info.definition.unique == bool(options)
+
+
+async def test_a_newer_document_that_is_no_file_hides_no_version(world: World) -> None:
+    database = world.database("n1")
+    await put(world, "logo", b"old")
+    unfinished = encode_json({"_id": 1, "filename": "logo", "uploadDate": {"$date": "2200-01-01T00:00:00Z"}})
+    await database.create_document(world.request(), "shop", FILES, 1, unfinished)
+    assert await content_of(world, "logo") == b"old"
+    judged: list[StoredFile | None] = []
+    await put(world, "logo", b"new", condition=judged.append)
+    assert None not in judged
+    assert await content_of(world, "logo") == b"new"
+
+
+async def test_a_deletion_is_refused_if_one_answer_cannot_hold_all_versions() -> None:
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 2})
+        for id in range(20):
+            await store_as_driver(world, b"", _id=id, metadata={"text": "x" * 1_000_000})
+        with pytest.raises(LimitReached, match="versions of logo"):
+            await database.files.delete(world.request(), "shop", "logo")
+        left, _ = await find(database, world.request(), "shop", FILES, {"projection": {"_id": 1}})
+        assert len(left) == 20
+
+
+async def request_with_grants(world: World, verbs: dict[str, Any]) -> Request:
+    """Lock the cluster, and return a request of a user who has these verbs, by collection."""
+    database, request = world.database("n1"), world.request()
+    grants = parse_grants([{"database": "shop", "collection": name, "verbs": each} for name, each in verbs.items()])
+    for name, roles in (("ada", ("root",)), ("bob", ())):
+        change = UserChange(password="correct horse", roles=roles, grants=grants)
+        await database.accounts.set_user(request, name, change, must_exist=False)
+        caller = database.access.judge(name, database.access.keys_of(name, ""), "", is_right=True)
+        request = replace(world.request(), caller=caller)
+    return request
+
+
+async def test_a_version_that_its_reader_may_not_write_is_refused_as_a_missing_right(world: World) -> None:
+    files = world.database("n1").files
+    for name in ("own", "other"):
+        await put(world, name, SMALL)
+    own = {"write": {"filter": {"filename": "own"}}}
+    request = await request_with_grants(world, {"*": ["read"], CHUNKS: ["write"], UPKEEP: ["write"], FILES: own})
+    with pytest.raises(AccessDenied):
+        await files.delete(replace(request), "shop", "other")
+    with pytest.raises(AccessDenied):
+        await files.write(replace(request), "shop", "other", pieces(SMALL), media_type="image/png")
+    await files.delete(request, "shop", "own")
+
+
+async def test_a_filter_that_hides_chunks_is_named_and_stops_no_change(world: World) -> None:
+    files = world.database("n1").files
+    await put(world, "own", SMALL)
+    request = await request_with_grants(world, {"*": ["write"], "fs.*": {"read": {"filter": {"filename": "own"}}}})
+    file = await files.get(replace(request), "shop", "own")
+    with pytest.raises(AccessDenied, match="filter"):
+        await anext(files.read(replace(request), "shop", file))
+    await files.delete(request, "shop", "own")

@@ -12,12 +12,13 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from raftdoc.access.grants import Verb
+from raftdoc.database.access.permits import reads_all
 from raftdoc.database.files.layout import CHUNKS, StoredFile, chunk_data, chunk_id
 from raftdoc.database.files.rights import check_rights
 from raftdoc.database.requests import Consistency, Request
 from raftdoc.database.store import Store, find, get
 from raftdoc.document import DocumentId, encode_json
-from raftdoc.errors import Unavailable
+from raftdoc.errors import AccessDenied, Unavailable
 
 
 class _Chunk(NamedTuple):
@@ -84,6 +85,8 @@ class Download:
         if chunk is None:
             self._is_known = False
             chunk = await self._found(n)
+        if chunk is None and not reads_all(self._step("stale"), self._database, CHUNKS):
+            raise AccessDenied(f"chunk {n} of {self._file.name} is missing, or a filter of your grants hides it")
         if chunk is None or len(chunk.data) != self._file.chunk_length(n):
             raise Unavailable(f"chunk {n} of {self._file.name} is missing: the file was deleted, or never was complete")
         return chunk

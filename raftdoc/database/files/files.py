@@ -42,10 +42,10 @@ class Files:
             NotFound: there is none.
         """
         check_rights(request, Verb.READ, database)
-        versions = await self._turns.versions(request, database, name)
-        if not versions:
+        file = await self._turns.newest(request, database, name)
+        if file is None:
             raise NotFound("file", name)
-        return versions[0]
+        return file
 
     def read(
         self, request: Request, database: str, file: StoredFile, start: int = 0, stop: int | None = None
@@ -107,7 +107,8 @@ class Files:
         if newest:
             return FileList([*newest.values()], next(reversed(newest)))
         # Drivers have written more versions of it than a page has.
-        return FileList(await self._turns.versions(self._turns.step(request), database, last), last)
+        file = await self._turns.newest(self._turns.step(request), database, last)
+        return FileList([] if file is None else [file], last)
 
 
 def _end_of(prefix: str) -> str | None:

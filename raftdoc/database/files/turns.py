@@ -16,6 +16,8 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 import orjson
 from xxhash import xxh3_64_intdigest
 
+from raftdoc.access.grants import Verb
+from raftdoc.database.access.permits import filter_of
 from raftdoc.database.files.layout import CHUNKS, FILES, OWN_INDEXES, UPKEEP, StoredFile, chunk_id, file_of
 from raftdoc.database.outcomes import error_of, result_of
 from raftdoc.database.request_fates import OWN_ANSWER, attempt_key
@@ -25,6 +27,7 @@ from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, encode_json, id_key
 from raftdoc.errors import (
+    AccessDenied,
     Conflict,
     DeadlineExceeded,
     DuplicateKey,
@@ -42,6 +45,7 @@ from raftdoc.limits import DOCUMENT_BYTES_MAX, FILE_KEPT_MS, NS_PER_S
 from raftdoc.pauses import doubled
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.statemachine import update_steps
+from raftdoc.statemachine.guards import filter_of_grants
 from raftdoc.statemachine.outcome import Idempotency, StoredDocument
 from raftdoc.statemachine.requests import PART_MARK
 
@@ -125,18 +129,19 @@ class Turns:
         """Return an ObjectId that nothing else has: the time, and chance."""
         return {"$oid": f"{self._store.wall_ms() // 1000:08x}{self._random.getrandbits(64):016x}"}
 
-    async def versions(self, request: Request, database: str, name: str, limit: int = 1) -> list[StoredFile]:
-        """Return the newest versions of a name, the newest first."""
-        body = {"filter": {"filename": name}, "sort": {"uploadDate": -1}, "limit": limit}
-        found, _ = await find_files(self._store, request, database, body)
-        return [each.file for each in found if each.file is not None]
+    async def newest(self, request: Request, database: str, name: str) -> StoredFile | None:
+        """Return the newest version of a name, or None if it has none."""
+        versions, is_more = await self._versions(request, database, name, 1)
+        if is_more and not versions:
+            # The newest document of this name describes no file.
+            versions, _ = await self._versions(request, database, name, VERSIONS_MAX + 1)
+        return versions[0] if versions else None
 
-    async def present(self, request: Request, database: str, name: str, limit: int = 1) -> list[StoredFile]:
-        """Return the versions by which a write is judged. If it is refused, its token names the state that had them."""
-        asked = self.step(request)
-        versions = await self.versions(asked, database, name, limit)
-        request.take_in(asked)
-        return versions
+    async def _versions(self, request: Request, database: str, name: str, limit: int) -> tuple[list[StoredFile], bool]:
+        """Return the versions among the newest documents of a name, the newest first, and whether there may be more."""
+        body = {"filter": {"filename": name}, "sort": {"uploadDate": -1}, "limit": limit}
+        found, is_more = await find_files(self._store, request, database, body)
+        return [each.file for each in found if each.file is not None], is_more or len(found) == limit
 
     async def change(
         self,
@@ -224,16 +229,24 @@ class Turns:
         key: Idempotency | None,
     ) -> Written:
         number = xxh3_64_intdigest(name.encode()) % TURNS
-        turn = await get(self._store, self.step(request), database, UPKEEP, number)
-        present = await self.present(request, database, name, VERSIONS_MAX + 1)
+        # A filter of the caller could hide the turn: then every attempt would be refused.
+        turn = await get(self._store, self._store.own_request(request.deadline_ns), database, UPKEEP, number)
+        looking = self.step(request)
+        present, is_more = await self._versions(looking, database, name, VERSIONS_MAX + 1)
+        # If the change is refused, its token names the state that had these versions.
+        request.take_in(looking)
         if file is not None and (turn is None or not present):
             await self.make_collections(request, database)
         if not present and file is None:
             raise NotFound("file", name)
         if condition is not None:
             condition(present[0] if present else None)
-        if len(present) > VERSIONS_MAX:
-            raise LimitReached(f"a driver has written more than {VERSIONS_MAX} versions of {name}: delete some by it")
+        if is_more:
+            # Safety: a version that stayed would take the place of a deleted file.
+            raise LimitReached(
+                f"a driver has written more than {VERSIONS_MAX} versions of {name}, "
+                "or more metadata for them than one answer holds: delete some with the driver"
+            )
         ended = [write for old in present for write in await self._end(request, database, old)]
         writes = [self._take_turn(number, turn), *(await own() if own else ()), *ended]
         if file is not None:
@@ -271,12 +284,27 @@ class Turns:
 
         Raises:
             _Overtaken: the document is not this version of this name any more.
+            AccessDenied: the caller may not write it.
         """
         stored = await get(self._store, self.step(request), database, FILES, file.id)
         with suppress(InvalidDocument):
             if stored is not None and file_of(orjson.loads(stored.body)) == file:
+                await self._check_writable(request, database, file.name, stored.body)
                 return stored.revision
         raise _Overtaken(PreconditionFailed(f"somebody else has changed {file.name}"))
+
+    async def _check_writable(self, request: Request, database: str, name: str, document: bytes) -> None:
+        """Refuse a version outside the caller's grants. A transaction would call it missing, as after a rival's change.
+
+        Raises:
+            AccessDenied: the caller may not write it.
+        """
+        granted = filter_of(request, Verb.WRITE, database, FILES)
+        if granted is None:
+            return
+        filter_ = filter_of_grants(encode_json(granted))
+        if not await self._store.aside_if_large(len(document), lambda: filter_.matches(orjson.loads(document))):
+            raise AccessDenied(f"you may not replace or delete {name}: your right write in {FILES} does not cover it")
 
     def _take_turn(self, number: int, turn: StoredDocument | None) -> TransactionWrite:
         document = encode_json({"_id": number, "last": self.new_id()})
@@ -288,7 +316,7 @@ class Turns:
         """Return the writes that end a version. Its chunks go later.
 
         Raises:
-            _Overtaken: see `_revision_of`.
+            _Overtaken, AccessDenied: see `_revision_of`.
         """
         writes = [delete(FILES, old.id, revision=await self._revision_of(request, database, old))]
         # The caller may write chunks, but need not be allowed to read them.

@@ -109,9 +109,11 @@ class Uploads:
         self, request: Request, database: str, name: str, condition: Condition, identify: Identify | None
     ) -> None:
         """Refuse a file before its bytes come, unless the same request may have stored it before."""
-        versions = await self._turns.present(request, database, name)
+        looking = self._turns.step(request)
+        present = await self._turns.newest(looking, database, name)
+        request.take_in(looking)
         try:
-            condition(versions[0] if versions else None)
+            condition(present)
         except PreconditionFailed:
             key = None if identify is None else identify(b"").key
             if key is None or await fate_of(self._store, self._turns.step(request), database, key) is None:
