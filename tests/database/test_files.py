@@ -950,3 +950,94 @@ async def test_a_filter_that_hides_chunks_is_named_and_stops_no_change(world: Wo
     with pytest.raises(AccessDenied, match="filter"):
         await anext(files.read(replace(request), "shop", file))
     await files.delete(request, "shop", "own")
+
+
+async def test_a_file_behind_too_many_other_documents_is_not_called_missing(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.files.turns.VERSIONS_MAX", 2)
+    files = world.database("n1").files
+    await put(world, "logo", SMALL)
+    for id in range(3):
+        await store_as_driver(world, b"", _id=id, uploadDate=[{"$date": "2200-01-01T00:00:00Z"}])
+    with pytest.raises(LimitReached, match="versions of logo"):
+        await files.get(world.request(), "shop", "logo")
+    with pytest.raises(LimitReached, match="versions of logo"):
+        await files.delete(world.request(), "shop", "logo")
+    with pytest.raises(LimitReached, match="versions of logo"):
+        await files.list(world.request(), "shop", limit=1)
+
+
+@pytest.mark.parametrize("member", ["md5", "hash"])
+async def test_a_binary_member_behind_the_bytes_of_a_chunk_is_no_part_of_them(world: World, member: str) -> None:
+    await put(world, "logo", SMALL)
+    (chunk,) = await documents(world, CHUNKS)
+    marked = encode_json(chunk | {member: {"$binary": {"base64": "aGkh", "subType": "00"}}})
+    await world.database("n1").put_document(
+        world.request(), "shop", CHUNKS, chunk["_id"], marked, if_match=None, if_none_match=False
+    )
+    assert await content_of(world, "logo") == SMALL
+
+
+async def test_other_requests_run_between_the_versions_that_a_change_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    end, events = Turns._end, list[str]()
+
+    async def noted(*arguments: Any) -> list[TransactionWrite]:
+        events.append("version")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+        return await end(*arguments)
+
+    monkeypatch.setattr(Turns, "_end", noted)
+    async with World(1) as world:
+        await world.create("shop")
+        for id in range(3):
+            await store_as_driver(world, b"%d" % id, _id=id)
+        await world.database("n1").files.delete(world.request(), "shop", "logo")
+    assert events == ["version", "other"] * 3
+
+
+async def test_a_filter_that_hides_the_note_of_an_upload_does_not_end_it_after_a_lost_answer(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database = world.database("n1")
+    await put(world, "own", SMALL)
+    request = await request_with_grants(world, {"*": ["write"], "fs.*": {"read": {"filter": {"filename": "own"}}}})
+    put_document = database.put_document
+
+    async def lose_answer(*arguments: Any, **options: Any) -> Outcome:
+        monkeypatch.undo()
+        await put_document(*arguments, **options)
+        raise OutcomeUnknown("the leader has changed")
+
+    monkeypatch.setattr(database, "put_document", lose_answer)
+    written = await database.files.write(request, "shop", "own", pieces(LARGE), media_type="video/mp4")
+    assert written.file == await database.files.get(replace(request), "shop", "own")
+
+
+async def test_a_replica_that_is_behind_sends_no_bytes_of_an_earlier_file_with_the_same_id() -> None:
+    async with World(3) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 2})
+        old = (await put(world, "logo", b"o")).file
+        assert old is not None
+        for id in world.ids:
+            # Each node has the old chunk after this read.
+            await find(world.database(id), world.request(), "shop", CHUNKS, {"filter": {"files_id": old.id}})
+        parts = world.processes[world.ids[0]].directory.catalog.databases["shop"].parts
+        slow = next(id for id in world.ids if not any(world.node(id).replicas[part].is_leader for part in parts))
+        carry = world.hub.carry
+
+        def carry_no_entries(sender: Any, receiver: Any, items: list[Any]) -> None:
+            held = [item for item in items if getattr(item[1], "entries", None) and item[0] in parts]
+            carry(sender, receiver, [item for item in items if receiver != slow or item not in held])
+
+        world.hub.carry = carry_no_entries
+        other = next(id for id in world.ids if id != slow)
+        for collection in (FILES, CHUNKS):
+            everything = Wanted(filter={}, is_delete=True, multi=True)
+            await world.database(other).change_documents(world.request(), "shop", collection, everything)
+        await store_as_driver(world, b"new", _id=old.id, metadata={"sha256": hashlib.sha256(b"new").hexdigest()})
+        files = world.database(slow).files
+        new = await files.get(world.request(), "shop", "logo")
+        asyncio.get_running_loop().call_later(0.05, setattr, world.hub, "carry", carry)
+        assert [piece async for piece in files.read(world.request(), "shop", new, 0, 1)] == [b"n"]

@@ -1,7 +1,7 @@
 """The bytes of one version of a file, chunk by chunk; the next one is read while the last one is sent.
 
 A chunk never changes, so whichever node has it can answer, however old its state is. Only if it has none, the
-newest state is asked. But a driver may store another file under the same id: see `_check_first`.
+newest state is asked. But a driver may store another file under the same id: see `_read` and `_check_first`.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ class Download:
         self._store = store
         self._patience_ns = request.deadline_ns - store.now_ns()
         self._caller = request.caller
+        self._may_be_old = request.consistency == "stale"
+        """Whether any replica may answer for the next chunk."""
         self._database = database
         self._file = file
         self._start = start
@@ -81,7 +83,11 @@ class Download:
             raise Unavailable(f"the bytes of {self._file.name} were deleted or replaced during the download")
 
     async def _read(self, n: int) -> _Chunk:
-        chunk = await self._known(n, "stale") or await self._known(n, "linearizable") if self._is_known else None
+        chunk = await self._known(n, "stale") if self._is_known and self._may_be_old else None
+        if chunk is None and self._is_known:
+            chunk = await self._known(n, "linearizable")
+        # Safety: only the newest state of one chunk shows that no driver has given the id to another file.
+        self._may_be_old = True
         if chunk is None:
             self._is_known = False
             chunk = await self._found(n)

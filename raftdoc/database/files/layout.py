@@ -200,7 +200,8 @@ def chunk_data(file: DocumentId, n: int, document: bytes) -> bytes | None:
     """Return the bytes in a document of `fs.chunks`; None: it is not this chunk of this file."""
     if is_object_id(file):
         head = _head(file, n) + _DATA
-        if document.startswith(head) and document.endswith(_END):
+        # A quote before the end shows that a driver has added a member.
+        if document.startswith(head) and document[document.find(b'"', len(head)) :] == _END:
             return binascii.a2b_base64(document[len(head) : -len(_END)])
     members = orjson.loads(document)
     if members.get("n") != n or id_key(members.get("files_id")) != id_key(file):

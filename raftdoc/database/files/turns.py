@@ -120,6 +120,13 @@ def _found_file(text: bytes) -> FoundFile:
     return FoundFile(document["filename"], file)
 
 
+def _too_many(name: str) -> LimitReached:
+    return LimitReached(
+        f"a driver has written more than {VERSIONS_MAX} versions of {name}, "
+        "or more metadata for them than one answer holds: delete some with the driver"
+    )
+
+
 class Turns:
     def __init__(self, store: Store, random: Random) -> None:
         self._store = store
@@ -130,11 +137,17 @@ class Turns:
         return {"$oid": f"{self._store.wall_ms() // 1000:08x}{self._random.getrandbits(64):016x}"}
 
     async def newest(self, request: Request, database: str, name: str) -> StoredFile | None:
-        """Return the newest version of a name, or None if it has none."""
+        """Return the newest version of a name, or None if it has none.
+
+        Raises:
+            LimitReached: too many of its documents describe no file.
+        """
         versions, is_more = await self._versions(request, database, name, 1)
         if is_more and not versions:
             # The newest document of this name describes no file.
-            versions, _ = await self._versions(request, database, name, VERSIONS_MAX + 1)
+            versions, is_more = await self._versions(request, database, name, VERSIONS_MAX + 1)
+            if is_more and not versions:
+                raise _too_many(name)
         return versions[0] if versions else None
 
     async def _versions(self, request: Request, database: str, name: str, limit: int) -> tuple[list[StoredFile], bool]:
@@ -235,19 +248,21 @@ class Turns:
         present, is_more = await self._versions(looking, database, name, VERSIONS_MAX + 1)
         # If the change is refused, its token names the state that had these versions.
         request.take_in(looking)
+        if is_more:
+            # Safety: a version that stayed would take the place of a deleted file.
+            raise _too_many(name)
         if file is not None and (turn is None or not present):
             await self.make_collections(request, database)
         if not present and file is None:
             raise NotFound("file", name)
         if condition is not None:
             condition(present[0] if present else None)
-        if is_more:
-            # Safety: a version that stayed would take the place of a deleted file.
-            raise LimitReached(
-                f"a driver has written more than {VERSIONS_MAX} versions of {name}, "
-                "or more metadata for them than one answer holds: delete some with the driver"
-            )
-        ended = [write for old in present for write in await self._end(request, database, old)]
+        ended: list[TransactionWrite] = []
+        for old in present:
+            if ended:
+                # A leader answers short reads without a pause, so nothing else would run until the last version.
+                await asyncio.sleep(0)
+            ended += await self._end(request, database, old)
         writes = [self._take_turn(number, turn), *(await own() if own else ()), *ended]
         if file is not None:
             writes.append(insert(FILES, file.id, file.document()))

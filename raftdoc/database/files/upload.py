@@ -226,7 +226,9 @@ class _Upload:
             put = partial(self._put, UPKEEP, self.id, note, if_match=before, if_none_match=before is None)
             self._revision = (await self._turns.patiently(self._request, put)).revision
         except PreconditionFailed:
-            stored = await get(self._store, self._turns.step(self._request), self._database, UPKEEP, self.id)
+            # A filter of the caller could hide the note.
+            request = self._store.own_request(self._request.deadline_ns)
+            stored = await get(self._store, request, self._database, UPKEEP, self.id)
             if stored is None or stored.body != note:
                 raise DeadlineExceeded("the upload stood still for so long that it was given up") from None
             # An attempt was lost sight of, and was done.
