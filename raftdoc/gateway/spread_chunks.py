@@ -8,6 +8,7 @@ A database without parts needs the check too: a restore into one group keeps the
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -97,6 +98,8 @@ async def _maybe_stored(database: Database, command: Command, files: list[bytes]
 
 async def _first_key(database: Database, command: Command, filter: dict[str, Any]) -> dict[str, Any] | None:
     """Return `files_id` and `n` of a matching chunk, or None if no chunk matches."""
+    # A leader answers short reads without a pause, and one insert can need thousands of them.
+    await asyncio.sleep(0)
     body = {"filter": filter, "projection": {"_id": 0, "files_id": 1, "n": 1}, "limit": 1}
     found, _ = await find(database, database.own_request(command.request.deadline_ns), command.database, CHUNKS, body)
     return found[0] if found else None

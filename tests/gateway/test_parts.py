@@ -17,6 +17,7 @@ from pymongo import AsyncMongoClient, DeleteOne, UpdateOne
 from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
 from world import World
 
+from raftdoc.gateway import spread_chunks
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import NodeId
@@ -364,3 +365,19 @@ async def test_an_inner_join_that_cannot_read_the_whole_collection_ends_with_the
         await spread.aggregate(pipeline)
     await spread.delete_one({"_id": 0})
     assert await (await spread.aggregate(pipeline)).to_list() == [{"f": [{"_id": 2, "j": [{"_id": 2}]}]}]
+
+
+async def test_other_requests_run_between_the_checks_of_spread_chunks(
+    with_spread_chunks: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events = list[str]()
+
+    async def find_at_once(*_: Any) -> tuple[list[Any], bool]:
+        events.append("check")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+        return [], False
+
+    monkeypatch.setattr(spread_chunks, "find", find_at_once)
+    monkeypatch.setattr(spread_chunks, "IDS_PER_QUERY", 1)
+    await with_spread_chunks.fs.chunks.insert_many([{"files_id": id, "n": 0} for id in range(3)])
+    assert events == ["check", "other"] * 3
