@@ -78,8 +78,8 @@ after an interruption.
 With --recursive, NAME is a folder, and TARGET is the folder for its files. Files that are there already, and are the
 same, are not fetched again. NAME / stands for all files of the database.
 
-Exit code 1: there is no such file, a folder has its name, or the cluster refused or was lost. 2: TARGET cannot be
-written. 77: a login or a right is missing.
+Exit code 1: there is no such file, one was left out because of its name, or the cluster refused or was lost. 2: TARGET
+cannot be written. 77: a login or a right is missing.
 """
 
 
@@ -105,7 +105,7 @@ def add_parser(commands: Subparsers) -> None:
     ls = _add(group, "ls", run_ls, "list files by name", "Prints the length, the time and the name of each file.")
     ls.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="how the names begin")
     ls.add_argument("--json", action="store_true", help="print an object for each file")
-    rm = _add(group, "rm", run_rm, "delete files", "Exit code 1: one of them did not exist.")
+    rm = _add(group, "rm", run_rm, "delete files", "Exit code 1: one of them did not exist, or was left out.")
     rm.add_argument("names", metavar="NAME", nargs="+")
     rm.add_argument("-r", "--recursive", action="store_true", help="all files whose names begin with NAME/")
 
@@ -197,6 +197,13 @@ def _tell_left_out(reason: str, names: Sequence[object]) -> None:
         complain(f"left out, as {reason}: {shown}")
 
 
+def _with_paths(infos: Sequence[FileInfo]) -> list[FileInfo]:
+    """Return the files whose names are plain paths, and name the others. A driver can give a file any name."""
+    odd = {info.name for info in infos if "\0" in info.name or {"", ".", ".."} & {*info.name.split("/")}}
+    _tell_left_out("the name is no plain path; rename the file with a driver", [*map(repr, sorted(odd))])
+    return [info for info in infos if info.name not in odd]
+
+
 def files_in(folder: Path) -> tuple[list[Path], list[Path]]:
     """Return the files in a folder and in those below it, and what is no file.
 
@@ -236,6 +243,8 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
         return _get_folder(database, name, Path(arguments.target or own_name))
     if not name:
         raise CannotRun("/ stands for all files of the database: use --recursive")
+    if name != arguments.name and any(info.name == arguments.name for info in database.files(arguments.name)):
+        raise CannotRun(f"the name {arguments.name} is no plain path: rename the file with a driver")
     if arguments.target == STANDARD:
         from raftdoc.cli.files.outputs import open_output
 
@@ -263,22 +272,23 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
 
 
 def _get_folder(database: Database, name: str, target: Path) -> int:
-    infos = list(database.files(f"{name}/" if name else ""))
-    if not infos:
+    listed = list(database.files(f"{name}/" if name else ""))
+    if not listed:
         complain(f"there are no files in {name or 'the database'}")
         return EXIT_BAD_NEWS
+    infos = _with_paths(listed)
     _check_letters(infos, target)
     folders = {info.name[:at] for info in infos for at, letter in enumerate(info.name) if letter == "/"}
     beside_folders = [info.name for info in infos if info.name in folders]
     _tell_left_out("a folder has the same name; fetch it by itself, to another name", beside_folders)
     infos = [info for info in infos if info.name not in folders]
-    paths = {info.name: target / info.name[len(name) + 1 if name else 0 :] for info in infos}
+    paths = {info.name: target / info.name[len(name) :].lstrip("/") for info in listed}
+    for stored, path in paths.items():
+        if "\0" not in stored and not path.resolve().is_relative_to(target.resolve()):
+            raise CannotRun(f"{stored} would be written outside of {target}: fetch it by itself, or with a driver")
 
     def get(info: FileInfo) -> int | None:
         path = paths[info.name]
-        if not path.resolve().is_relative_to(target.resolve()):
-            # A driver can give a file any name.
-            raise CannotRun(f"{info.name} would be written outside of {target}: fetch it by itself")
         if path.is_file() and _is_same(path, info):
             return None
         make_folder(path.parent)
@@ -286,8 +296,8 @@ def _get_folder(database: Database, name: str, target: Path) -> int:
         return info.length
 
     code = _report("written", _each(get, infos), len(infos))
-    _delete_old_parts(set(paths.values()))
-    return code or (EXIT_BAD_NEWS if beside_folders else os.EX_OK)
+    _delete_old_parts({paths[info.name] for info in infos})
+    return code or (EXIT_BAD_NEWS if len(infos) < len(listed) else os.EX_OK)
 
 
 def _check_letters(infos: Sequence[FileInfo], target: Path) -> None:
@@ -387,16 +397,20 @@ def run_rm(database: Database, arguments: argparse.Namespace) -> int:
     # Safety: this is what "$FOLDER/" becomes if the variable has no value.
     if arguments.recursive and not all(name.strip("/") for name in arguments.names):
         raise CannotRun("rm does not delete all files of a database at once: name the folders, which `files ls` shows")
-    missing = False
+    is_incomplete = False
     for name in arguments.names:
         names = [name]
         if arguments.recursive:
-            names = [info.name for info in database.files(name.rstrip("/") + "/")]
+            listed = list(database.files(name.rstrip("/") + "/"))
+            names = [info.name for info in _with_paths(listed)]
+            is_incomplete |= len(names) < len(listed)
+            if listed and not names:
+                continue
         gone = list(_each(database.delete_file, names))
         if not any(gone):
-            missing = True
+            is_incomplete = True
             complain(f"there are no files in the folder {name}" if arguments.recursive else f"there is no file {name}")
-    return EXIT_BAD_NEWS if missing else 0
+    return EXIT_BAD_NEWS if is_incomplete else 0
 
 
 # Many files ---------------------------------------------------------------------------------------

@@ -274,3 +274,26 @@ def test_a_list_shows_a_date_after_the_year_9999(raftdoc_cluster: LocalCluster, 
     uploaded = {"$date": {"$numberLong": str(2**50)}}
     shop["fs.files"].insert_one({"filename": "logo", "length": 0, "chunkSize": 1, "uploadDate": uploaded})
     assert b"%d ms" % 2**50 in files(raftdoc_cluster, "ls", cwd=tmp_path).stdout
+
+
+@pytest.mark.parametrize("name", ["d/a/", "d/b/../a", "d//a", "d/./a", "d/", "d/a\0"])
+def test_a_name_of_a_driver_that_is_no_path_takes_the_place_of_no_file(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str
+) -> None:
+    assert _get_folder(fake("d/a", name), "d", tmp_path) == 1
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"a": "d/a"}
+    assert capsys.readouterr().err.endswith(f": {name!r}\n")
+
+
+def test_a_name_with_a_slash_before_it_does_not_fetch_another_file(tmp_path: Path) -> None:
+    with pytest.raises(CannotRun, match="driver"):
+        run_get(fake("/a", "a"), argparse.Namespace(name="/a", target=str(tmp_path), recursive=False))
+    assert run_get(fake("a"), argparse.Namespace(name="/a", target=str(tmp_path), recursive=False)) == 0
+
+
+def test_a_name_of_a_driver_that_is_no_path_stops_no_deletion(capsys: pytest.CaptureFixture[str]) -> None:
+    database, deleted = fake("d/./a", "d/b"), list[str]()
+    database.delete_file = lambda name: deleted.append(name) is None
+    assert run_rm(database, argparse.Namespace(names=["d"], recursive=True)) == 1
+    assert deleted == ["d/b"]
+    assert capsys.readouterr().err.endswith(": 'd/./a'\n")
