@@ -31,6 +31,7 @@ from raftdoc.gateway.failures import (
     NOT_IN_TRANSACTIONS,
     UNAUTHORIZED,
     UNSATISFIABLE,
+    WRITE_CONFLICT,
     CommandRefused,
     is_transient,
     name_of,
@@ -43,6 +44,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.parser import Parser
+from raftdoc.pauses import doubled
 from raftdoc.query.aggregate import is_writing
 from raftdoc.transport.entrance import NO_USERS_YET
 
@@ -75,6 +77,10 @@ ALWAYS_NOTED: Final = frozenset({Verb.SCHEMA, Verb.ADMIN})
 IN_STEPS: Final = frozenset({"bulkWrite", "insert", "update", "delete", "findAndModify", "findandmodify", "aggregate"})
 """Commands that write, and can be cancelled between their steps. Others are done as a whole, or only read."""
 ENDS: Final = frozenset({"commitTransaction", "abortTransaction"})
+BACKOFF_S_MIN: Final = 0.02
+BACKOFF_S_MAX: Final = 4.0
+COMMANDS_PER_RIVAL: Final = 4
+"""A short transaction takes about as long as this many refused commands. So the pauses grow with the load."""
 
 
 class Dispatcher:
@@ -83,6 +89,7 @@ class Dispatcher:
     ) -> None:
         self._database = database
         self._audit = audit
+        self._random = random
         self._is_exposed = settings.is_exposed
         logins = Logins(database.access, audit)
         self.cursors = Cursors(database.now_ns, random)
@@ -133,7 +140,12 @@ class Dispatcher:
             instead = INSTEAD.get(command.name)
             more = "" if instead is None else f"; {instead}"
             raise CommandRefused(f"no such command: '{command.name}'{more}", COMMAND_NOT_FOUND)
-        command.check_fields(row.fields | command.body.keys() if row.has_filter else row.fields)
+        try:
+            command.check_fields(row.fields | command.body.keys() if row.has_filter else row.fields)
+        except RaftdocError:
+            if command.name in ENDS:
+                self.transactions.drop_intents(command)
+            raise
         check_key(command)
         if command.nodes_wanted > 1 and command.nodes_wanted > len(self._database.nodes()):
             return self._do_in_doubt(command, row)
@@ -219,12 +231,27 @@ class Dispatcher:
                     self.transactions.end(command)
                 else:
                     await self._commits.fail(command, transaction, error.detail)
+                if number_of(error) == WRITE_CONFLICT:
+                    await self._back_off(command, transaction)
                 raise
             if "writeErrors" in answer:
                 await self._commits.fail(command, transaction, answer["writeErrors"][0]["errmsg"])
             elif answer.get("nErrors"):
                 await self._commits.fail(command, transaction, "a write of a bulk could not be done")
         return {**answer, TOKEN: {"database": transaction.database}}
+
+    async def _back_off(self, command: Command, transaction: Transaction) -> None:
+        """Delay the error of a transaction that a conflict has ended.
+
+        Many drivers begin again at once. Transactions that write the same documents in different orders would then keep
+        taking each other's next document, and hardly one would reach its commit.
+        """
+        transaction.has_conflict = True
+        now_ns = self._database.now_ns()
+        first_s = max(BACKOFF_S_MIN, COMMANDS_PER_RIVAL * (now_ns - command.started_ns) / NS_PER_S)
+        left_s = (command.request.deadline_ns - now_ns) / NS_PER_S
+        most_s = doubled(first_s, transaction.conflicts_before, bound=min(BACKOFF_S_MAX, left_s / 2))
+        await asyncio.sleep(self._random.uniform(0, most_s))
 
     async def _join(self, command: Command, transaction: Transaction) -> None:
         """Check that a command fits its transaction. The first one prepares the database.

@@ -26,7 +26,7 @@ from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions, encode_pending, overtaken, refused_write, seeing
 from raftdoc.gateway.unique_values import UniqueValues, Versions
-from raftdoc.gateway.write_conflicts import check_reads, check_rivals
+from raftdoc.gateway.write_conflicts import check_reads, check_rivals, watch_driver
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, MIB
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
@@ -49,6 +49,7 @@ class HeldWrites:
         self._transactions = transactions
         self._pending = Pending(database)
         self._unique = UniqueValues(database, parser)
+        self._settings = settings
         self._bytes_max = settings.document_bytes_max
         self._parser = parser
 
@@ -119,6 +120,7 @@ class HeldWrites:
     ) -> _Refused | None:
         """Hold writes. Return which of them cannot be done behind the others: read their documents as if all were."""
         self._transactions.hold(transaction, [TransactionWrite(collection, item) for item in items])
+        transaction.has_driver = watch_driver(self._database, self._settings, command.session)
         keys = [item.step[1] for item in items] + await self._unique.taken(command, collection, written)
         # This comes before the read, which then sees what an earlier owner of the documents has committed.
         await check_rivals(self._database, transaction, command, collection, keys)

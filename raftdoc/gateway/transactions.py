@@ -1,9 +1,8 @@
 """Transactions that are open: what each has read, and what it is to write.
 
-Nothing is locked, and nothing is written before the commit. Writes are held back here, and every later read of the
-transaction answers as if they were done. What was read becomes checks: the commit is one command of the database, which
-does all writes if nothing that was read has changed since, and else nothing. Most conflicts show earlier: see
-`write_conflicts`.
+Nothing is written before the commit. Writes are held back here, and every later read of the transaction answers as if
+they were done. What was read becomes checks: the commit is one command of the database, which does all writes if
+nothing that was read has changed since, and else nothing. Most conflicts show earlier: see `write_conflicts`.
 
 A driver sends all commands of a transaction to one node. If that node is lost, another one tells by the idempotency key
 of the commit what became of it (`commands.commits`).
@@ -22,7 +21,7 @@ from raftdoc.database.transactions.asked import TransactionCheck, TransactionWri
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.errors import OverBudget, RaftdocError, TooLarge
-from raftdoc.gateway.command import Command, Handler, Session
+from raftdoc.gateway.command import Command, Handler
 from raftdoc.gateway.failures import (
     ILLEGAL_OPERATION,
     NO_SUCH_TRANSACTION,
@@ -65,8 +64,11 @@ class Transaction:
     moment_count: int = 0
     """Of how many moments the reads are: two need not be of the same, nor need the parts of a database."""
     writes: list[TransactionWrite] = field(default_factory=list)
-    connection: Session | None = None
-    """The connection of its last write, until a commit was tried."""
+    has_driver: Callable[[], bool] | None = None
+    """Tells whether its driver may still come back. None before its first write, and after its end was asked for."""
+    conflicts_before: int = 0
+    """How many transactions of its session have met a conflict in a row on this node, just before it."""
+    has_conflict: bool = False
     has_unique_index: dict[str, bool] = field(default_factory=dict)
     """By collection, as far as it was asked for."""
     made: list[tuple[Handler, Body]] = field(default_factory=list)
@@ -93,7 +95,7 @@ class Transaction:
     @property
     def is_writing(self) -> bool:
         """Whether it keeps its write intents. A program that has crashed must not hold up others for a minute."""
-        return self.connection is not None and not self.connection.is_gone
+        return self.has_driver is not None and self.has_driver()
 
     def check_open(self) -> None:
         """Refuse what comes after the end of the transaction.
@@ -153,7 +155,8 @@ class Transactions:
             raise CommandRefused("a command of a transaction must have an lsid and a txnNumber", ILLEGAL_OPERATION)
         number, known = command.body["txnNumber"], self._known.get(session)
         if command.body.get("startTransaction") and (known is None or known.number < number):
-            return self._begin(session, Transaction(key, number, database, self._now_ns()))
+            conflicts = known.conflicts_before + 1 if known is not None and known.has_conflict else 0
+            return self._begin(session, Transaction(key, number, database, self._now_ns(), conflicts_before=conflicts))
         found = self.find(command)
         if found is None:
             raise gone(key)
@@ -244,6 +247,15 @@ class Transactions:
             self._let_go(found)
             found.is_over = True
 
+    def drop_intents(self, command: Command) -> None:
+        """Let others write the documents of a transaction whose commit or abort may have failed.
+
+        Its driver takes it for ended, or asks another node.
+        """
+        found = self.find(command)
+        if found is not None:
+            found.has_driver = None
+
     def fail(self, command: Command, failure: str) -> None:
         """End the transaction of a command by an error that would come again."""
         found = self.find(command)
@@ -285,7 +297,7 @@ class Transactions:
         self._held_bytes -= transaction.byte_count + transaction.checks_bytes + transaction.made_bytes
         transaction.writes, transaction.checks, transaction.made = [], {}, []
         transaction.byte_count = transaction.checks_bytes = transaction.made_bytes = 0
-        transaction.connection = None
+        transaction.has_driver = None
 
 
 def encode_pending(writes: Sequence[TransactionWrite], bytes_max: int) -> bytes | None:

@@ -13,13 +13,15 @@ from pymongo import AsyncMongoClient, ReadPreference
 from pymongo.read_preferences import Secondary
 from world import World
 
+from raftdoc.gateway import write_conflicts
 from raftdoc.gateway.commands import greetings
 from raftdoc.gateway.replica_set import ReplicaSet
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.ids import NodeId
+from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.telemetry.metrics import Registry
 
+from .test_write_conflicts import CONFLICT, DONE, Program, home_leader, insert
 from .users import add_user
 from .wire import Wire
 
@@ -156,3 +158,28 @@ def test_a_node_that_is_no_member_yet_is_not_used() -> None:
     database: Any = NewNode()
     role = ReplicaSet(database, GatewaySettings(replica_set=NAME)).role()
     assert role == (False, {"isreplicaset": True})
+
+
+@pytest.mark.parametrize("is_primary_again", [False, True])
+async def test_a_transaction_that_a_new_primary_leaves_behind_is_in_nobodys_way(
+    members: Members, monkeypatch: pytest.MonkeyPatch, is_primary_again: bool
+) -> None:
+    async def elect(id: NodeId) -> None:
+        await world.database(id).transfer_leader(CATALOG_GROUP, id)
+        await world.until("it leads", lambda: {world.database(each).catalog_leader()[0] for each in world.ids} == {id})
+
+    monkeypatch.setattr(write_conflicts, "SECONDARY_KEEPS_NS", 0)
+    world, servers = members.world, members.servers
+    await world.create()
+    await home_leader(world)
+    old = await members.leader()
+    new = min({*servers} - {old})
+    one, other = [Program(id, servers[id], await Wire.open(servers[id].port)) for id in (old, new)]
+    assert await one.begin(insert("ink")) == DONE
+    assert await other.begin(insert("ink")) == CONFLICT
+    await elect(new)
+    if is_primary_again:
+        await elect(old)
+    assert await other.begin(insert("ink")) == await other.commit() == DONE
+    for program in (one, other):
+        await program.wire.close()

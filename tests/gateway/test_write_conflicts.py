@@ -15,9 +15,12 @@ from world import World
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.errors import OutcomeUnknown
+from raftdoc.gateway import dispatcher
+from raftdoc.gateway.command import Command
 from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.gateway.unique_values import UniqueValues
 from raftdoc.telemetry.metrics import Registry
 
 from .users import PASSWORD, add_user
@@ -182,6 +185,44 @@ async def test_a_transaction_that_has_ended_is_in_nobodys_way(
     else:
         assert await one.do({f"{end}Transaction": 1}) == DONE
     assert await other.begin(update("ink")) == await other.commit() == DONE
+
+
+@pytest.mark.parametrize("end", ["commitTransaction", "abortTransaction"])
+async def test_a_transaction_whose_end_has_a_bad_option_is_in_nobodys_way(programs: list[Program], end: str) -> None:
+    one, other = programs
+    assert await one.begin(update("ink")) == DONE
+    assert await one.do({end: 1, "writeConcern": {"w": "east"}}) == (79, None)
+    assert await other.begin(update("ink")) == await other.commit() == DONE
+
+
+async def test_a_transaction_that_ends_during_its_write_is_in_nobodys_way(
+    programs: list[Program], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, other = programs
+
+    async def end(_: object, command: Command, *__: object) -> list[bytes]:
+        one.server._dispatcher.transactions.end(command)
+        return []
+
+    with monkeypatch.context() as patch:
+        patch.setattr(UniqueValues, "taken", end)
+        assert await one.begin(update("ink")) != DONE
+    assert await other.begin(update("ink")) == await other.commit() == DONE
+
+
+async def test_a_session_pauses_longer_with_each_conflict_in_a_row(
+    programs: list[Program], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, other = programs
+    bounds: list[float] = []
+    monkeypatch.setattr(dispatcher, "COMMANDS_PER_RIVAL", 0)
+    monkeypatch.setattr(other.server._dispatcher._random, "uniform", lambda _, most: bounds.append(most) or 0)
+    assert await one.begin(update("ink")) == DONE
+    for _ in range(9):
+        assert await other.begin(update("ink")) == CONFLICT
+    assert await other.begin(update("pen")) == await other.commit() == DONE
+    assert await other.begin(update("ink")) == CONFLICT
+    assert bounds == [0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.56, 4, 0.02]
 
 
 async def test_a_session_that_begins_again_on_another_node_is_not_in_its_own_way(programs: list[Program]) -> None:

@@ -149,9 +149,7 @@ class Commits:
                 await self._bar_next(command, transaction)
             raise
         finally:
-            if transaction is not None:
-                # If the outcome is unknown, the driver may ask another node, and never come back.
-                transaction.connection = None
+            self._transactions.drop_intents(command)
 
     async def _bar_next(self, command: Command, transaction: Transaction | None) -> None:
         """Have the first command of the session's next transaction fail on every node, by taking its claim.
