@@ -42,9 +42,9 @@ from raftdoc.gateway.harmless import harmless_for
 from raftdoc.gateway.retries import check_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions
+from raftdoc.gateway.write_conflicts import back_off
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.parser import Parser
-from raftdoc.pauses import doubled
 from raftdoc.query.aggregate import is_writing
 from raftdoc.transport.entrance import NO_USERS_YET
 
@@ -77,10 +77,6 @@ ALWAYS_NOTED: Final = frozenset({Verb.SCHEMA, Verb.ADMIN})
 IN_STEPS: Final = frozenset({"bulkWrite", "insert", "update", "delete", "findAndModify", "findandmodify", "aggregate"})
 """Commands that write, and can be cancelled between their steps. Others are done as a whole, or only read."""
 ENDS: Final = frozenset({"commitTransaction", "abortTransaction"})
-BACKOFF_S_MIN: Final = 0.02
-BACKOFF_S_MAX: Final = 4.0
-COMMANDS_PER_RIVAL: Final = 4
-"""A short transaction takes about as long as this many refused commands. So the pauses grow with the load."""
 
 
 class Dispatcher:
@@ -232,26 +228,13 @@ class Dispatcher:
                 else:
                     await self._commits.fail(command, transaction, error.detail)
                 if number_of(error) == WRITE_CONFLICT:
-                    await self._back_off(command, transaction)
+                    await back_off(transaction, command, self._database.now_ns(), self._random)
                 raise
             if "writeErrors" in answer:
                 await self._commits.fail(command, transaction, answer["writeErrors"][0]["errmsg"])
             elif answer.get("nErrors"):
                 await self._commits.fail(command, transaction, "a write of a bulk could not be done")
         return {**answer, TOKEN: {"database": transaction.database}}
-
-    async def _back_off(self, command: Command, transaction: Transaction) -> None:
-        """Delay the error of a transaction that a conflict has ended.
-
-        Many drivers begin again at once. Transactions that write the same documents in different orders would then keep
-        taking each other's next document, and hardly one would reach its commit.
-        """
-        transaction.has_conflict = True
-        now_ns = self._database.now_ns()
-        first_s = max(BACKOFF_S_MIN, COMMANDS_PER_RIVAL * (now_ns - command.started_ns) / NS_PER_S)
-        left_s = (command.request.deadline_ns - now_ns) / NS_PER_S
-        most_s = doubled(first_s, transaction.conflicts_before, bound=min(BACKOFF_S_MAX, left_s / 2))
-        await asyncio.sleep(self._random.uniform(0, most_s))
 
     async def _join(self, command: Command, transaction: Transaction) -> None:
         """Check that a command fits its transaction. The first one prepares the database.

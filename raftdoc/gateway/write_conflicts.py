@@ -6,7 +6,9 @@ function leaves their writes out.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
+from random import Random
 from typing import Final
 
 from raftdoc.database.database import Database
@@ -16,6 +18,7 @@ from raftdoc.gateway.command import Command, Session
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, overtaken
 from raftdoc.limits import NS_PER_S
+from raftdoc.pauses import doubled
 
 WATCHED: Final = 16
 """A write checks this many of the first queries, and of the last. With all, the work would grow with their square."""
@@ -23,6 +26,10 @@ WATCHED_BYTES_MAX: Final = 4096
 """A longer filter is left to the commit, because each write would parse it again."""
 SECONDARY_KEEPS_NS: Final = 2 * NS_PER_S
 """How long intents last after a write, if its node is not the primary of the replica set all that time."""
+BACKOFF_S_MIN: Final = 0.02
+BACKOFF_S_MAX: Final = 4.0
+COMMANDS_PER_RIVAL: Final = 4
+"""A short transaction takes about as long as this many refused commands. So the pauses grow with the load."""
 
 
 def watch_driver(database: Database, settings: GatewaySettings, connection: Session) -> Callable[[], bool]:
@@ -71,3 +78,16 @@ async def check_reads(database: Database, transaction: Transaction, read: Reques
     if is_outdated:
         raise overtaken(Conflict("documents that the transaction has read may have changed since"))
     transaction.passed.update(read.indexes)
+
+
+async def back_off(transaction: Transaction, command: Command, now_ns: int, random: Random) -> None:
+    """Delay the error of a transaction that a conflict has ended.
+
+    Many drivers begin again at once. Transactions that write the same documents in different orders would then keep
+    taking each other's next document, and hardly one would reach its commit.
+    """
+    transaction.has_conflict = True
+    first_s = max(BACKOFF_S_MIN, COMMANDS_PER_RIVAL * (now_ns - command.started_ns) / NS_PER_S)
+    left_s = (command.request.deadline_ns - now_ns) / NS_PER_S
+    most_s = doubled(first_s, transaction.conflicts_before, bound=min(BACKOFF_S_MAX, left_s / 2))
+    await asyncio.sleep(random.uniform(0, most_s))

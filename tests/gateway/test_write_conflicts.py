@@ -15,7 +15,7 @@ from world import World
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.errors import OutcomeUnknown
-from raftdoc.gateway import dispatcher
+from raftdoc.gateway import write_conflicts
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.server import GatewayServer
@@ -215,7 +215,7 @@ async def test_a_session_pauses_longer_with_each_conflict_in_a_row(
 ) -> None:
     one, other = programs
     bounds: list[float] = []
-    monkeypatch.setattr(dispatcher, "COMMANDS_PER_RIVAL", 0)
+    monkeypatch.setattr(write_conflicts, "COMMANDS_PER_RIVAL", 0)
     monkeypatch.setattr(other.server._dispatcher._random, "uniform", lambda _, most: bounds.append(most) or 0)
     assert await one.begin(update("ink")) == DONE
     for _ in range(9):
