@@ -125,3 +125,15 @@ async def test_a_merge_goes_on_if_its_counterpart_is_there_for_every_insert_and_
     monkeypatch.setattr(database, "run_query", read)
     await write(world, merge(on), [{"_id": id, **ADA, "n": 7}])
     assert await numbers(world) == [7]
+
+
+@pytest.mark.parametrize("on", [["at.0"], ["at.2.0"], ["at.0", "at.1"]])
+@pytest.mark.parametrize("missing", ["discard", "fail", "insert"])
+async def test_a_merge_finds_its_counterpart_by_a_position_in_an_array(
+    world: World, on: list[str], missing: str
+) -> None:
+    index, document = {"unique": True, "fields": dict.fromkeys(on, 1)}, ADA | {"at": [5, 6, [7]]}
+    await world.database("n1").create_index(world.request(), "shop", "visits", index)
+    await put(world, document)
+    await write(world, {"$merge": {"into": "visits", "on": on, "whenNotMatched": missing}}, [document | {"n": 7}])
+    assert await numbers(world) == [7]

@@ -20,7 +20,7 @@ from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, JsonValue, check_id, document_of, encode_json, id_key
-from raftdoc.document.path import MISSING, Path, values_at
+from raftdoc.document.path import MISSING, Path, is_index, values_at
 from raftdoc.errors import DuplicateKey, InvalidQuery, NotFound, PreconditionFailed, UpdateRefused
 from raftdoc.errors.mongo_codes import IMMUTABLE_FIELD
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
@@ -189,10 +189,11 @@ class Merging:
 
     async def _found(self, made: Sequence[Made]) -> list[DocumentId | None]:
         """Return the id of the document that each one finds by its fields."""
-        if len(self._output.on) > 1:
+        path, *others = self._output.on
+        # A projection takes a number for the name of a field, so it would not show the value at a position.
+        if others or any(map(is_index, path)):
             return await together([self._found_alone(each) for each in made])
         # One query for all of them.
-        (path,) = self._output.on
         values = [key_of(self._output, orjson.loads(each.text))[0] for each in made]
         documents, is_more = await self._find({".".join(path): {"$in": values}}, len(values))
         if is_more and 0 < len(documents) < len(values):
