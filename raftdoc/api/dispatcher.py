@@ -186,8 +186,8 @@ class Dispatcher:
         future = asyncio.ensure_future(awaitable)
         self.waiting[future] = call
         future.add_done_callback(partial(self._finish, call, finish))
-        if not call.route.is_write:
-            # From its parsing on, a write continues even if the client has gone: its outcome is decided anyway.
+        if not call.route.is_change:
+            # From its parsing on, a change continues even if the client has gone: its outcome is decided anyway.
             call.channel.watch(future)
 
     def _finish(self, call: Call, finish: Callable[[Call, Any], Reply], future: asyncio.Future[Any]) -> None:

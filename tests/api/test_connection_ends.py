@@ -147,6 +147,23 @@ async def test_a_client_that_has_closed_its_direction_gets_the_whole_answer_of_a
     assert (before, [b'{"_id":"1"}' in answer for answer in answers]) == (b"", [True, True])
 
 
+async def test_a_change_of_the_cluster_goes_on_when_its_client_is_gone(
+    wire: Wire, backend: FakeBackend, server: HttpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transfer = asyncio.get_running_loop().create_future()
+    monkeypatch.setattr(backend, "transfer_leader", lambda *_: transfer)
+    await wire.send(
+        request_bytes("POST", "/v1/cluster/transfer-leader", b'{"group":0}', Content_Type="application/json")
+    )
+    await until(lambda: bool(server.dispatcher.waiting))
+    ((change, call),) = server.dispatcher.waiting.items()
+    call.channel.abort()
+    await until(lambda: not call.channel.address)
+    assert not transfer.cancelled()
+    transfer.set_result(None)
+    assert (await change).status == 202
+
+
 async def test_a_client_that_vanishes_hurts_nobody(
     shop: Api, connect: Connect, backend: FakeBackend, server: HttpServer
 ) -> None:
