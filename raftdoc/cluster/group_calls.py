@@ -15,6 +15,7 @@ from typing import Final
 from raftdoc.cluster.leaders import Leaders
 from raftdoc.errors import NoLeader
 from raftdoc.ids import GroupId, Index, NodeId, Term
+from raftdoc.limits import NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.raft import MembershipChange, Rejection, RejectReason
@@ -25,6 +26,9 @@ HOPS_MAX: Final = 8
 
 OK: Final = "ok"
 NOT_LEADER: Final = "not_leader"
+NOT_CAUGHT_UP: Final = RejectReason.NOT_CAUGHT_UP.value
+CATCH_UP_WAIT_NS: Final = 3 * NS_PER_S
+"""How long the hand-overs of an operator wait for a node that lags. Every node lags for a moment after its start."""
 
 
 class GroupAct(IntEnum):

@@ -56,11 +56,11 @@ class Applying:
         """Return the voters that have not applied what this node had applied an election timeout ago.
 
         If such a voter lacks the entries, a transfer to it holds all writes, and fails. If it has them, it leads, but
-        answers nothing until it has applied them.
+        answers nothing until it has applied them. A voter whose link is down has told nothing, so it lags too.
         """
         goal = self._own[0].get(replica.group, 0)
-        told = {peer: self._applied_index(peer, replica.group) for peer in replica.core.configuration.voters}
-        return {peer for peer, index in told.items() if index is not None and index < goal}
+        peers = set(replica.core.configuration.voters) - {replica.core.node}
+        return {peer for peer in peers if (self._applied_index(peer, replica.group) or 0) < goal}
 
     def fitness(self, peer: NodeId, leader: Replica, now_ns: int) -> CatchUp:
         """Return whether a learner may get its vote. It then answers requests, so it must also have applied the log.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any
 
@@ -83,3 +84,44 @@ async def test_a_leader_with_a_wrong_clock_passes_over_a_replica_that_lags(slow_
         await lag(world, slow_at)
         await set_wrong(world, HOUR_MS, LEADER)
         await world.until("the other one leads", lambda: core.leader == QUICK, 5)
+
+
+@pytest.mark.parametrize("by", ["transfer", "pass"])
+async def test_an_operator_need_not_wait_for_a_replica_that_is_about_to_catch_up(
+    slow_at: str, by: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with World() as world:
+        core = (await create(world))[LEADER]
+        group, end = await lag(world, slow_at)
+        asyncio.get_running_loop().call_later(1, end)
+        if by == "transfer":
+            await world.database(QUICK).transfer_leader(group, SLOW)
+        else:
+            for name in ("leaderships", "relocations"):
+                monkeypatch.setattr(rebalancing, name, lambda _: [Relocation(group, "leadership", LEADER, SLOW, "")])
+            await world.database(QUICK).rebalance(world.request(), dry_run=False)
+        await world.until("it leads", lambda: core.leader == SLOW, 5)
+
+
+async def test_a_pass_ends_although_a_replica_lags_for_ever(slow_at: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World() as world:
+        await create(world)
+        group, _ = await lag(world, slow_at)
+        for name in ("leaderships", "relocations"):
+            monkeypatch.setattr(rebalancing, name, lambda _: [Relocation(group, "leadership", LEADER, SLOW, "")])
+        await world.database(QUICK).rebalance(world.request(), dry_run=False)
+        await let_pass(10)
+        ended = await world.database(QUICK).operation(world.request(), "rebalance-1")
+        assert (ended.state, ended.done, ended.total) == ("done", 0, 1)
+
+
+async def test_a_replica_that_lags_does_not_keep_leaderships_from_other_nodes(
+    slow_at: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with World() as world:
+        core = (await create(world))[LEADER]
+        group, _ = await lag(world, slow_at)
+        steps = [Relocation(group, "leadership", LEADER, heir, "") for heir in (SLOW, SLOW, QUICK)]
+        monkeypatch.setattr(rebalancing, "leaderships", lambda _: steps)
+        await let_pass(40)
+        assert core.leader == QUICK

@@ -215,3 +215,20 @@ async def test_a_pass_that_the_first_release_ended_counts_its_groups(total: int,
         await asyncio.gather(*(router.write(CATALOG_GROUP, each, deadline_ns, has_key=True) for each in both))
         done = await operation(world, "rebalance-1", "n1")
         assert (done.detail, done.done, done.total) == (note, *counts)
+
+
+async def test_balancing_hands_nothing_to_a_node_that_only_the_leader_cannot_reach(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with World() as world:
+        await lopsided(world)
+        await world.database("n3").transfer_leader(CATALOG_GROUP, NodeId("n3"))
+        await world.until("n3 conducts", lambda: world.node("n3").replicas[CATALOG_GROUP].is_leader)
+        world.hub.cut(NodeId("n1"), NodeId("n2"))
+        monkeypatch.setattr(conductor, "CHOSEN_MS", 0)
+        await let_pass(60)
+        cores = [replica.core for replica in world.node("n3").replicas.values()]
+        terms = [core.term for core in cores]
+        await let_pass(30)
+        assert [core.term for core in cores] == terms
+        assert leads(world)["n3"] >= 2

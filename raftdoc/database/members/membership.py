@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from raftdoc.cluster.directory import Directory
-from raftdoc.cluster.group_calls import NOT_LEADER, OK, GroupCalls
+from raftdoc.cluster.group_calls import CATCH_UP_WAIT_NS, NOT_CAUGHT_UP, NOT_LEADER, OK, GroupCalls
 from raftdoc.cluster.view import ClusterView
 from raftdoc.database.members.status import Status
 from raftdoc.database.outcomes import applied, result_of
@@ -171,8 +171,12 @@ class Membership:
             if any(node.id == target and node.is_full for node in self._views.view().nodes.values()):
                 detail = f"node {target} cannot lead while its disk is full or hung: choose another node"
                 raise InvalidRequest(detail, pointer="/to")
+            until_ns = self._now_ns() + CATCH_UP_WAIT_NS
             try:
                 answer = await self._calls.transfer(group, hosts, target)
+                while answer.code == NOT_CAUGHT_UP and self._now_ns() < until_ns:
+                    await asyncio.sleep(ELECTION_LOOK_S)
+                    answer = await self._calls.transfer(group, hosts, target)
             except NoLeader as error:
                 # The leader may have got the call, and only its answer is lost.
                 error.outcome = "unknown"

@@ -13,7 +13,7 @@ import re
 from typing import Final
 
 from raftdoc.cluster.directory import Directory
-from raftdoc.cluster.group_calls import OK, GroupCalls
+from raftdoc.cluster.group_calls import CATCH_UP_WAIT_NS, NOT_CAUGHT_UP, OK, GroupCalls
 from raftdoc.cluster.view import ClusterView
 from raftdoc.database.requests import OperationInfo, RebalancingInfo, RebalancingStep, Request
 from raftdoc.database.router import Router
@@ -123,6 +123,7 @@ class LeadershipPass:
         self._left: list[Relocation] | None = None
         self._begun: list[Relocation] = []
         self._until_ns = 0
+        self._retry_until_ns = 0
 
     def take_up(self, record: RebalancingRecord) -> bool:
         """Return whether a pass is open that was not seen before."""
@@ -134,12 +135,14 @@ class LeadershipPass:
     async def advance(self, view: View, now_ns: int) -> bytes | None:
         """Hand some leaderships over; return the command that ends the pass when all have arrived, else None."""
         if self._left is None:
-            self._left = leaderships(view)
+            self._left, self._retry_until_ns = leaderships(view), now_ns + CATCH_UP_WAIT_NS
         next_ones, self._left = self._left[:HANDOVERS_PER_ROUND], self._left[HANDOVERS_PER_ROUND:]
         for step in next_ones:
-            await hand_over(self._directory, self._calls, step)
-            self._until_ns = now_ns + HANDOVER_PATIENCE_NS
-        self._begun += next_ones
+            if await hand_over(self._directory, self._calls, step) == NOT_CAUGHT_UP and now_ns < self._retry_until_ns:
+                self._left.append(step)
+            else:
+                self._begun.append(step)
+                self._until_ns = now_ns + HANDOVER_PATIENCE_NS
         if self._left:
             return None
         self._begun = [step for step in self._begun if not await self._has_arrived(step)]
@@ -187,20 +190,26 @@ class LeadershipCare:
         is_whole = all(node.is_alive and not node.is_full for node in view.members())
         steps = leaderships(view) if is_whole else []
         self._looks = self._looks + 1 if steps else 0
-        if self._looks >= LOOKS_MIN:
-            for step in steps[:HANDOVERS_PER_LOOK]:
-                await hand_over(self._directory, self._calls, step)
+        count = 0
+        while self._looks >= LOOKS_MIN and steps and count < HANDOVERS_PER_LOOK:
+            step, *steps = steps
+            if await hand_over(self._directory, self._calls, step) == NOT_CAUGHT_UP:
+                # The next look begins with the same step, and the other nodes should not wait for this one.
+                steps = [each for each in steps if each.target != step.target]
+            else:
+                count += 1
 
 
-async def hand_over(directory: Directory, calls: GroupCalls, step: Relocation) -> None:
-    """Ask the leader of a group to let another node lead."""
+async def hand_over(directory: Directory, calls: GroupCalls, step: Relocation) -> str | None:
+    """Ask the leader of a group to let another node lead. Return the code of its answer, if there is one."""
     record = directory.group_record(step.group)
     if record is None:
-        return
+        return None
     try:
         answer = await calls.transfer(step.group, record.replicas, step.target)
     except NoLeader as error:
         log.debug("leadership not handed over group=%d reason=%s", step.group, error)
-        return
+        return None
     level = logging.INFO if answer.code == OK else logging.DEBUG
     log.log(level, "leadership handed over group=%d to=%s answer=%s", step.group, step.target, answer.code)
+    return answer.code
