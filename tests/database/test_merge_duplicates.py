@@ -16,7 +16,7 @@ from writing_outputs import write
 from raftdoc.database.outputs.progress import Progress
 from raftdoc.database.store import find
 from raftdoc.database.updates.plan import Wanted
-from raftdoc.errors import DuplicateKey
+from raftdoc.errors import DuplicateKey, InvalidQuery
 
 ADD = [{"$set": {"n": {"$add": ["$n", "$$new.n"]}}}]
 ADA = {"mail": "ada@example.org", "user": {"name": "ada"}, "n": 1}
@@ -137,3 +137,28 @@ async def test_a_merge_finds_its_counterpart_by_a_position_in_an_array(
     await put(world, document)
     await write(world, {"$merge": {"into": "visits", "on": on, "whenNotMatched": missing}}, [document | {"n": 7}])
     assert await numbers(world) == [7]
+
+
+@pytest.mark.parametrize("on", [["user", "user.name"], ["user.name", "user"]])
+async def test_a_merge_finds_its_counterpart_by_a_field_within_another(world: World, on: list[str]) -> None:
+    index = {"unique": True, "fields": dict.fromkeys(on, 1)}
+    await world.database("n1").create_index(world.request(), "shop", "visits", index)
+    await put(world, ADA)
+    await write(world, {"$merge": {"into": "visits", "on": on}}, [ADA | {"n": 7}])
+    assert await numbers(world) == [7]
+
+
+@pytest.mark.parametrize(
+    ("on", "at", "reason"),
+    [
+        ("at", [5], "with an array"),
+        ("at.x", [{"x": 5}, {"x": 6}], "with an array"),
+        ("at.0.x", [{"x": 5}], "with an array"),
+        ("at", None, "without a value"),
+        ("at.x", [{}, {}], "without a value"),
+    ],
+)
+async def test_a_merge_says_why_it_cannot_search_for_a_document(world: World, on: str, at: Any, reason: str) -> None:
+    await world.database("n1").create_index(world.request(), "shop", "visits", {"unique": True, "fields": {on: 1}})
+    with pytest.raises(InvalidQuery, match=reason):
+        await write(world, merge(on), [ADA | {"at": at}])

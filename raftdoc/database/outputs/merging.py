@@ -78,7 +78,9 @@ def key_of(output: Output, document: dict[str, Any]) -> list[JsonValue]:
 def _value(output: Output, document: dict[str, Any], path: Path) -> JsonValue:
     values = values_at(document, path, expand_leaf=False)
     if len(values) != 1 or values[0] in (MISSING, None) or isinstance(values[0], list):
-        detail = f"$merge finds documents by {'.'.join(path)}, and the pipeline has returned one without a value there"
+        is_missing = all(value in (MISSING, None) for value in values)
+        fault = "without a value there" if is_missing else "with an array on that path"
+        detail = f"$merge finds documents by {'.'.join(path)}, and the pipeline has returned one {fault}"
         raise InvalidQuery(detail, pointer=f"{output.pointer}/on", mongo_code=NO_VALUE)
     value: JsonValue = values[0]
     return value
@@ -195,7 +197,7 @@ class Merging:
             return await together([self._found_alone(each) for each in made])
         # One query for all of them.
         values = [key_of(self._output, orjson.loads(each.text))[0] for each in made]
-        documents, is_more = await self._find({".".join(path): {"$in": values}}, len(values))
+        documents, is_more = await self._find({".".join(path): {"$in": values}}, len(values), path)
         if is_more and 0 < len(documents) < len(values):
             # Long arrays have filled the page. The documents behind it must not count as missing.
             half = len(made) // 2
@@ -210,9 +212,12 @@ class Merging:
         documents, _ = await self._find(self._filter(made))
         return check_id(documents[0]["_id"]) if documents else None
 
-    async def _find(self, filter: JsonValue, limit: int = 1) -> tuple[list[dict[str, Any]], bool]:
+    async def _find(
+        self, filter: JsonValue, limit: int = 1, path: Path = ("_id",)
+    ) -> tuple[list[dict[str, Any]], bool]:
+        """Return the ids of documents with their values at one path, and whether there are more."""
         output = self._output
-        shown = {"_id": 1, **{".".join(path): 1 for path in output.on if path[0] != "_id"}}
+        shown = {"_id": 1} if path[0] == "_id" else {"_id": 1, ".".join(path): 1}
         body = {"filter": filter, "projection": shown, "limit": limit}
         return await find(self._store, self._step(), output.database, output.collection, body)
 
