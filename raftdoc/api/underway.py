@@ -24,15 +24,15 @@ class Underway:
     def doing(self) -> Iterator[tuple[Doing, bool]]:
         for call in self.calls.values():
             if call.route.id != LISTING:
-                yield doing_of(call), not call.route.is_write or call.request.cancellation is not None
+                yield doing_of(call), not call.route.is_change or call.request.cancellation is not None
 
     def cancel(self, started_ns: int) -> bool:
         for future, call in self.calls.items():
             if call.started_ns == started_ns:
-                if call.route.is_write and call.request.cancellation is None:
+                if call.route.is_change and call.request.cancellation is None:
                     raise Conflict(WHOLE)
                 # A client would take a cut stream for a failure, and resume it. Only a second cancellation cuts it.
-                ends_itself = call.route.is_write or (call.is_resting and not call.request.is_cancelled)
+                ends_itself = call.route.is_change or (call.is_resting and not call.request.is_cancelled)
                 call.request.cancel()
                 if not ends_itself:
                     future.cancel()

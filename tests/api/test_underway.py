@@ -60,3 +60,22 @@ async def test_a_write_in_steps_is_told_to_end(
     backend.gate.set()
     await writing
     assert not server.dispatcher.underway.cancel(doing.started_ns)
+
+
+async def test_a_change_of_the_cluster_cannot_be_cancelled(
+    shop: Api, backend: FakeBackend, server: HttpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begun, done = asyncio.Event(), asyncio.Event()
+
+    async def transfer(*_: object) -> None:
+        begun.set()
+        await done.wait()
+
+    monkeypatch.setattr(backend, "transfer_leader", transfer)
+    changing = asyncio.ensure_future(shop("POST", "/v1/cluster/transfer-leader", {"group": 0}))
+    await begun.wait()
+    ((doing, can_cancel),) = server.dispatcher.underway.doing()
+    with pytest.raises(Conflict):
+        server.dispatcher.underway.cancel(doing.started_ns)
+    done.set()
+    assert (can_cancel, (await changing).status) == (False, 202)
