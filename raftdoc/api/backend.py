@@ -192,7 +192,7 @@ class ClusterBackend(Protocol):
     def readiness(self) -> list[str]:
         """Return the reasons why this node is not ready; none: it is ready."""
 
-    def transfer_leader(self, group: GroupId, target: NodeId | None, /) -> Awaitable[None]:
+    def transfer_leader(self, group: GroupId, target: NodeId | None, deadline_ns: int, /) -> Awaitable[None]:
         """Begin to hand the leadership of a group over to `target`, or to the best replica.
 
         Raises:

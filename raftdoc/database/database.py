@@ -483,9 +483,9 @@ class Database:
 
     # Members ----------------------------------------------------------------------------------------
 
-    async def transfer_leader(self, group: GroupId, target: NodeId | None) -> None:
+    async def transfer_leader(self, group: GroupId, target: NodeId | None, deadline_ns: int | None = None) -> None:
         """Begin to hand the leadership of a group over, wherever its leader is."""
-        await self._membership.transfer(group, target)
+        await self._membership.transfer(group, target, deadline_ns)
 
     async def members(self, request: Request) -> list[MembershipInfo]:
         return await self._membership.members(request)

@@ -497,7 +497,7 @@ class FakeBackend:
     def readiness(self) -> list[str]:
         return self.missing
 
-    async def transfer_leader(self, group: GroupId, target: NodeId | None) -> None:
+    async def transfer_leader(self, group: GroupId, target: NodeId | None, deadline_ns: int) -> None:
         if group > len(self.written):
             raise NotFound("group", str(group))
         if target not in (None, NODE):

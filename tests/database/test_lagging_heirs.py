@@ -125,3 +125,14 @@ async def test_a_replica_that_lags_does_not_keep_leaderships_from_other_nodes(
         monkeypatch.setattr(rebalancing, "leaderships", lambda _: steps)
         await let_pass(40)
         assert core.leader == QUICK
+
+
+async def test_a_transfer_does_not_wait_beyond_its_deadline(slow_at: str) -> None:
+    async with World() as world:
+        core = (await create(world))[LEADER]
+        group, end = await lag(world, slow_at)
+        asyncio.get_running_loop().call_later(1, end)
+        with pytest.raises(Unavailable, match="not_caught_up"):
+            await world.database(QUICK).transfer_leader(group, SLOW, world.request(timeout_ms=500).deadline_ns)
+        await let_pass(3)
+        assert core.leader == LEADER

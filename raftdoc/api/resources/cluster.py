@@ -54,7 +54,8 @@ class Cluster:
             raise InvalidRequest(f"group must be the id of a group (an integer), not {shown(group)}", pointer="/group")
         if target is not None and not isinstance(target, str):
             raise InvalidRequest(f"to must be the id of a node (a string), not {shown(target)}", pointer="/to")
-        await self._backend.transfer_leader(GroupId(group), None if target is None else NodeId(target))
+        node = None if target is None else NodeId(target)
+        await self._backend.transfer_leader(GroupId(group), node, call.request.deadline_ns)
         return json_response({"group": group, "to": target}, 202)
 
     async def finish_upgrade(self, call: Call) -> Response:

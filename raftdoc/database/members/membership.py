@@ -34,7 +34,7 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.levels import LEVELS
-from raftdoc.limits import NS_PER_MS
+from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.sharding import NodeState, View, at_risk, awaited
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import NodeRecord
@@ -151,7 +151,7 @@ class Membership:
             raise NotFound("operation", id)
         return _progress(id, kind, record, left, self._notes(), self._views.view())
 
-    async def transfer(self, group: GroupId, target: NodeId | None) -> None:
+    async def transfer(self, group: GroupId, target: NodeId | None, deadline_ns: int | None) -> None:
         """Begin to hand the leadership of a group over, wherever its leader is. It stays there for a while.
 
         Raises:
@@ -172,6 +172,9 @@ class Membership:
                 detail = f"node {target} cannot lead while its disk is full or hung: choose another node"
                 raise InvalidRequest(detail, pointer="/to")
             until_ns = self._now_ns() + CATCH_UP_WAIT_NS
+            if deadline_ns is not None:
+                # The last pause ends before the deadline.
+                until_ns = min(until_ns, deadline_ns - int(ELECTION_LOOK_S * NS_PER_S))
             try:
                 answer = await self._calls.transfer(group, hosts, target)
                 while answer.code == NOT_CAUGHT_UP and self._now_ns() < until_ns:
