@@ -50,6 +50,9 @@ own. Lists are written as JSON, and so are dates and decimals: {"$date": "2024-0
 text for other programs: 2024-03-05T10:00:00Z. `raftdoc import` can read these files: NDJSON and JSON give the same
 documents; a table needs --infer or --type, and an empty cell may have been null or missing.
 
+In --fields, a number after a list is a position: items.0.price. Only CSV and TSV cut a field at a number. The other
+formats have all that the name before the number holds: all of items, and all of sales for sales.2024.
+
 An export that is killed, also by SIGTERM, leaves NAME.part. The next export to the same file replaces it.
 
 Exit code 0: all documents are written. 1: the cluster refused or could not be reached. 2: the file cannot be written.
