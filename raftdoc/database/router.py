@@ -43,6 +43,8 @@ from raftdoc.statemachine.outcome import Idempotency, Outcome
 BACKOFF_S_MIN = 0.01
 BACKOFF_S_MAX = 0.2
 RETRIED = (NotLeader, NoLeader, Draining, Locked)
+READS_PER_TURN = 16
+"""After so many reads without a wait in one turn of the loop, a task that reads again waits for the next turn."""
 
 Gone: TypeAlias = Callable[[GroupId, NotFound], Awaitable[Outcome]]
 """Finishes a write to a group whose database does not exist any more."""
@@ -159,6 +161,8 @@ class Router:
         self._leaders = leaders
         self._callers = callers
         self._loop = asyncio.get_running_loop()
+        self._reads_in_turn = 0
+        self._readers_in_turn = set[object]()
 
     def start(
         self,
@@ -270,7 +274,12 @@ class Router:
         while True:
             replica = self.local(group)
             try:
-                await self._node.read_barrier(replica, deadline_ns)
+                barrier = self._node.read_barrier(replica, deadline_ns)
+                must_pause = barrier.done() and not self._admit_read()
+                await barrier
+                if must_pause:
+                    # A lease answers at once. A request with thousands of reads would hold up even the heartbeats.
+                    await asyncio.sleep(0)
             except RETRIED as error:
                 self.check_room_for_catalog()
                 await self.back_off(attempt, deadline_ns, error, is_unknown=False)
@@ -279,6 +288,20 @@ class Router:
                 # Safety: the replica may have left the node since the answer, and its state may already be removed.
                 if self._node.hosts(replica):
                     return replica
+
+    def _admit_read(self) -> bool:
+        """Count a read whose barrier is open. Return whether it may go on in this turn of the loop."""
+        if not self._reads_in_turn:
+            self._loop.call_soon(self._forget_reads)
+        self._reads_in_turn += 1
+        task = asyncio.current_task(self._loop)
+        is_first = task not in self._readers_in_turn
+        self._readers_in_turn.add(task)
+        return is_first or self._reads_in_turn <= READS_PER_TURN
+
+    def _forget_reads(self) -> None:
+        self._reads_in_turn = 0
+        self._readers_in_turn.clear()
 
     async def catalog_barrier(self, request: Request) -> None:
         """Wait until this node's catalog may answer a linearizable read, and say in the request which state that is."""

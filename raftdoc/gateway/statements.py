@@ -5,11 +5,12 @@ There may be thousands. Those that apply can do by itself, with the id in the fi
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.database.database import Database
 from raftdoc.database.outcomes import error_of
@@ -36,6 +37,9 @@ from raftdoc.query.filters.named import named_id
 from raftdoc.statemachine.update_steps import MISSING, Flag, Mode, StepResult
 
 Result: TypeAlias = "Changed | RaftdocError"
+
+STATEMENTS_PER_TURN: Final = 16
+"""Other requests run after so many. A statement that is refused before its first read waits for nothing."""
 
 
 def error_in(result: Result) -> RaftdocError | None:
@@ -166,6 +170,8 @@ class Statements:
     async def _run_one(self, command: Command, collection: str, statement: Statement | RaftdocError) -> Result:
         if isinstance(statement, RaftdocError):
             return statement
+        if statement.position and not statement.position % STATEMENTS_PER_TURN:
+            await asyncio.sleep(0)
         command.request.check_wanted()
         try:
             request = keyed_request(command, statement.asked, statement.position)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
+from itertools import groupby
 from typing import Any
 
 import pytest
 from bson import ObjectId
+from pymongo import DeleteMany
 from pymongo.errors import OperationFailure
 from world import World
 
@@ -15,6 +18,7 @@ from raftdoc.gateway import change_streams, documents
 from raftdoc.gateway.collations import Collation
 from raftdoc.gateway.commands import reads
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
+from raftdoc.gateway.statements import Statements
 from raftdoc.query.context import Context
 
 from .test_change_streams import take
@@ -110,3 +114,60 @@ async def test_the_loop_finds_the_parts_of_only_a_few_checks(
         for start in range(read_count):
             await orders.find_one({"_id": {"$in": [*range(start, 300)]}}, session=session)
     assert places == {place}
+
+
+def statements_and_turns(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Return a list that tells from now on when a statement begins, and when other work runs."""
+    change, events = Statements.change, list[str]()
+
+    def noting(*arguments: Any) -> Any:
+        events.append("statement")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+        return change(*arguments)
+
+    monkeypatch.setattr(Statements, "change", noting)
+    return events
+
+
+@pytest.mark.parametrize(
+    ("database", "collection", "in_transaction"),
+    [
+        ("shop", "orders", False),
+        ("shop", "orders", True),
+        ("shop", "missing", False),
+        ("missing", "orders", False),
+        ("spread", "orders", True),
+    ],
+)
+async def test_other_requests_run_between_statements_that_write_nothing(
+    world: World, client: Any, monkeypatch: pytest.MonkeyPatch, database: str, collection: str, in_transaction: bool
+) -> None:
+    await world.database("n1").create_database(world.request(), "spread", {"parts": 2})
+    for name in ("shop", "spread"):
+        await client[name].orders.insert_one({"_id": 1})
+    events = statements_and_turns(monkeypatch)
+    async with client.start_session() as session:
+        if in_transaction:
+            await session.start_transaction()
+        await client[database][collection].bulk_write([DeleteMany({"qty": 1})] * 100, session=session)
+    assert events.count("statement") == 100
+    assert max(len([*run]) for _, run in groupby(events)) <= 20
+
+
+async def test_other_requests_run_between_refused_statements(orders: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    await orders.insert_one({"_id": 1})
+    events = statements_and_turns(monkeypatch)
+    updates = [{"q": {}, "u": {"$inc": {"qty": "1"}}}] * 100
+    answer = await orders.database.command("update", "orders", updates=updates, ordered=False)
+    assert len(answer["writeErrors"]) == events.count("statement") == 100
+    assert max(len([*run]) for _, run in groupby(events)) <= 20
+
+
+async def test_other_requests_run_between_the_short_reads_of_one_task(world: World, orders: Any) -> None:
+    await orders.insert_one({"_id": 1})
+    events = list[str]()
+    for _ in range(100):
+        events.append("read")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+        await world.database("n1").collection_info(world.request(), "shop", "orders")
+    assert max(len([*run]) for _, run in groupby(events)) <= 20
