@@ -1041,3 +1041,11 @@ async def test_a_replica_that_is_behind_sends_no_bytes_of_an_earlier_file_with_t
         new = await files.get(world.request(), "shop", "logo")
         asyncio.get_running_loop().call_later(0.05, setattr, world.hub, "carry", carry)
         assert [piece async for piece in files.read(world.request(), "shop", new, 0, 1)] == [b"n"]
+
+
+async def test_a_length_of_more_than_64_bits_describes_no_file(world: World) -> None:
+    await put(world, "ink", SMALL)
+    huge = encode_json(described(_id=1, length=2.0**64))
+    await world.database("n1").create_document(world.request(), "shop", FILES, 1, huge)
+    listed = await world.database("n1").files.list(world.request(), "shop", limit=10)
+    assert [file.name for file in listed.files] == ["ink"]

@@ -25,7 +25,7 @@ from xxhash import xxh3_64_hexdigest, xxh3_128_hexdigest
 from raftdoc.document import DocumentId, encode_json, id_key
 from raftdoc.document.tagged import binary_of, date_ms_of
 from raftdoc.errors import InvalidDocument, InvalidName, shown
-from raftdoc.limits import FILE_NAME_BYTES_MAX, KIB
+from raftdoc.limits import FILE_NAME_BYTES_MAX, INTEGER_MAX, KIB
 from raftdoc.query.expressions.calendar import tagged_date
 
 FILES: Final = "fs.files"
@@ -111,7 +111,7 @@ def file_of(document: dict[str, Any]) -> StoredFile:
     length, chunk_bytes = (_whole(document, name) for name in ("length", "chunkSize"))
     name, uploaded = document.get("filename"), document.get("uploadDate", {})
     has_date = isinstance(uploaded, dict) and "$date" in uploaded
-    if not isinstance(name, str) or chunk_bytes < 1 or length < 0 or not has_date:
+    if not isinstance(name, str) or chunk_bytes < 1 or not 0 <= length <= INTEGER_MAX or not has_date:
         raise InvalidDocument(f"document {shown(document.get('_id'))} of {FILES} does not describe a file")
     metadata = document.get("metadata")
     known = metadata if isinstance(metadata, dict) else {}
