@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import json
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import IO, Any, Final
 
@@ -54,12 +55,19 @@ def columns_of(kind: Kind) -> list[tuple[str, ...]]:
     """Return the columns for documents of this type: a path for each value that is not an object in all of them.
 
     Raises:
-        BadFile: they have too many fields.
+        BadFile: they have too many fields, or two columns would have the same name.
     """
     if kind == JSON:
         raise BadFile(f"the documents have more than {NAMES_MAX} fields: choose some with --fields")
     # Every document has an `_id`.
-    return list(_paths((), kind)) or [("_id",)]
+    columns = list(_paths((), kind)) or [("_id",)]
+    for name, count in Counter(map(".".join, columns)).items():
+        if count > 1:
+            raise BadFile(
+                f"two columns would be called {name}, because a field has a dot in its name: "
+                "export NDJSON, or choose the columns with --fields"
+            )
+    return columns
 
 
 def _paths(start: tuple[str, ...], kind: Kind) -> Iterator[tuple[str, ...]]:

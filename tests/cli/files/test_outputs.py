@@ -317,3 +317,9 @@ def test_a_folder_that_cannot_be_read_takes_a_file(tmp_path: Path, monkeypatch: 
         with open_output(str(tmp_path / "a.json")) as file:
             file.write(b"[]")
     assert (tmp_path / "a.json").read_bytes() == b"[]"
+
+
+def test_two_fields_do_not_get_columns_of_one_name() -> None:
+    with pytest.raises(BadFile, match=r"two columns would be called a\.b"):
+        columns({"_id": 1, "a.b": 1}, {"_id": 2, "a": {"b": 2}})
+    assert columns({"_id": 1, "a.b": 1, "a": {"c": 2}}) == ["_id", "a.b", "a.c"]
