@@ -166,6 +166,7 @@ def _put_folder(database: Database, source: Path, name: str | None) -> int:
     if not source.is_dir():
         raise CannotRun(f"{source} is not a folder")
     folder = (name or source.resolve().name).strip("/")
+    _check_folder(database, name or folder, folder)
     prefix = f"{folder}/" if folder else ""
     found, others = files_in(source)
     _tell_left_out("there is no file behind the name, or a link to a folder", others)
@@ -204,6 +205,17 @@ def _with_paths(infos: Sequence[FileInfo]) -> list[FileInfo]:
     return [info for info in infos if info.name not in odd]
 
 
+def _check_folder(database: Database, given: str, folder: str) -> None:
+    """Make sure that a name with more slashes, such as `/d` or `d//`, can only mean this folder.
+
+    Raises:
+        CannotRun: a driver has stored files under the name as it is given.
+    """
+    prefix = given.removesuffix("/") + "/"
+    if folder and prefix != f"{folder}/" and any(info.name.startswith(prefix) for info in database.files(prefix)):
+        raise CannotRun(f"the folder {given} is no plain path: rename its files with a driver")
+
+
 def files_in(folder: Path) -> tuple[list[Path], list[Path]]:
     """Return the files in a folder and in those below it, and what is no file.
 
@@ -240,6 +252,7 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
     if arguments.recursive:
         if arguments.target == STANDARD:
             raise CannotRun("a folder cannot be written to the standard output")
+        _check_folder(database, arguments.name, name)
         return _get_folder(database, name, Path(arguments.target or own_name))
     if not name:
         raise CannotRun("/ stands for all files of the database: use --recursive")
@@ -397,6 +410,8 @@ def run_rm(database: Database, arguments: argparse.Namespace) -> int:
     # Safety: this is what "$FOLDER/" becomes if the variable has no value.
     if arguments.recursive and not all(name.strip("/") for name in arguments.names):
         raise CannotRun("rm does not delete all files of a database at once: name the folders, which `files ls` shows")
+    for name in arguments.names if arguments.recursive else ():
+        _check_folder(database, name, name.rstrip("/"))
     is_incomplete = False
     for name in arguments.names:
         names = [name]

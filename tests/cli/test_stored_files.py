@@ -297,3 +297,21 @@ def test_a_name_of_a_driver_that_is_no_path_stops_no_deletion(capsys: pytest.Cap
     assert run_rm(database, argparse.Namespace(names=["d"], recursive=True)) == 1
     assert deleted == ["d/b"]
     assert capsys.readouterr().err.endswith(": 'd/./a'\n")
+
+
+@pytest.mark.parametrize(("folder", "name"), [("/d", "/d/a"), ("/d/", "/d/a"), ("d//", "d//a")])
+def test_a_folder_of_a_driver_that_is_no_path_stands_for_no_other(tmp_path: Path, folder: str, name: str) -> None:
+    get = argparse.Namespace(name=folder, target=str(tmp_path), recursive=True)
+    with pytest.raises(CannotRun, match="driver"):
+        run_get(fake(name, "d/a"), get)
+    with pytest.raises(CannotRun, match="driver"):
+        _put_folder(fake(name, "d/a"), tmp_path, folder)
+    assert run_get(fake("d/a"), get) == 0
+
+
+def test_the_deletion_of_a_folder_that_is_no_path_deletes_no_other() -> None:
+    database, deleted = fake("d//a", "d/b"), list[str]()
+    database.delete_file = lambda name: deleted.append(name) is None
+    with pytest.raises(CannotRun, match="driver"):
+        run_rm(database, argparse.Namespace(names=["d//"], recursive=True))
+    assert not deleted
