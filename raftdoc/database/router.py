@@ -44,7 +44,7 @@ BACKOFF_S_MIN = 0.01
 BACKOFF_S_MAX = 0.2
 RETRIED = (NotLeader, NoLeader, Draining, Locked)
 READS_PER_TURN = 16
-"""After so many reads without a wait in one turn of the loop, a task that reads again waits for the next turn."""
+"""After so many reads in one turn of the loop, a task that reads again waits for the next turn."""
 
 Gone: TypeAlias = Callable[[GroupId, NotFound], Awaitable[Outcome]]
 """Finishes a write to a group whose database does not exist any more."""
@@ -274,10 +274,8 @@ class Router:
         while True:
             replica = self.local(group)
             try:
-                barrier = self._node.read_barrier(replica, deadline_ns)
-                must_pause = barrier.done() and not self._admit_read()
-                await barrier
-                if must_pause:
+                await self._node.read_barrier(replica, deadline_ns)
+                if not self._admit_read():
                     # A lease answers at once. A request with thousands of reads would hold up even the heartbeats.
                     await asyncio.sleep(0)
             except RETRIED as error:
