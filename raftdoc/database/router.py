@@ -44,7 +44,7 @@ BACKOFF_S_MIN = 0.01
 BACKOFF_S_MAX = 0.2
 RETRIED = (NotLeader, NoLeader, Draining, Locked)
 READS_PER_TURN = 16
-"""After so many reads in one turn of the loop, a task that reads again waits for the next turn."""
+"""A task that reads again waits for the next turn of the loop, if this turn has had this number of reads."""
 
 Gone: TypeAlias = Callable[[GroupId, NotFound], Awaitable[Outcome]]
 """Finishes a write to a group whose database does not exist any more."""

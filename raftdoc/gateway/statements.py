@@ -39,7 +39,7 @@ from raftdoc.statemachine.update_steps import MISSING, Flag, Mode, StepResult
 Result: TypeAlias = "Changed | RaftdocError"
 
 STATEMENTS_PER_TURN: Final = 16
-"""Other requests run after so many. A statement that is refused before its first read waits for nothing."""
+"""A command pauses after this number of statements, because a refused one may never let other requests run."""
 
 
 def error_in(result: Result) -> RaftdocError | None:
