@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import hashlib
 import os
 import re
@@ -299,6 +300,10 @@ def _get_folder(database: Database, name: str, target: Path) -> int:
     for stored, path in paths.items():
         if "\0" not in stored and not path.resolve().is_relative_to(target.resolve()):
             raise CannotRun(f"{stored} would be written outside of {target}: fetch it by itself, or with a driver")
+    make_folder(target)
+    too_long = {info.name for info in infos if _is_too_long(paths[info.name], target)}
+    _tell_left_out("the name is too long for this disk; fetch it by itself, to another name", sorted(too_long))
+    infos = [info for info in infos if info.name not in too_long]
 
     def get(info: FileInfo) -> int | None:
         path = paths[info.name]
@@ -311,6 +316,20 @@ def _get_folder(database: Database, name: str, target: Path) -> int:
     code = _report("written", _each(get, infos), len(infos))
     _delete_old_parts({paths[info.name] for info in infos})
     return code or (EXIT_BAD_NEWS if len(infos) < len(listed) else os.EX_OK)
+
+
+def _is_too_long(path: Path, folder: Path) -> bool:
+    """Return whether the file system refuses a name on the way from a folder. Some count bytes, others letters."""
+    for name in path.relative_to(folder).parts:
+        try:
+            os.lstat(folder / name)
+        except FileNotFoundError:
+            continue
+        except OSError as error:
+            if error.errno == errno.ENAMETOOLONG:
+                return True
+            raise
+    return False
 
 
 def _check_letters(infos: Sequence[FileInfo], target: Path) -> None:

@@ -315,3 +315,13 @@ def test_the_deletion_of_a_folder_that_is_no_path_deletes_no_other() -> None:
     with pytest.raises(CannotRun, match="driver"):
         run_rm(database, argparse.Namespace(names=["d//"], recursive=True))
     assert not deleted
+
+
+@pytest.mark.parametrize("name", ["d/" + "a" * 300, "d/" + "a" * 300 + "/x"], ids=["file", "folder"])
+def test_a_name_that_is_too_long_for_the_disk_stops_no_other_file(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str
+) -> None:
+    target = tmp_path / "new"
+    assert run_get(fake(name, "d/b"), argparse.Namespace(name="d", target=str(target), recursive=True)) == 1
+    assert [path.name for path in target.iterdir()] == ["b"]
+    assert f"too long for this disk; fetch it by itself, to another name: {name}" in capsys.readouterr().err
