@@ -8,7 +8,7 @@ import os
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, Any, Final
 
 from raftdoc.cli.commands import (
     EXIT_BAD_NEWS,
@@ -26,9 +26,6 @@ from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.names import SEPARATORS, STANDARD, format_of, is_device, output_name
 from raftdoc.cli.progress import Progress
 from raftdoc.errors import MalformedJson, shown
-
-if TYPE_CHECKING:
-    from raftdoc.client.blocking import Cursor
 
 CALL_TIMEOUT_S: Final = 60.0
 """A page of a filter that few documents meet may take long."""
@@ -50,8 +47,8 @@ own. Lists are written as JSON, and so are dates and decimals: {"$date": "2024-0
 text for other programs: 2024-03-05T10:00:00Z. `raftdoc import` can read these files: NDJSON and JSON give the same
 documents; a table needs --infer or --type, and an empty cell may have been null or missing.
 
-In --fields, a number after a list is a position: items.0.price. Only CSV and TSV cut a field at a number. The other
-formats have all that the name before the number holds: all of items, and all of sales for sales.2024.
+In --fields, a number after a list is a position: items.0.price. Only CSV and TSV pick that value. The other formats
+have the whole list, so that each element keeps its position.
 
 An export that is killed, also by SIGTERM, leaves NAME.part. The next export to the same file replaces it.
 
@@ -107,7 +104,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None) -> int:
-    from raftdoc.cli.export_fields import looked_for, tell_missing
+    from raftdoc.cli.export_fields import find_fields, looked_for, tell_missing
     from raftdoc.cli.files.outputs import open_output, write_documents
     from raftdoc.client.options import CallOptions
 
@@ -118,10 +115,10 @@ def _to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None)
         Progress("documents") as shown,
     ):
         docs = client.database(arguments.database).collection(arguments.collection)
-        cursor = docs.find(json.loads(arguments.filter or "{}"), fields and projection_of(fields))
+        found = find_fields(docs, json.loads(arguments.filter or "{}"), fields or ())
         # To count the matching documents may cost as much as to export them.
         total = None if arguments.filter else docs.estimated_document_count()
-        documents = _counted(cursor, shown, total)
+        documents = _counted(found, shown, total)
         if kind in SEPARATORS and not fields:
             return _with_all_fields(file, documents, SEPARATORS[kind], plain=arguments.plain)
         missing = set(fields or ())
@@ -165,7 +162,6 @@ def _to_folder(arguments: argparse.Namespace, fields: list[str] | None) -> int:
         database=arguments.database,
         collection=arguments.collection,
         filter=json.loads(arguments.filter or "{}"),
-        projection=projection_of(fields) if fields else None,
         fields=tuple(fields or ()),
     )
     with open_folder(arguments.file) as folder, Progress("documents") as shown:
@@ -193,18 +189,7 @@ def _fault(arguments: argparse.Namespace, kind: str | None, fields: list[str] | 
     return None if is_object else "--filter must be a JSON object"
 
 
-def projection_of(fields: Sequence[str]) -> list[str]:
-    """Return the paths that have to be asked for: no path below another, and none with a place in a list."""
-    paths = []
-    for name in fields:
-        steps = name.split(".")
-        place = next((number for number, step in enumerate(steps) if number and step.isdecimal()), len(steps))
-        paths.append(steps[:place])
-    whole = [path for path in paths if not any(path[:length] in paths for length in range(1, len(path)))]
-    return list(dict.fromkeys(".".join(path) for path in whole))
-
-
-def _counted(cursor: Cursor[dict[str, Any]], progress: Progress, total: int | None) -> Iterator[dict[str, Any]]:
-    for count, document in enumerate(cursor, 1):
+def _counted(found: Iterable[dict[str, Any]], progress: Progress, total: int | None) -> Iterator[dict[str, Any]]:
+    for count, document in enumerate(found, 1):
         yield document
         progress.show(count, count / total if total else None)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass
@@ -17,11 +17,11 @@ from multiprocessing import get_context, parent_process
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from raftdoc.cli.export_fields import looked_for, tell_missing
+from raftdoc.cli.export_fields import find_fields, looked_for, tell_missing
 from raftdoc.cli.files.column_types import NULL, Kind, merged
 from raftdoc.cli.files.columnar import check_installed, store, write_stored
 from raftdoc.cli.progress import Progress
-from raftdoc.client.blocking import Client, Cursor
+from raftdoc.client.blocking import Client
 from raftdoc.client.errors import Conflict
 from raftdoc.client.options import CallOptions, ClientOptions
 
@@ -42,7 +42,6 @@ class Selection:
     database: str
     collection: str
     filter: dict[str, Any]
-    projection: list[str] | None
     fields: tuple[str, ...] = ()
     """As the user has named them."""
 
@@ -54,10 +53,10 @@ class Selection:
         infos = client[self.database].collections()
         return next((info.created_ms for info in infos if info.name == self.collection), None)
 
-    def find(self, client: Client, ids: dict[str, Any]) -> Cursor[dict[str, Any]]:
+    def find(self, client: Client, ids: dict[str, Any]) -> Iterable[dict[str, Any]]:
         """Return the documents whose `_id` meets a condition."""
         found = {"$and": [{"_id": ids}, self.filter]} if self.filter else {"_id": ids}
-        return client[self.database][self.collection].find(found, self.projection)
+        return find_fields(client[self.database][self.collection], found, self.fields)
 
 
 class _Range(NamedTuple):

@@ -438,7 +438,6 @@ def test_a_folder_of_parquet_has_every_document_once_and_one_type_a_column(
         database=DATABASE,
         collection="ranges",
         filter={},
-        projection=None,
     )
     with Progress("documents") as progress:
         assert export_folder(selection, tmp_path, progress, range_documents=100) == len(ids)
@@ -638,3 +637,18 @@ def test_an_import_says_once_that_its_writes_wait(
     assert main(["import", "--url", raftdoc_cluster.urls[0], DATABASE, "late", str(lines(tmp_path / "a.json", 2))]) == 0
     assert capsys.readouterr().err.count("still waiting") == told
     assert count(client, "late") == 2
+
+
+@pytest.mark.parametrize("target", ["out.ndjson", "out.parquet", "out/"])
+def test_an_export_of_a_field_with_a_number_for_its_name_leaves_the_others_out(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path, target: str
+) -> None:
+    name = f"years-{len(target)}"
+    sales = {"2023": {"net": 1}, "2024": {"net": 2, "tax": 3}}
+    client[DATABASE][name].insert_one({"_id": 1, "sales": sales, "shops": [{"sales": sales}], "at": [4, 5], "x": 6})
+    path, fields = f"{tmp_path}/{target}", "sales.2024.net,shops.sales.2023,at.1"
+    assert raftdoc(raftdoc_cluster, "export", DATABASE, name, path, "--fields", fields).returncode == 0
+    assert raftdoc(raftdoc_cluster, "import", DATABASE, f"{name}-back", path).returncode == 0
+    assert list(client[DATABASE][f"{name}-back"].find()) == [
+        {"_id": 1, "sales": {"2024": {"net": 2}}, "shops": [{"sales": {"2023": {"net": 1}}}], "at": [4, 5]}
+    ]

@@ -10,6 +10,7 @@ from typing import IO, Any, Final
 
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.column_types import JSON, NAMES_MAX, Kind
+from raftdoc.document.path import is_index
 
 PLAIN_TAGS: Final = ("$date", "$numberDecimal", "$oid")
 """Their content is text that people and other programs can read."""
@@ -91,9 +92,12 @@ def value_at(value: Any, path: Sequence[str]) -> Any:
     """
     for position, step in enumerate(path):
         if isinstance(value, list):
-            if step.isdecimal():
-                value = value[int(step)] if int(step) < len(value) else None
-                continue
+            if is_index(step):
+                if int(step) < len(value):
+                    value = value[int(step)]
+                    continue
+                # It is no position, so it can only be the name of a field, such as a year.
+                value = [element for element in value if isinstance(element, dict)]
             found = [value_at(element, path[position:]) for element in value]
             return [each for each in found if each is not None] or None
         if not isinstance(value, dict):

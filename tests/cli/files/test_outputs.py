@@ -16,8 +16,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdoc.cli.export_documents import fields_advice, projection_of
-from raftdoc.cli.export_fields import looked_for
+from raftdoc.cli.export_documents import fields_advice
+from raftdoc.cli.export_fields import looked_for, projection_of
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.columnar import store
 from raftdoc.cli.files.names import format_of
@@ -323,3 +323,11 @@ def test_two_fields_do_not_get_columns_of_one_name() -> None:
     with pytest.raises(BadFile, match=r"two columns would be called a\.b"):
         columns({"_id": 1, "a.b": 1}, {"_id": 2, "a": {"b": 2}})
     assert columns({"_id": 1, "a.b": 1, "a": {"c": 2}}) == ["_id", "a.b", "a.c"]
+
+
+@pytest.mark.parametrize(
+    ("path", "value"), [("y.2024", [1, 2]), ("y.01", [3]), ("y.1.2024", 2), ("y.7", None), ("rows.2", None)]
+)
+def test_a_number_that_is_no_position_in_a_list_names_a_field_of_its_objects(path: str, value: object) -> None:
+    document = {"y": [{"2024": 1, "01": 3}, {"2024": 2}], "rows": [[1, 2, 3]]}
+    assert value_at(document, path.split(".")) == value
