@@ -21,7 +21,7 @@ from raftdoc.gateway.commands.operations import lists_operations, of_stage, sour
 from raftdoc.gateway.cursors import BATCH_BYTES, Batch, Cursors
 from raftdoc.gateway.databases import in_database
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX, bson_documents, encode_values, encoded_documents
-from raftdoc.gateway.failures import HISTORY_LOST, QUERY_PLAN_KILLED, CommandRefused
+from raftdoc.gateway.failures import HISTORY_LOST, NOT_IN_TRANSACTIONS, QUERY_PLAN_KILLED, CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.hints import Hints, in_order
 from raftdoc.gateway.outputs import Outputs
@@ -223,6 +223,10 @@ class Reads:
         if pipeline and len(pipeline[0]) > 1:
             detail = f"the first stage must be an object with exactly one member, not {len(pipeline[0])}"
             raise CommandRefused(detail, WRONG_STAGE_FORM)
+        if pipeline and command.is_in_transaction:
+            # Safety: these stages see no held writes, and the commit could not check what they have read.
+            for name in pipeline[0].keys() & {STAGE, COLLECTION_STATS}:
+                raise CommandRefused(f"{name} cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
         pipeline = command.collation().pipeline(pipeline, COUNT_GROUP)
         collection = None if command.body[command.name] == 1 else command.collection()
         if pipeline and STAGE in pipeline[0]:
