@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from typing import Any
 
 import pytest
 from leader_world import DB, HOUR_MS, create, set_wrong
+from virtual_time import let_pass
 from world import World
 
-from raftdoc.errors import InvalidRequest
+from raftdoc.cluster.group_calls import GroupCalls
+from raftdoc.errors import DeadlineExceeded, InvalidRequest
 
 
 @pytest.mark.parametrize("occasion", ["stop", "transfer"])
@@ -90,3 +93,23 @@ async def test_a_leader_whose_state_hangs_hands_over_only_to_a_node_that_has_app
                 member.engine.busy_writes = 0
             await write
         await world.until("it is well again", lambda: not world.node(leader).health.is_disk_hung)
+
+
+async def test_a_transfer_does_not_begin_if_its_deadline_passes_during_the_search_for_the_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    look = GroupCalls.look
+
+    async def look_slowly(*arguments: Any) -> Any:
+        await let_pass(0.5)
+        return await look(*arguments)
+
+    async with World() as world:
+        await world.create()
+        leader, database = await world.leader(), world.database("n1")
+        monkeypatch.setattr(GroupCalls, "look", look_slowly)
+        with pytest.raises(DeadlineExceeded) as caught:
+            await database.transfer_leader(database.home_of("shop"), None, world.request(timeout_ms=200).deadline_ns)
+        assert caught.value.outcome == "not_applied"
+        await let_pass(2)
+        assert await world.leader() == leader

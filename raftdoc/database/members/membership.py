@@ -21,6 +21,7 @@ from raftdoc.database.router import Router
 from raftdoc.database.together import together
 from raftdoc.errors import (
     NOT_NOW,
+    DeadlineExceeded,
     InvalidRequest,
     NodeTooOld,
     NodeUnreachable,
@@ -158,6 +159,7 @@ class Membership:
             NotFound: there is no such group.
             InvalidRequest: the target has no vote in it, or its disk takes no writes.
             Unavailable: it cannot be begun now.
+            DeadlineExceeded: the leader was found too late.
         """
         record = self._directory.group_record(group)
         if record is None and group != CATALOG_GROUP:
@@ -173,6 +175,8 @@ class Membership:
                 raise InvalidRequest(detail, pointer="/to")
             until_ns = self._now_ns() + CATCH_UP_WAIT_NS
             if deadline_ns is not None:
+                if self._now_ns() >= deadline_ns:
+                    raise DeadlineExceeded(f"the deadline passed before the leader of group {group} was found")
                 # The last pause ends before the deadline.
                 until_ns = min(until_ns, deadline_ns - int(ELECTION_LOOK_S * NS_PER_S))
             try:
