@@ -218,23 +218,31 @@ class Dispatcher:
             # One of them may have ended it.
             transaction.check_open()
             try:
-                await self._join(command, transaction)
-                answer = await settled(row.handle(command))
-                # If it has ended meanwhile, the command may not have seen its writes.
-                transaction.check_open()
+                answer = await self._do_or_end(command, row, transaction)
             except RaftdocError as error:
-                if is_transient(error):
-                    self.transactions.end(command)
-                else:
-                    await self._commits.fail(command, transaction, error.detail)
                 if number_of(error) == WRITE_CONFLICT:
                     await back_off(transaction, command, self._database.now_ns(), self._random)
                 raise
-            if "writeErrors" in answer:
-                await self._commits.fail(command, transaction, answer["writeErrors"][0]["errmsg"])
-            elif answer.get("nErrors"):
-                await self._commits.fail(command, transaction, "a write of a bulk could not be done")
         return {**answer, TOKEN: {"database": transaction.database}}
+
+    async def _do_or_end(self, command: Command, row: Row, transaction: Transaction) -> Body:
+        """Do a command, and end its transaction if it fails. The error of an outdated one becomes a conflict."""
+        try:
+            await self._join(command, transaction)
+            answer = await settled(row.handle(command))
+            # If it has ended meanwhile, the command may not have seen its writes.
+            transaction.check_open()
+        except RaftdocError as error:
+            if is_transient(error):
+                self.transactions.end(command)
+            else:
+                await self._commits.fail(command, transaction, error.detail)
+            raise
+        if "writeErrors" in answer:
+            await self._commits.fail(command, transaction, answer["writeErrors"][0]["errmsg"])
+        elif answer.get("nErrors"):
+            await self._commits.fail(command, transaction, "a write of a bulk could not be done")
+        return answer
 
     async def _join(self, command: Command, transaction: Transaction) -> None:
         """Check that a command fits its transaction. The first one prepares the database.

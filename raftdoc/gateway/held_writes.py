@@ -25,7 +25,7 @@ from raftdoc.gateway.command import Command
 from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions, encode_pending, overtaken, refused_write, seeing
-from raftdoc.gateway.unique_values import UniqueValues, Versions
+from raftdoc.gateway.unique_values import TakenValues, Versions
 from raftdoc.gateway.write_conflicts import check_reads, check_rivals, watch_driver
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, MIB
 from raftdoc.node.parser import Parser
@@ -48,7 +48,7 @@ class HeldWrites:
         self._database = database
         self._transactions = transactions
         self._pending = Pending(database)
-        self._unique = UniqueValues(database, parser)
+        self._unique = TakenValues(database, parser)
         self._settings = settings
         self._bytes_max = settings.document_bytes_max
         self._parser = parser

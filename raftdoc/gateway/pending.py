@@ -12,9 +12,9 @@ from typing import Final
 from raftdoc.database.database import Database
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.document import DocumentId, id_key
-from raftdoc.errors import NotFound
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.transactions import Transaction
+from raftdoc.gateway.unique_values import unique_indexes
 
 FEW: Final = 32
 """To do this many writes again takes as long as to ask for the indexes of a collection."""
@@ -37,12 +37,10 @@ class Pending:
         return [each for each in transaction.writes if each.item.step[1] in keys and each.collection == collection]
 
     async def _has_unique_index(self, transaction: Transaction, command: Command, collection: str) -> bool:
-        """Return whether a document can be in the way of another one."""
+        """Return whether a document can be in the way of another one.
+
+        Each transaction asks anew. With the older knowledge of `TakenValues`, a write could miss its duplicate key.
+        """
         if collection not in transaction.has_unique_index:
-            try:
-                indexes = await self._database.list_indexes(command.step(), command.database, collection)
-            except NotFound:
-                indexes = []
-            found = any(status.info.definition.unique for status in indexes)
-            transaction.has_unique_index[collection] = found
+            transaction.has_unique_index[collection] = bool(await unique_indexes(self._database, command, collection))
         return transaction.has_unique_index[collection]

@@ -31,7 +31,7 @@ from raftdoc.gateway.failures import (
 )
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.retries import key_of
-from raftdoc.ids import GroupId, Index
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_S
 from raftdoc.query.filters.portable import portable_part
 from raftdoc.statemachine import checks, commands
@@ -55,8 +55,8 @@ class Transaction:
     """In its session: each one has a higher number than those before it."""
     database: str
     started_ns: int
-    checks: dict[tuple[str, bytes], TransactionCheck] = field(default_factory=dict)
-    """By collection and filter: the first read counts."""
+    checks: dict[tuple[str, bytes, bool], TransactionCheck] = field(default_factory=dict)
+    """By collection, filter, and whether the read has left the groups of the first one. Of each, the first counts."""
     checks_bytes: int = 0
     """Of the filters of the checks."""
     passed: dict[GroupId, Index] = field(default_factory=dict)
@@ -212,14 +212,16 @@ class Transactions:
         since = read.oldest or read.indexes
         transaction.moment_count += max(1, len(since)) + (since != read.indexes)
         text = encode_json(filter)
+        first = transaction.checks.get((collection, text, False))
+        key = collection, text, first is not None and _is_elsewhere(first, read)
         # One that is over has no commit, and nothing would give its bytes back.
-        if transaction.is_over or (collection, text) in transaction.checks:
+        if transaction.is_over or key in transaction.checks:
             return
         if len(transaction.checks) >= CHECKS_MAX or transaction.checks_bytes + len(text) > ATOMIC_BATCH_BYTES_MAX:
             raise TooLarge("what a transaction reads", limit=CHECKS_MAX, unit="different queries, or 8 MiB of them")
         check = TransactionCheck(collection, None, checks.unchanged(portable_part(filter), since))
         self._reserve(len(text))
-        transaction.checks[collection, text] = check
+        transaction.checks[key] = check
         transaction.checks_bytes += len(text)
 
     def make_later(self, transaction: Transaction, handle: Handler, command: Command) -> None:
@@ -340,6 +342,15 @@ def seeing(write_count: int) -> Iterator[None]:
         if position >= write_count:
             raise
         raise overtaken(error) from None
+
+
+def _is_elsewhere(first: TransactionCheck, read: Request) -> bool:
+    """Return whether a repeated query was answered by none of the groups that answered it first.
+
+    Safety: a database can lose its name and get it back. Its change log does not show that, so the first check holds.
+    """
+    _, _, since = first.check
+    return dict(since).keys() & dict(read.indexes).keys() <= {CATALOG_GROUP}
 
 
 def _session(command: Command) -> tuple[str, str]:

@@ -31,7 +31,7 @@ class Versions(NamedTuple):
     after: bytes
 
 
-class UniqueValues:
+class TakenValues:
     def __init__(self, database: Database, parser: Parser) -> None:
         self._database = database
         self._parser = parser
@@ -53,13 +53,18 @@ class UniqueValues:
             self._known, self._known_until_ns = {}, now_ns + KNOWN_NS
         known, place = self._known, (command.database, collection)
         if place not in known:
-            request, indexes = command.step(), []
-            # Only the home group has unique indexes, so a write does not depend on all parts for this.
-            request.part = database.home_of(command.database)
-            with suppress(NotFound):
-                indexes = [status.info.definition for status in await database.list_indexes(request, *place)]
-            known[place] = [index for index in indexes if index.unique and index.state != "failed"]
+            known[place] = await unique_indexes(database, command, collection)
         return known[place]
+
+
+async def unique_indexes(database: Database, command: Command, collection: str) -> list[IndexDefinition]:
+    """Return the unique indexes of a collection that are ready or being built."""
+    request, indexes = command.step(), []
+    # Only the home group has unique indexes, so a write does not depend on all parts for this.
+    request.part = database.home_of(command.database)
+    with suppress(NotFound):
+        indexes = [each.info.definition for each in await database.list_indexes(request, command.database, collection)]
+    return [index for index in indexes if index.unique and index.state != "failed"]
 
 
 def _new_keys(indexes: Iterable[IndexDefinition], written: Iterable[Versions]) -> Iterator[bytes]:

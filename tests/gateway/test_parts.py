@@ -18,6 +18,7 @@ from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
 from world import World
 
 from raftdoc.gateway import spread_chunks
+from raftdoc.gateway.pending import FEW
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import NodeId
@@ -381,3 +382,23 @@ async def test_other_requests_run_between_the_checks_of_spread_chunks(
     monkeypatch.setattr(spread_chunks, "IDS_PER_QUERY", 1)
     await with_spread_chunks.fs.chunks.insert_many([{"files_id": id, "n": 0} for id in range(3)])
     assert events == ["check", "other"] * 3
+
+
+async def test_a_transaction_with_many_writes_needs_only_the_parts_of_its_documents() -> None:
+    async with World(5) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "spread", {"parts": 6})
+        server = GatewayServer(database, GatewaySettings(), Registry(), Random(1), world.members["n1"].fatal.append)
+        await server.start("127.0.0.1", 0)
+        async with AsyncMongoClient[Any]("127.0.0.1", server.port) as client, client.start_session() as session:
+            orders = await client.spread.create_collection("orders")
+            await session.with_transaction(lambda _: orders.insert_one({}, session=session))
+            lost, _ = await world.lose_parts("spread")
+            left = [each for id in world.processes for each in world.node(id).replicas.values() if each.group in lost]
+            await world.until("a part has no leader", lambda: not any(each.is_leader for each in left))
+            ids = [id for id in range(200) if database._places.of_document("spread", "orders", id).group not in lost]
+            assert len(ids) > FEW
+            async with await session.start_transaction():
+                await orders.insert_many([{"_id": id} for id in ids], session=session)
+            assert len(await orders.find({"_id": {"$in": ids}}).to_list()) == len(ids)
+        await server.close(drain_s=5)

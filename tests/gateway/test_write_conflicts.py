@@ -14,13 +14,14 @@ from pymongo import AsyncMongoClient
 from world import World
 
 from raftdoc.access.grants import parse_grants
+from raftdoc.database.transactions import intents
 from raftdoc.errors import OutcomeUnknown
-from raftdoc.gateway import write_conflicts
+from raftdoc.gateway import unique_values, write_conflicts
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.unique_values import UniqueValues
+from raftdoc.gateway.unique_values import TakenValues
 from raftdoc.telemetry.metrics import Registry
 
 from .users import PASSWORD, add_user
@@ -205,7 +206,7 @@ async def test_a_transaction_that_ends_during_its_write_is_in_nobodys_way(
         return []
 
     with monkeypatch.context() as patch:
-        patch.setattr(UniqueValues, "taken", end)
+        patch.setattr(TakenValues, "taken", end)
         assert await one.begin(update("ink")) != DONE
     assert await other.begin(update("ink")) == await other.commit() == DONE
 
@@ -270,3 +271,65 @@ async def test_a_change_that_a_grant_hides_refuses_no_write(world: World, client
             await ada.shop.stock.delete_one({"_id": 0})
             await bob.shop.stock.delete_many({}, session=session)
         assert await ada.shop.stock.count_documents({}) == 0
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+async def test_a_transaction_that_repeats_a_query_while_its_database_has_another_name_is_not_committed(
+    world: World, programs: list[Program], client: Any, has_successor: bool
+) -> None:
+    one, _ = programs
+    database = world.database(one.node)
+    assert await one.begin({"find": "stock", "filter": {"_id": "ink"}}) == await one.do(update("pen")) == DONE
+    await database.rename_database(world.request(), "shop", "store")
+    if has_successor:
+        await client.shop.stock.insert_one({"_id": "pen"})
+    assert await one.do(update("ink")) == DONE
+    await client.drop_database("shop")
+    await database.rename_database(world.request(), "store", "shop")
+    assert await one.commit() == CONFLICT
+    assert await one.stock() == {"ink": 3, "pen": 5}
+
+
+async def test_a_session_pauses_if_an_error_turns_out_to_be_a_conflict(
+    programs: list[Program], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, other = programs
+    bounds: list[float] = []
+    monkeypatch.setattr(write_conflicts, "COMMANDS_PER_RIVAL", 0)
+    monkeypatch.setattr(one.server._dispatcher._random, "uniform", lambda _, most: bounds.append(most) or 0)
+    for failing in (insert("pen"), {"find": "stock", "filter": {"$expr": {"$divide": ["$qty", 0]}}}):
+        assert await one.begin({"find": "stock"}) == DONE
+        await other.wire.command(**update("ink"))
+        assert await one.do(failing) == CONFLICT
+    assert bounds == [0.02, 0.04]
+
+
+async def test_a_node_forgets_the_oldest_intent_and_leaves_its_conflict_to_the_commit(
+    programs: list[Program], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, other = programs
+    monkeypatch.setattr(intents, "INTENTS_MAX", 2)
+    assert await one.begin(update("ink")) == DONE
+    for write in (update("pen"), update("ink"), insert("red")):
+        assert await one.do(write) == DONE
+    assert await other.begin(update("ink")) == await other.begin(insert("red")) == CONFLICT
+    assert await other.begin(update("pen")) == await other.commit() == DONE
+    assert await one.commit() == CONFLICT
+    assert await one.stock() == {"ink": 3, "pen": 6}
+
+
+async def test_a_statement_with_too_many_unique_values_leaves_the_last_ones_to_the_commit(
+    world: World, programs: list[Program], client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def take(*names: str) -> dict[str, Any]:
+        return {"insert": "people", "documents": [{"_id": "+".join(names), "names": names}]}
+
+    one, other = programs
+    monkeypatch.setattr(unique_values, "VALUES_MAX", 2)
+    await world.database("n1").create_collection(world.request(), "shop", "people", {"whole": True})
+    await client.shop.people.create_index("names", unique=True)
+    assert await one.begin(take("ada", "bob", "eve")) == DONE
+    assert await other.begin(take("bob")) == CONFLICT
+    assert await other.begin(take("eve")) == await other.commit() == DONE
+    assert await one.commit() == CONFLICT
+    assert await client.shop.people.distinct("_id") == ["eve"]
