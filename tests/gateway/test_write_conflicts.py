@@ -128,6 +128,18 @@ async def test_a_write_of_what_has_changed_since_it_was_read_is_refused(programs
     assert await one.do(WRITES[name]) == CONFLICT
 
 
+@pytest.mark.parametrize("equal", [["$_id", {"$literal": "ink"}], ["$qty", 3]])
+async def test_a_read_by_an_equality_in_an_expression_conflicts_only_with_its_documents(
+    programs: list[Program], equal: list[Any]
+) -> None:
+    one, other = programs
+    read = {"aggregate": "stock", "pipeline": [{"$match": {"$expr": {"$eq": equal}}}], "cursor": {}}
+    for changed, outcome in (("pen", DONE), ("ink", CONFLICT)):
+        assert await one.begin(read) == await one.do(insert(changed, "orders")) == DONE
+        await other.wire.command(**update(changed))
+        assert await one.commit() == outcome
+
+
 @pytest.mark.parametrize("how", ["insert", "update", "upsert"])
 async def test_the_second_transaction_that_takes_a_unique_value_is_refused_at_its_write(
     world: World, programs: list[Program], client: Any, how: str

@@ -36,7 +36,10 @@ def test_what_a_library_decides_stays_out_of_apply(query: Any, portable: bool) -
     [
         ({"a": {"$in": [1]}, "$or": [{"b": 1}]}, {"a": {"$in": [1]}, "$or": [{"b": 1}]}),
         ({"_id": 1, "$and": [{"a": {"$regex": "x"}}, {"b": 2}]}, {"$and": [{"_id": 1}, {"b": 2}]}),
-        ({"$expr": {"$eq": ["$a", 1]}}, None),
+        ({"$expr": {"$eq": ["$a", 1]}}, {"$and": [{"a": {"$in": [1]}}]}),
+        ({"$expr": {"$eq": ["$a", "$b"]}}, None),
+        ({"$nor": [{"$expr": {"$eq": ["$a", 1]}}]}, None),
+        ({"$expr": {"$eq": ["$a", {"$literal": {"$oid": "x"}}]}}, None),
         ({}, None),
         ({"_id": {"$all": ["x", PATTERN]}}, {"$and": [{"_id": {"$all": ["x"]}}]}),
         ({"_id": {"$all": [PATTERN]}}, None),

@@ -131,6 +131,8 @@ class Bits:
 @dataclass(frozen=True, slots=True)
 class ExprMatch:
     expression: Expression
+    implied: tuple[In, ...] = ()
+    """Each document that matches the expression matches these too."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,8 @@ from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.limits import FILTER_DEPTH_MAX
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.allowance import value_count
-from raftdoc.query.filters.ast import Always, And, Compare, ExprMatch, Node, Nor, Or, SchemaMatch
+from raftdoc.query.filters.ast import Always, And, Compare, ExprMatch, In, Node, Nor, Or, SchemaMatch
+from raftdoc.query.filters.equalities import equalities
 from raftdoc.query.filters.operators import FieldReader, fail, is_operators
 from raftdoc.query.filters.schema import parse_schema
 from raftdoc.query.values.literals import check_literal, child_pointer
@@ -88,7 +89,9 @@ class FilterParser:
 
         if self._reading is None:
             self._reading = Reading()
-        return ExprMatch(parse_expression(value, pointer, variables=self._variables, reading=self._reading))
+        expression = parse_expression(value, pointer, variables=self._variables, reading=self._reading)
+        implied = [In(split_path(path, pointer), tuple(values)) for path, values in equalities(value).items()]
+        return ExprMatch(expression, tuple(implied))
 
     def _list(
         self, make: Callable[[tuple[Node, ...]], Node], value: JsonValue, pointer: str, depth: int, *, is_root: bool

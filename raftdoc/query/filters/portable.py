@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any, Final, assert_never
 
 from raftdoc.document.value import JsonValue
+from raftdoc.limits import FILTER_VALUES_MAX
 from raftdoc.query.filters.ast import (
     All,
     Always,
@@ -30,7 +31,9 @@ from raftdoc.query.filters.ast import (
     Size,
     TypeIs,
 )
+from raftdoc.query.filters.equalities import equalities
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.spec_size import fits
 from raftdoc.query.values.regex import is_pattern
 
 _NAMING: Final = frozenset({"$eq", "$in", "$all"})
@@ -54,9 +57,16 @@ def portable_part(filter: JsonValue) -> JsonValue:
     them too. None: it has no such conditions."""
     if filter and is_portable(parse_filter(filter).root):
         return filter
-    judged: list[JsonValue] = [
-        condition for condition in _conditions(filter) if is_portable(parse_filter(condition).root)
+    conditions = list(_conditions(filter))
+    judged: list[JsonValue] = [condition for condition in conditions if is_portable(parse_filter(condition).root)]
+    implied: list[JsonValue] = [
+        {path: {"$in": values}}
+        for condition in conditions
+        for path, values in equalities(condition.get("$expr")).items()
+        if len(values) <= FILTER_VALUES_MAX
     ]
+    if implied and fits({"$and": judged + implied}, for_apply=True):
+        judged += implied
     return {"$and": judged} if judged else None
 
 

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from raftdoc.document.path import Path, is_index
 from raftdoc.document.value import JsonValue
-from raftdoc.query.filters.ast import All, And, Compare, ElemMatch, Exists, In, Node, Not, Regex, TypeIs
+from raftdoc.query.filters.ast import All, And, Compare, ElemMatch, Exists, ExprMatch, In, Node, Not, Regex, TypeIs
 from raftdoc.query.plans.intervals import (
     EMPTY_ARRAY,
     EVERYTHING,
@@ -82,8 +82,8 @@ def _collect(node: Node, conditions: list[Condition]) -> bool:
         # Every child adds its conditions, whatever the result of the one before it.
         wholes = [_collect(child, conditions) for child in node.children]
         return all(wholes)
-    if isinstance(node, All):
-        for child in node.children:
+    if isinstance(node, All | ExprMatch):
+        for child in node.children if isinstance(node, All) else node.implied:
             _collect(child, conditions)
         return False
     if isinstance(node, ElemMatch) and not node.is_value:

@@ -1,0 +1,56 @@
+"""The plain conditions that follow from a `$expr`. Indexes and the checks of transactions can use only those.
+
+    {"$and": [{"$eq": ["$sku", {"$literal": "ink"}]}, {"$gt": ["$qty", "$least"]}]}        {"sku": ["ink"]}
+
+Some libraries write every filter in this way. The reverse does not follow, because a plain condition also matches an
+element of an array. So the expression still tests each document.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from raftdoc.document.tagged import check_tagged, tag_of
+from raftdoc.document.value import JsonValue
+from raftdoc.errors import InvalidDocument
+
+
+def equalities(expression: Any) -> dict[str, list[JsonValue]]:
+    """Return field paths with values: where a valid expression is true, each path has one of its values."""
+    match expression:
+        case {"$eq": [left, right]}:
+            return _one_of(left, [right]) or _one_of(right, [left])
+        case {"$in": [field, [*operands]]}:
+            return _one_of(field, operands)
+        case {"$and": [*operands]}:
+            return {path: values for operand in operands for path, values in equalities(operand).items()}
+        case {"$or": [_, *_] as operands}:
+            branches = [equalities(operand) for operand in operands]
+            common = [path for path in branches[0] if all(path in branch for branch in branches)]
+            return {path: [value for branch in branches for value in branch[path]] for path in common}
+    return {}
+
+
+def _one_of(field: Any, operands: Sequence[Any]) -> dict[str, list[JsonValue]]:
+    if not _is_reference(field) or field.startswith("$$") or any(map(_is_reference, operands)):
+        return {}
+    values = [each.get("$literal", each) if isinstance(each, dict) else each for each in operands]
+    # A path through arrays gives an array that the document does not have. An object may be another expression.
+    return {field[1:]: values} if all(map(_is_scalar, values)) else {}
+
+
+def _is_scalar(value: JsonValue) -> bool:
+    if not isinstance(value, dict) or tag_of(value) is None:
+        return not isinstance(value, dict | list)
+    try:
+        check_tagged(value)
+    except InvalidDocument:
+        # `$literal` takes a tag with any content, but no index has a key for that.
+        return False
+    return True
+
+
+def _is_reference(operand: Any) -> bool:
+    """Return whether an operand names a field or a variable."""
+    return isinstance(operand, str) and operand.startswith("$")
