@@ -54,6 +54,11 @@ def test_a_document_read_and_written_is_the_same_text(run: Any) -> None:
     [
         ('{"a": 1 "b": 2}', "Line 1, column 9: a comma or } is missing"),
         ('{\n  "a": hello\n}', "Line 2, column 8: put hello in quotes"),
+        ('[ObjectId("65f0")]', 'Line 1, column 2: write {"$oid": "…"} in place of ObjectId(…)'),
+        ('[new Date("2026-05-01")]', 'Line 1, column 2: write {"$date": "2026-05-01T00:00:00Z"} in place of Date(…)'),
+        ("[NumberLong(5)]", "Line 1, column 2: write a value of JSON in place of NumberLong(…)"),
+        ("[True]", "Line 1, column 2: write true in place of True"),
+        ("[None]", "Line 1, column 2: write null in place of None"),
         ('{"a": 1, "a": 2}', "Line 1, column 10: the name a is there twice"),
         ('{"a": "no end', "Line 1, column 7: this text has no end"),
         ('{"a": 1} x', "Line 1, column 10: this must be the end"),
@@ -132,6 +137,23 @@ def test_a_bare_value_for_a_list_has_the_type_of_its_elements(run: Any, typed: s
     }"""
     documents = f'[{{"tags":[]}},{{"tags":[null,null,{element}]}}]'
     assert run("widgets/filter-field.js", read, f"tags = {typed}", documents) == f'{{"tags":{element}}}'
+
+
+@pytest.mark.parametrize(
+    ("path", "type"),
+    [("zips.0", "string"), ("lines.1.item", "$oid"), ("years.2024.0", "string"), ("years.7", None), ("pair.1", None)],
+)
+def test_a_position_in_a_list_has_the_type_that_its_elements_share(run: Any, path: str, type: str | None) -> None:
+    read = """async (m, path, document) => {
+        const fields = new m.Fields();
+        fields.learn([(await import("/ui/core/json.js")).parse(document)]);
+        return fields.comparedTypeAt(path);
+    }"""
+    document = (
+        '{"zips":["10115",null],"lines":[{"item":{"$oid":"65f000000000000000000001"}}],'
+        '"years":{"2024":["7"]},"pair":["ink",3]}'
+    )
+    assert run("core/fields.js", read, path, document) == type
 
 
 @pytest.mark.parametrize(

@@ -110,7 +110,16 @@ export class Fields {
 
   /** Return the type that a value in a filter needs: for lists, that of their elements. @param {string} path @returns {Type | null} */
   comparedTypeAt(path) {
-    return mostFrequent(this.all.get(path)?.comparedTypes);
+    const field = this.all.get(path);
+    if (field) return mostFrequent(field.comparedTypes);
+    // In a list such as ["ink", 3], the most frequent type says nothing about one position.
+    const types = [...(this.all.get(this.withoutPositions(path))?.comparedTypes.keys() ?? [])].filter((type) => type !== "null");
+    return types.length === 1 ? types[0] : null;
+  }
+
+  /** Return `lines.sku` for `lines.0.sku`, if `lines` has lists. @param {string} path */
+  withoutPositions(path) {
+    return path.split(".").reduce((above, name) => (/^\d+$/.test(name) && this.all.get(above)?.types.has("array") ? above : `${above}.${name}`));
   }
 
   /** The members of the top level, in the order in which documents have them. */

@@ -46,6 +46,16 @@ const ESCAPES = /** @type {Record<string, string>} */ ({
   '"': '"', "'": "'", "\\": "\\", "/": "/", b: "\b", f: "\f", n: "\n", r: "\r", t: "\t",
 });
 const WORDS = /** @type {Record<string, null | boolean>} */ ({ null: null, true: true, false: false });
+/** Such as `ObjectId(` and `new Date(`. */
+const CALL = /^(?:new +)?([\w.]+)\(/;
+const DATE_FORM = '{"$date": "2026-05-01T00:00:00Z"}';
+const DECIMAL_FORM = '{"$numberDecimal": "…"}';
+/** What mongosh and Python print, and how JSON has it. */
+const FORMS = new Map(Object.entries({
+  ObjectId: '{"$oid": "…"}', True: "true", False: "false", None: "null",
+  Date: DATE_FORM, ISODate: DATE_FORM, "datetime.datetime": DATE_FORM,
+  Decimal: DECIMAL_FORM, Decimal128: DECIMAL_FORM, NumberDecimal: DECIMAL_FORM,
+}));
 const LEVELS_MAX = 200;
 
 class Reader {
@@ -118,7 +128,7 @@ class Reader {
     const begin = this.at;
     const word = this.take(NAME);
     if (Object.hasOwn(WORDS, word)) return WORDS[word];
-    return this.fail(word ? `put ${word} in quotes` : `${first} cannot begin a value`, begin);
+    return this.fail(word ? remedy(word, this.text.slice(begin)) : `${first} cannot begin a value`, begin);
   }
 
   /**
@@ -197,6 +207,18 @@ class Reader {
     }
     return ESCAPES[kind] ?? this.fail(`\\${kind} has no meaning`, this.at - 2);
   }
+}
+
+/**
+ * Say what to write for a bare word. In quotes, a value of another type would become a text.
+ *
+ * @param {string} word
+ * @param {string} rest the text from this word on
+ */
+function remedy(word, rest) {
+  const called = CALL.exec(rest)?.[1];
+  if (called) return `write ${FORMS.get(called) ?? "a value of JSON"} in place of ${called}(…)`;
+  return FORMS.has(word) ? `write ${FORMS.get(word)} in place of ${word}` : `put ${word} in quotes`;
 }
 
 /** @param {string} digits */
