@@ -13,11 +13,14 @@ from raftdoc.errors import Conflict, InvalidRequest
 from raftdoc.gateway.command import Answer, Command, Session, settled
 from raftdoc.gateway.connection import Connection
 from raftdoc.gateway.framing import Body
+from raftdoc.gateway.hints import in_order
 from raftdoc.gateway.values import json_of
 
 QUERY: Final = ("filter", "pipeline")
 OPTIONS: Final = ("sort", "projection", "limit", "skip")
 """They have the same names in a query by HTTP, which has none that is empty or 0."""
+DRIVER_OPTIONS: Final = ("collation", "let")
+"""HTTP does not have them, but a filter means something else without them."""
 STATEMENTS: Final = ("updates", "deletes")
 EXPLAINING: Final = "explain"
 """Somebody is looking already at why it is slow."""
@@ -89,18 +92,21 @@ def _doing_of(command: Command) -> Doing:
 
 
 def _query_of(command: Command) -> dict[str, Any] | None:
-    """Return what a command asks for, as an HTTP client would; None: it is no query, or too long to be kept."""
+    """Return what a command asks for, in the words of HTTP; None: it is no query, or too long to be kept."""
     if command.size > QUERY_BYTES_MAX:
         return None
     body = command.body
     asked: dict[str, Any] = {name: body[name] for name in QUERY if name in body}
-    asked |= {name: body[name] for name in OPTIONS if body.get(name)}
+    asked |= {name: body[name] for name in OPTIONS + DRIVER_OPTIONS if body.get(name)}
     if "query" in body:
         asked["filter"] = body["query"]
     for name in STATEMENTS:
         statements = body.get(name)
         if isinstance(statements, list) and len(statements) == 1 and isinstance(statements[0], dict):
             asked["filter"] = statements[0].get("q")
+            asked |= {option: value for option in ("sort", "collation") if (value := statements[0].get(option))}
+    if "sort" in asked:
+        asked["sort"] = in_order(asked["sort"])
     with suppress(InvalidRequest):
         return json_of(asked) or None
     return None

@@ -127,6 +127,30 @@ async def test_a_slow_command_that_makes_no_sense_is_answered(
     await wire.close()
 
 
+@pytest.mark.parametrize("option", [{"collation": {"locale": "en", "strength": 2}}, {"let": {"least": 5}}])
+async def test_a_slow_query_has_the_options_that_change_what_it_matches(
+    world: World, filled: Any, option: dict[str, Any]
+) -> None:
+    slow = world.database("n1").diagnostics.slow
+    slow.after_ns = 0
+    wanted = {"city": "PORTO"}
+    await filled.find(wanted, **option).to_list()
+    await filled.update_many(wanted, {"$set": {"seen": True}}, **option)
+    await filled.find_one_and_delete(wanted, **option)
+    await filled.delete_many(wanted, **option)
+    told = await slow.requests(world.request(), only=None)
+    assert [each["query"] for each in told.answers["n1"]] == [{"filter": wanted, **option}] * 4
+
+
+async def test_a_slow_query_has_its_sort_as_http_takes_it(world: World, filled: Any) -> None:
+    slow = world.database("n1").diagnostics.slow
+    slow.after_ns = 0
+    await filled.find(sort=[("$natural", -1)]).to_list()
+    await filled.update_one({}, {"$set": {"seen": True}}, sort={"_id": -1})
+    told = await slow.requests(world.request(), only=None)
+    assert [each["query"] for each in told.answers["n1"]] == [{"filter": {}, "sort": {"_id": -1}}] * 2
+
+
 async def test_who_waits_for_changes_is_not_slow(world: World, filled: Any) -> None:
     slow = world.database("n1").diagnostics.slow
     async with await filled.watch(max_await_time_ms=20) as stream:

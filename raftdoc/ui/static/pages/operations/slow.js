@@ -64,6 +64,8 @@ function hasHidden(value) {
 
 /** @param {any} request */
 function explainButtons({ database, collection, query }) {
+  const foreign = [...query.keys()].filter((name) => !EXPLAINED.includes(name));
+  if (foreign.length) return h("p", { class: "muted" }, `The page cannot run it again: only MongoDB clients can send ${foreign.join(" and ")}.`);
   const shown = h("div", { "data-own": true });
   const explain = async () => {
     shown.replaceChildren(h("p", { class: "muted" }, "Running it once more…"));
