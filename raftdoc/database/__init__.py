@@ -17,7 +17,7 @@
 
 The other modules, by subject:
 
-- a request: `requests`, `callers`, `cancellation`, `outcomes`
+- a request: `requests`, `callers`, `cancellation`, `outcomes`, `pacing`
 - retries: `fingerprints`, `request_fates`
 - queries: `cursors`, `index_uses`, `memory_breaker`, `output_lease`
 - administration: `backup_schedules`, `change_settings`, `operations`, `restores`

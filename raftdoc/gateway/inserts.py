@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from raftdoc.database.database import Database
 from raftdoc.database.files.layout import CHUNKS
 from raftdoc.database.outcomes import error_of
+from raftdoc.database.pacing import paced
 from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import encode_json, id_text
@@ -76,7 +77,7 @@ class Inserts:
             create = self._create_one if len(items) == 1 else partial(self._create_many, command, is_ordered=is_ordered)
             place = _Place(request, command.database, collection)
             refused = await in_database(self._database, command, partial(create, place, items))
-        for position, error in refused.items():
+        async for position, error in paced(refused.items()):
             if isinstance(error, DuplicateKey) and error.index is None and error.key is None:
                 error.key = encode_json({"_id": items[position].id}).decode()
         return refused
@@ -97,7 +98,7 @@ class Inserts:
         mode = Mode.ORDERED if is_ordered else Mode.UNORDERED
         bulk = await self._database.write_bulk(*place, [*items.values()], mode=mode, bytes_max=self._bytes_max)
         refused = {}
-        for (position, item), result in zip(items.items(), bulk.results, strict=False):
+        async for (position, item), result in paced(zip(items.items(), bulk.results, strict=False)):
             if result.code != "ok":
                 names = {"collection": place.collection, "document": id_text(item.id)}
                 refused[position] = error = error_of(result.code, names, result.reason)

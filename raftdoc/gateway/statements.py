@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.database.database import Database
 from raftdoc.database.outcomes import error_of
+from raftdoc.database.pacing import paced
 from raftdoc.database.requests import Request
 from raftdoc.database.updates.plan import Plan, Wanted
 from raftdoc.database.updates.task import Changed
@@ -146,7 +147,7 @@ class Statements:
             if error.what not in ("database", "collection") or _makes(statements):
                 raise
             return [Changed() for _ in statements]
-        results = [_result_of(collection, *both) for both in zip(statements, bulk.results, strict=False)]
+        results = [_result_of(collection, *both) async for both in paced(zip(statements, bulk.results, strict=False))]
         for result in results:
             if isinstance(result, RaftdocError) and ends_command(command, result, len(results)):
                 raise result

@@ -13,10 +13,11 @@ from pymongo import DeleteMany
 from pymongo.errors import OperationFailure
 from world import World
 
+from raftdoc.database import pacing
 from raftdoc.database.transactions import over_groups
-from raftdoc.gateway import change_streams, documents
+from raftdoc.gateway import change_streams, documents, inserts, statements
 from raftdoc.gateway.collations import Collation
-from raftdoc.gateway.commands import reads
+from raftdoc.gateway.commands import bulk_writes, reads
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
 from raftdoc.gateway.statements import Statements
 from raftdoc.query.context import Context
@@ -116,16 +117,16 @@ async def test_the_loop_finds_the_parts_of_only_a_few_checks(
     assert places == {place}
 
 
-def statements_and_turns(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Return a list that tells from now on when a statement begins, and when other work runs."""
-    change, events = Statements.change, list[str]()
+def calls_and_turns(monkeypatch: pytest.MonkeyPatch, owner: object, name: str) -> list[str]:
+    """Return a list that tells from now on when a function is called, and when other work runs."""
+    function, events = getattr(owner, name), list[str]()
 
-    def noting(*arguments: Any) -> Any:
-        events.append("statement")
+    def noting(*arguments: Any, **options: Any) -> Any:
+        events.append("call")
         asyncio.get_running_loop().call_soon(events.append, "other")
-        return change(*arguments)
+        return function(*arguments, **options)
 
-    monkeypatch.setattr(Statements, "change", noting)
+    monkeypatch.setattr(owner, name, noting)
     return events
 
 
@@ -145,21 +146,21 @@ async def test_other_requests_run_between_statements_that_write_nothing(
     await world.database("n1").create_database(world.request(), "spread", {"parts": 2})
     for name in ("shop", "spread"):
         await client[name].orders.insert_one({"_id": 1})
-    events = statements_and_turns(monkeypatch)
+    events = calls_and_turns(monkeypatch, Statements, "change")
     async with client.start_session() as session:
         if in_transaction:
             await session.start_transaction()
         await client[database][collection].bulk_write([DeleteMany({"qty": 1})] * 100, session=session)
-    assert events.count("statement") == 100
+    assert events.count("call") == 100
     assert max(len([*run]) for _, run in groupby(events)) <= 20
 
 
 async def test_other_requests_run_between_refused_statements(orders: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     await orders.insert_one({"_id": 1})
-    events = statements_and_turns(monkeypatch)
+    events = calls_and_turns(monkeypatch, Statements, "change")
     updates = [{"q": {}, "u": {"$inc": {"qty": "1"}}}] * 100
     answer = await orders.database.command("update", "orders", updates=updates, ordered=False)
-    assert len(answer["writeErrors"]) == events.count("statement") == 100
+    assert len(answer["writeErrors"]) == events.count("call") == 100
     assert max(len([*run]) for _, run in groupby(events)) <= 20
 
 
@@ -170,4 +171,36 @@ async def test_other_requests_run_between_the_short_reads_of_one_task(world: Wor
         events.append("read")
         asyncio.get_running_loop().call_soon(events.append, "other")
         await world.database("n1").collection_info(world.request(), "shop", "orders")
+    assert max(len([*run]) for _, run in groupby(events)) <= 20
+
+
+@pytest.mark.parametrize(
+    ("command", "owner", "name"),
+    [
+        ("insert", inserts, "error_of"),
+        ("insert", inserts, "encode_json"),
+        ("insert", statements, "describe_write"),
+        ("update", statements, "error_of"),
+        ("update", statements, "describe_write"),
+        ("bulkWrite", bulk_writes, "check_members"),
+        ("bulkWrite", statements, "describe_write"),
+    ],
+)
+async def test_other_requests_run_between_the_many_errors_of_a_command(
+    client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, command: str, owner: object, name: str
+) -> None:
+    await orders.insert_one({"_id": 1, "qty": "many"})
+    monkeypatch.setattr(pacing, "SLICE_COUNT", 10)
+    events = calls_and_turns(monkeypatch, owner, name)
+    if command == "bulkWrite":
+        ops = [{"insert": 0, "document": {"_id": 1}}] * 100
+        answer = await client.admin.command(command, ops=ops, nsInfo=[{"ns": orders.full_name}], ordered=False)
+        positions = [line["idx"] for line in answer["cursor"]["firstBatch"] if not line["ok"]]
+    else:
+        update = {"q": {"_id": 1}, "u": {"$inc": {"qty": 1}}}
+        writes = {"documents": [{"_id": 1}] * 100} if command == "insert" else {"updates": [update] * 100}
+        answer = await orders.database.command(command, "orders", ordered=False, **writes)
+        positions = [error["index"] for error in answer["writeErrors"]]
+    assert positions == [*range(100)]
+    assert events.count("call") >= 100
     assert max(len([*run]) for _, run in groupby(events)) <= 20

@@ -8,7 +8,6 @@
     staging         $out: saves a result that no second run could make again
     unique_values   $out: which new document has which value of a unique index
     validation      $out: whether the schema takes the whole result
-    pacing          pauses for other requests
 
 1. **The pipeline is done before anything is written**, so it may write to the collection that it reads.
 2. **A step is a transaction**: everything in it, or nothing. `$out` is one step if a transaction can hold it.

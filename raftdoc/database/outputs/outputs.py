@@ -18,10 +18,10 @@ from raftdoc.access.staging import parse_staged
 from raftdoc.database.access.permits import filter_of
 from raftdoc.database.outputs.asked import Output
 from raftdoc.database.outputs.merging import Made, Merging, key_of, verbs_of
-from raftdoc.database.outputs.pacing import SLICE_BYTES, paced
 from raftdoc.database.outputs.progress import ALL, Progress, Written
 from raftdoc.database.outputs.replacing import Replacing
 from raftdoc.database.outputs.staging import Staging
+from raftdoc.database.pacing import SLICE_BYTES, paced
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store
 from raftdoc.database.transactions.asked import TransactionWrite

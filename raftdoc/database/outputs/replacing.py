@@ -15,11 +15,11 @@ from raftdoc.database.access.permits import filter_of
 from raftdoc.database.outcomes import error_of
 from raftdoc.database.outputs.asked import Output
 from raftdoc.database.outputs.merging import Made
-from raftdoc.database.outputs.pacing import SLICE_BYTES, paced
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
 from raftdoc.database.outputs.staging import Staging
 from raftdoc.database.outputs.unique_values import UniqueValues
 from raftdoc.database.outputs.validation import check_schema
+from raftdoc.database.pacing import SLICE_BYTES, paced
 from raftdoc.database.store import Store, ensure_collection, unless_missing
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem

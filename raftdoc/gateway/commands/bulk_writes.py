@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
+from raftdoc.database.pacing import paced
 from raftdoc.database.updates.task import Changed
 from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
@@ -67,7 +68,7 @@ class BulkWrites:
         return {"bulkWrite": Row(self.write, fields, does=(Verb.WRITE,))}
 
     async def write(self, command: Command) -> Body:
-        operations, is_ordered = _operations(command), command.is_ordered
+        operations, is_ordered = await _operations(command), command.is_ordered
         # Safety: a wrong option has to be refused before the first write.
         size, errors_only = integer_of(command.cursor_options(), "batchSize", 0), command.flag("errorsOnly")
         for place in {(each.database, each.collection) for each in operations}:
@@ -111,7 +112,7 @@ class BulkWrites:
     ) -> Body:
         counts = dict.fromkeys(("nErrors", "nInserted", "nMatched", "nModified", "nUpserted", "nDeleted"), 0)
         shown = []
-        for operation, result in results:
+        async for operation, result in paced(results):
             line = _line(operation, result)
             if isinstance(result, Changed):
                 counts[COUNTS[operation.kind]] += result.modified
@@ -161,14 +162,14 @@ def _line(operation: Operation, result: Result) -> Body:
     return line
 
 
-def _operations(command: Command) -> list[Operation]:
+async def _operations(command: Command) -> list[Operation]:
     """Return what a command asks for.
 
     Raises:
         CommandRefused: an operation is none, or names no collection.
     """
     places = places_of(command)
-    return [_operation(given, position, places) for position, given in enumerate(command.list_of("ops"))]
+    return [_operation(given, position, places) async for position, given in paced(enumerate(command.list_of("ops")))]
 
 
 def places_of(command: Command) -> list[tuple[str, str]]:

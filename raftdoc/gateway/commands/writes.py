@@ -9,6 +9,7 @@ from typing import Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
+from raftdoc.database.pacing import paced
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
@@ -65,7 +66,7 @@ class Writes:
         results = await self._inserts.run(
             command, command.collection(), command.list_of("documents"), is_ordered=command.is_ordered
         )
-        errors = _errors_of(command, results)
+        errors = await _errors_of(command, results)
         return _written({"n": len(results) - len(errors)}, errors)
 
     # update and delete ----------------------------------------------------------------------------
@@ -83,13 +84,13 @@ class Writes:
             "n": sum(changed.matched for changed in done.values()) + len(upserted),
             "nModified": sum(changed.modified for changed in done.values()),
         }
-        return _written({**totals, "upserted": upserted} if upserted else totals, _errors_of(command, results))
+        return _written({**totals, "upserted": upserted} if upserted else totals, await _errors_of(command, results))
 
     async def delete(self, command: Command) -> Body:
         want = partial(wanted_deletion, command.variables(self._database.wall_ms()))
         results = await self._run(command, "deletes", want)
         count = sum(result.modified for result in results if isinstance(result, Changed))
-        return _written({"n": count}, _errors_of(command, results))
+        return _written({"n": count}, await _errors_of(command, results))
 
     async def _run(self, command: Command, name: str, want: Want) -> list[Result]:
         return await self._statements.run(
@@ -209,9 +210,10 @@ def check_members(place: str, asked: Body, known: Collection[str], needed: Seque
             raise CommandRefused(f"BSON field '{place}.{name}' is missing but a required field", MISSING_FIELD)
 
 
-def _errors_of(command: Command, results: Sequence[Result | None]) -> list[Body]:
+async def _errors_of(command: Command, results: Sequence[Result | None]) -> list[Body]:
     namespace = command.namespace(command.body[command.name])
-    told = [describe_failure(each, position, namespace) for position, each in enumerate(results) if each is not None]
+    found = [(position, each) for position, each in enumerate(results) if each is not None]
+    told = [describe_failure(each, position, namespace) async for position, each in paced(found)]
     return [each for each in told if each is not None]
 
 

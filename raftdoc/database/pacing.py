@@ -1,4 +1,4 @@
-"""Lets other requests run while a node goes through the many documents of a result."""
+"""Lets other requests run while a node goes through the many documents of a result, or writes of a command."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ T = TypeVar("T")
 SLICE_BYTES: Final = 64 * KIB
 """Of documents that are parsed before others have their turn: some milliseconds."""
 SLICE_COUNT: Final = 500
-"""The same where only their ids are looked at."""
+"""The same where only their ids or their outcomes are looked at."""
 
 
 async def paced(items: Iterable[T]) -> AsyncIterator[T]:
