@@ -548,7 +548,7 @@ class DatabaseMachine:
 
     def expired(self, time_ms: int) -> list[IndexRef]:
         """Return the time-to-live indexes by which some document has expired at time_ms."""
-        return self._outlook.expired(self.applied_index, self._driven_collections, time_ms) if self._driven else []
+        return self._outlook.expired(self._driven_collections(), time_ms) if self._driven else []
 
     def next_expired(self, ref: IndexRef, time_ms: int, after: bytes) -> bytes:
         """Return the first entry of a time-to-live index, from `after` on, that has expired at time_ms; empty: there is

@@ -10,10 +10,9 @@ includes its end bound `key`, use `after(key)` as stop: only value keys that beg
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from raftdoc.ids import Index
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import IndexEntry
 from raftdoc.statemachine.collection import Collection
@@ -24,7 +23,9 @@ from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import prefix_stop
 
 OUTLOOK_MS: Final = 10_000
-"""How far an idle database looks ahead for documents that will expire."""
+"""The least time that a look goes ahead for documents that will expire, in a collection that nobody writes."""
+OUTLOOK_STEP_MS: Final = 100
+"""The outlooks of collections differ by multiples of this, so that they do not all end at the same look."""
 
 
 class IndexRef(NamedTuple):
@@ -143,28 +144,36 @@ def expired(engine: Engine, collections: Iterable[Collection], time_ms: int) -> 
     ]
 
 
+class _Outlook(NamedTuple):
+    """Whether a document expires before `stop_ms`, in one state of a collection."""
+
+    collection: Collection
+    stop_ms: int
+    may_expire: bool
+
+
 class ExpiryOutlook:
-    """Remembers in which collections documents expire soon, so that an idle database does not read all its indexes."""
+    """Remembers in which collections documents expire soon, so that a look does not read the indexes of all."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._applied_index: Index | None = None
-        # Invariant: at that index, no document outside of `_soon` expires before `_stop_ms`.
-        self._stop_ms = 0
-        self._soon: list[Collection] = []
+        self._known: dict[str, _Outlook] = {}
 
-    def expired(
-        self, applied_index: Index, collections: Callable[[], list[Collection]], time_ms: int
-    ) -> list[IndexRef]:
+    def expired(self, collections: Iterable[Collection], time_ms: int) -> list[IndexRef]:
         """Return the time-to-live indexes by which some document has expired at time_ms."""
-        if applied_index != self._applied_index:
+        self._known = {each.name: self._outlook(each, time_ms) for each in collections}
+        return expired(self._engine, [each.collection for each in self._known.values() if each.may_expire], time_ms)
+
+    def _outlook(self, collection: Collection, time_ms: int) -> _Outlook:
+        known = self._known.get(collection.name)
+        # Invariant: apply replaces each collection that it changes with a copy.
+        if known is None or known.collection is not collection:
             # While clients write, an outlook would not last until the next look.
-            self._applied_index, self._stop_ms, self._soon = applied_index, time_ms, collections()
-        elif time_ms >= self._stop_ms:
-            stop_ms = time_ms + OUTLOOK_MS
-            self._soon = [each for each in collections() if expired(self._engine, [each], stop_ms)]
-            self._stop_ms = stop_ms
-        return expired(self._engine, self._soon, time_ms)
+            return _Outlook(collection, time_ms, may_expire=True)
+        if time_ms < known.stop_ms:
+            return known
+        stop_ms = time_ms + OUTLOOK_MS + collection.id * OUTLOOK_STEP_MS % OUTLOOK_MS
+        return _Outlook(collection, stop_ms, may_expire=bool(expired(self._engine, [collection], stop_ms)))
 
 
 def next_expired(engine: Engine, collection: Collection | None, ref: IndexRef, time_ms: int, after: bytes) -> bytes:

@@ -417,14 +417,41 @@ def test_documents_whose_date_is_over_are_deleted_by_log_time(direction) -> None
     assert is_sound(runner)
 
 
+class Counting(MemoryEngine):
+    scan_count = 0
+
+    def scan(self, *bounds, **options):
+        self.scan_count += 1
+        return super().scan(*bounds, **options)
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_a_look_for_expired_documents_reads_few_of_the_collections_that_nobody_writes(is_written: bool) -> None:
+    runner = Runner(engine=(engine := Counting()))
+    definition = parse_index_definition({"fields": {"t": 1}, "expire_after_s": 0})
+    for name in map("c{}".format, range(100)):
+        runner.run(commands.create_index(name, definition), put("late", {"t": date(60_000)}, name))
+    counts = []
+    for time_ms in range(0, 30_000, 200):
+        if is_written:
+            runner.run(put("busy", {"n": time_ms}, "c0"))
+        engine.scan_count = 0
+        assert not runner.machine.expired(time_ms)
+        counts.append(engine.scan_count)
+    assert max(counts[2:]) <= 10
+    assert not runner.machine.expired(59_999)
+    assert len(runner.machine.expired(60_000)) == 100
+
+
+def test_documents_expire_at_once_by_an_index_that_is_built_after_an_idle_time() -> None:
+    runner = Runner()
+    runner.run(put("old", {"t": date(0)}), index({"t": 1}, expire_after_s=0))
+    assert not any(runner.machine.expired(5000) for _ in range(3))
+    assert build(runner) == "ready"
+    assert all(runner.machine.expired(5000) for _ in range(3))
+
+
 def test_an_idle_database_does_not_read_its_indexes_at_each_look_for_expired_documents() -> None:
-    class Counting(MemoryEngine):
-        scan_count = 0
-
-        def scan(self, *bounds, **options):
-            self.scan_count += 1
-            return super().scan(*bounds, **options)
-
     runner = Runner(engine=(engine := Counting()))
     runner.run(index({"t": 1}, expire_after_s=0))
     runner.run(put("late", {"t": date(60_000)}))
