@@ -214,6 +214,8 @@ APPLY_FETCH_KEYS: Final = 32
 """Documents that apply looks up together, and so holds in memory at a time."""
 APPLY_CHANGES_MAX: Final = 500
 """Keys that one slice of apply changes, but for its last entry: a step of an index build is few bytes and much work."""
+APPLY_ACCESS_CHANGES_MAX: Final = 8
+"""Changes of users, roles and tokens after which a slice of apply ends. Each copies all records of its kind."""
 APPLY_EFFORT_US_MAX: Final = 10_000
 """What one entry may take to apply on the loop, by an estimate; one that takes longer is worked out in a thread."""
 LONG_COMMAND_US: Final = 2000

@@ -11,6 +11,7 @@ from raftdoc.errors import StateCorrupt
 from raftdoc.ids import CATALOG_GROUP, BootId, GroupId, Incarnation, Index, NodeId, Term
 from raftdoc.limits import (
     APPEND_BYTES_MAX,
+    APPLY_ACCESS_CHANGES_MAX,
     APPLY_CHANGES_MAX,
     APPLY_EFFORT_US_MAX,
     CLOCK_RATE_ERROR_MAX,
@@ -57,7 +58,7 @@ def load_machine(engine: Engine, keys: GroupKeys) -> StateMachine:
         FormatTooNew: a newer version has written there.
     """
     if keys.group == CATALOG_GROUP:
-        return CatalogMachine(engine, keys)
+        return CatalogMachine(engine, keys, access_changes_max=APPLY_ACCESS_CHANGES_MAX)
     return DatabaseMachine(engine, keys, changes_max=APPLY_CHANGES_MAX, effort_max=APPLY_EFFORT_US_MAX)
 
 

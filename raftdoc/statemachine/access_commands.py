@@ -140,7 +140,8 @@ def _first_expired(access: AccessState, time_ms: int) -> list[str]:
 
 
 def _missing_role(access: AccessState, roles: tuple[str, ...]) -> str | None:
-    return next((role for role in roles if grants_of_role(role, access.grants_of_roles) is None), None)
+    """Return the first role that is neither the cluster's own nor built in. This reads no grants: that takes long."""
+    return next((role for role in roles if role not in access.roles and grants_of_role(role, {}) is None), None)
 
 
 def _without(records: Mapping[str, Record], *names: str) -> dict[str, Record]:

@@ -56,8 +56,17 @@ HANDLERS: Final = {**CATALOG_HANDLERS, **ACCESS_HANDLERS, **BACKUP_HANDLERS}
 class CatalogMachine:
     """The same entries give the same bytes, however they are divided into calls of apply."""
 
-    def __init__(self, engine: Engine, keys: GroupKeys, *, request_bounds: RequestBounds = DEFAULT_BOUNDS) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        keys: GroupKeys,
+        *,
+        request_bounds: RequestBounds = DEFAULT_BOUNDS,
+        access_changes_max: int | None = None,
+    ) -> None:
         """Load the state from the engine. `request_bounds` have to be the same on every replica.
+
+        With `access_changes_max`, a call of apply ends with the entry that reaches this number of changes of access.
 
         Raises:
             StateCorrupt: a record cannot be read.
@@ -65,6 +74,7 @@ class CatalogMachine:
         """
         self._engine = engine
         self._keys = keys
+        self._access_changes_max = access_changes_max
         self._progress = load_progress(engine, keys)
         self._requests = Requests(engine, keys, request_bounds)
         self._cluster = load_cluster(engine, keys)
@@ -156,7 +166,9 @@ class CatalogMachine:
         return MappingProxyType(self._backups)
 
     def apply(self, entries: Sequence[Entry]) -> list[list[Outcome]]:
-        """Apply the entries that follow applied_index, in one engine batch. Return the outcomes per entry.
+        """Apply the entries that follow applied_index, in one engine batch. Return the outcomes per applied entry.
+
+        It applies all entries, or the first ones up to `access_changes_max`. Apply the rest with the next call.
 
         Raises:
             EngineBusy: nothing was written and nothing changed in memory. Call again later.
@@ -166,7 +178,11 @@ class CatalogMachine:
         if not entries:
             return []
         target, outcomes = self._ahead.take(entries[0], self._slice)
-        outcomes += [self._apply_entry(target, entry) for entry in entries[len(outcomes) :]]
+        most = self._access_changes_max
+        for entry in entries[len(outcomes) :]:
+            if most is not None and target.access.number - self._access.number >= most:
+                break
+            outcomes.append(self._apply_entry(target, entry))
         staged = target.staged
         staged.finish()
         self._engine.write(staged.changes)

@@ -5,11 +5,14 @@ from __future__ import annotations
 import pytest
 
 from raftdoc.access.passwords import PasswordKeys
+from raftdoc.cluster.factory import load_machine
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.access_records import AccessState, RoleRecord, UserRecord
 from raftdoc.statemachine.commands import AccessKind
+from raftdoc.storage.memory import MemoryEngine
 
-from .test_catalog_machine import Catalog
+from .histories import contents, entry
+from .test_catalog_machine import KEYS, Catalog
 
 READS = b'[{"database":"shop","verbs":["read"]}]'
 
@@ -63,3 +66,21 @@ def test_a_change_that_leaves_the_administrators_reads_no_other_user(command: by
 )
 def test_the_last_administrator_stays_among_other_users(command: bytes) -> None:
     assert _apply(command, others_grants=READS) == "last_administrator"
+
+
+def test_a_role_is_not_read_to_see_that_it_exists() -> None:
+    catalog = Catalog()
+    catalog.run(_set_user("root", "root"), commands.set_role("clerk", b"to read this fails"))
+    assert catalog.one(_set_user("ada", "clerk", "read@shop")).is_ok
+    assert catalog.one(commands.add_token("job", "ada", b"hash", roles=["clerk"], expires_ms=None)).is_ok
+    assert catalog.one(_set_user("bob", "clerk", "missing")).data == "missing"
+
+
+def test_a_node_that_catches_up_applies_few_changes_of_access_at_a_time() -> None:
+    entries = [entry(index, [_set_user(f"u{index}", "root")]) for index in range(1, 101)]
+    machine = load_machine(engine := MemoryEngine(), KEYS)
+    while machine.applied_index < len(entries):
+        assert 1 <= len(machine.apply(entries[machine.applied_index :])) <= 10
+    at_once = Catalog()
+    assert len(at_once.machine.apply(entries)) == len(entries)
+    assert contents(engine) == contents(at_once.engine)

@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 from raftdoc.cluster.factory import MakeMachine
 from raftdoc.errors import FormatTooNew
 from raftdoc.ids import CATALOG_GROUP, GroupId
-from raftdoc.limits import APPLY_CHANGES_MAX
+from raftdoc.limits import APPLY_ACCESS_CHANGES_MAX, APPLY_CHANGES_MAX
 from raftdoc.node.replica import StateMachine
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.catalog_machine import CatalogMachine
@@ -44,7 +44,7 @@ class WatchedDatabase(DatabaseMachine):
 
 class WatchedCatalog(CatalogMachine):
     def __init__(self, engine: Engine, keys: GroupKeys, on_applied: Applied, level_max: int) -> None:
-        super().__init__(engine, keys)
+        super().__init__(engine, keys, access_changes_max=APPLY_ACCESS_CHANGES_MAX)
         self._on_applied = on_applied
         self._level_max = level_max
 
