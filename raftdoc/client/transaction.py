@@ -79,7 +79,7 @@ class Run:
         self.is_over = False
         """The function has ended, and what it has asked for is sent."""
         self.refusal: RaftdocError | None = None
-        """Of a held write, by which a read has failed."""
+        """The first error of a read that no check can stand for."""
 
     @contextmanager
     def in_function(self) -> Iterator[None]:
@@ -177,6 +177,7 @@ class Question:
         self._run = run
         self._pending = pending
         self._is_checked = pending is None
+        self._has_answer = False
         self.keys = run.keys
 
     async def call(
@@ -196,18 +197,27 @@ class Question:
         try:
             answer = await run.caller.call(method, path, run.left(), **details)
         except RaftdocError as error:
-            if self._pending and _is_of_held_write(error):
+            if self._has_lost_source(error) or (self._pending and _is_of_held_write(error)):
                 # The query was not done, and not every part was asked: there is nothing to check.
                 run.refusal = run.refusal or error
             elif isinstance(error, NotFound | InvalidRequest) and error.as_of and indexes_of_documents(error.as_of):
                 # The function may take that for an answer: there is nothing, or an expression fails at a document.
                 self._check(path, details, error.as_of)
             raise
+        self._has_answer = True
         index = answer.fields.get("Raftdoc-Index", "")
         # Each further group has answered at a moment of its own.
         run.moment_count += max(len(indexes_of_documents(index)) - 1, 0)
         self._check(path, details, index)
         return answer
+
+    def _has_lost_source(self, error: RaftdocError) -> bool:
+        """Return whether the database is missing, or the collection of the earlier pages.
+
+        Safety: a database can have the name again at the commit, and its change log does not show that it was away.
+        """
+        is_elsewhere = self._has_answer and error.code in ("collection_not_found", "invalid_cursor")
+        return is_elsewhere or error.code == "database_not_found"
 
     def _check(self, path: str, details: dict[str, Any], index: str) -> None:
         """Have the commit check what a read has seen, as of the state that answered its first page.
@@ -260,8 +270,8 @@ class AsyncTransactionCollection:
         else:
             run.check(collection=self.name, id=id, etag=found.revision)
         if own := [write for write in run.writes if self._is_of(write, run.plain(id))]:
-            # Safety: an upsert may meet a document that has come since, and that is absent again at the commit.
-            is_query = found is None and any(write.get("update", {}).get("upsert") for write in own)
+            # Safety: an update may meet another document than the first read, which holds again at the commit.
+            is_query = any("update" in write for write in own)
             # All writes are seen: one of them may have made room for another, in a unique index.
             documents = await self._ask(None if is_query else tuple(run.writes)).get_many([id])
             return documents[0] if documents else None
@@ -416,7 +426,7 @@ class Attempts:
         run.is_over = True
         _refuse_lazy(answer)
         if run.refusal is not None:
-            # Safety: the write may succeed by now, and no check stands for what the function has made of the error.
+            # Safety: the read may succeed by now, and no check stands for what the function has made of the error.
             if await self.is_overtaken(transaction):
                 return False
             raise run.refusal

@@ -27,19 +27,24 @@ async def run_without_input(database: Database, command: Command, pipeline: list
     """Return what a pipeline makes of no documents, or of those that it begins with."""
     collection = await _any_collection(database, command)
     if collection is None:
-        now = tagged_date(command.request.now_ms or database.wall_ms(), "")
-        context = Context(now=now, seed=database.now_ns(), reader=_NoCollections())
-        made = parse_pipeline(pipeline, "/pipeline").run(iter(()), context)
-        steps = answers.whole_answer(made, lambda: answers.Stats(0, 0, None))
-        # A few documents can become millions, by `$range` and `$unwind`.
-        context.budget.on_loop = is_brief(pipeline)
-        step = command.step()
-        whole = await database.finish_steps(steps, context.budget, step.deadline_ns, cancellation=step.cancellation)
-        return whole.documents
+        return await run_without_collections(database, command, pipeline)
     request = requests.parse_aggregate({"pipeline": taking_nothing(pipeline)})
     work = Asked.of(request, answers.aggregate_work)
     answer = await database.run_query(command.step(), command.database, collection, work, max_time_ms=None)
     return answer.documents
+
+
+async def run_without_collections(database: Database, command: Command, pipeline: list[Any]) -> list[bytes]:
+    """Return what a pipeline makes if none of its collections exists. This reads nothing."""
+    now = tagged_date(command.request.now_ms or database.wall_ms(), "")
+    context = Context(now=now, seed=database.now_ns(), reader=_NoCollections())
+    made = parse_pipeline(pipeline, "/pipeline").run(iter(()), context)
+    steps = answers.whole_answer(made, lambda: answers.Stats(0, 0, None))
+    # A few documents can become millions, by `$range` and `$unwind`.
+    context.budget.on_loop = is_brief(pipeline)
+    step = command.step()
+    whole = await database.finish_steps(steps, context.budget, step.deadline_ns, cancellation=step.cancellation)
+    return whole.documents
 
 
 def taking_nothing(pipeline: list[Any]) -> list[Any]:

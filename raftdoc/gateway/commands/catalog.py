@@ -206,12 +206,11 @@ class Catalog:
         collection = command.collection()
         options = _rules(command)
         found = next((info for info in await self._collections(command) if info.name == collection), None)
-        if found is None:
-            if (transaction := self._transactions.around(command)) is not None:
-                self._transactions.make_later(transaction, self.create, command)
-                return {"ok": 1.0}
-            if await self._make(command, collection, options):
-                return {"ok": 1.0}
+        if (transaction := self._transactions.around(command)) is not None:
+            # Safety: another client may drop a collection that exists now, and no check would notice.
+            self._transactions.make_later(transaction, self.create, command)
+        if found is None and (transaction is not None or await self._make(command, collection, options)):
+            return {"ok": 1.0}
         wanted = _shown_options({"on_violation": REFUSE, **options})
         # As they are stored: the order of names does not count, and a schema for 1 is not that for true.
         if found is None or encode_options(_shown_options(found.options)) != encode_options(wanted):
@@ -317,8 +316,8 @@ class Catalog:
             missing = _missing(specifications, found)
             if missing and not is_new:
                 await self._check_empty(command, collection)
-            if missing:
-                self._transactions.make_later(transaction, self.create_indexes, command)
+            # Safety: another client may drop an index that exists now, and no check would notice.
+            self._transactions.make_later(transaction, self.create_indexes, command)
             return {
                 "numIndexesBefore": before,
                 "numIndexesAfter": before + missing,

@@ -30,7 +30,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.sizes import collection_stats
 from raftdoc.gateway.transactions import Transactions, encode_pending, seeing
 from raftdoc.gateway.values import bson_document
-from raftdoc.gateway.without_input import SOURCE, run_without_input, taking_nothing
+from raftdoc.gateway.without_input import SOURCE, run_without_collections, run_without_input, taking_nothing
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
@@ -272,9 +272,12 @@ class Reads:
         if found is None and self._transactions.around(command) is not None:
             # The collections that it joins may have held writes, and may exist by these only.
             for joined in dict.fromkeys(joined_by(pipeline)):
+                # Safety: the check of this query must not name the groups of the last one. The database may be another.
+                command.request.indexes = command.request.oldest = ()
                 found = await self._run_pipeline(command, joined, {"pipeline": taking_nothing(pipeline)})
                 if found is not None:
-                    break
+                    return found
+            return await run_without_collections(self._database, command, pipeline)
         return await run_without_input(self._database, command, pipeline) if found is None else found
 
     async def _run_pipeline(self, command: Command, collection: str, body: dict[str, Any]) -> list[bytes] | None:

@@ -1,0 +1,134 @@
+"""A transaction does not commit what it saw while a name stood for something else, or for nothing."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from pymongo.errors import OperationFailure
+from world import World
+
+from raftdoc.api.server import HttpServer
+from raftdoc.api.settings import HttpSettings
+from raftdoc.client import cursor
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import InvalidRequest, NotFound
+from raftdoc.telemetry.metrics import Registry
+
+AWAY = [("shop", "away")]
+SWAP = [*AWAY, ("twin", "shop")]
+STOCK = [{"_id": "ink", "qty": 3}, {"_id": "pen", "qty": 5}]
+
+
+@pytest_asyncio.fixture(params=[{}, {"parts": 3}], ids=["one part", "three parts"])
+async def own(request: Any, world: World) -> AsyncIterator[AsyncClient]:
+    server = HttpServer(world.database("n1"), HttpSettings(), Registry(), world.members["n1"].fatal.append)
+    await server.start("127.0.0.1", 0)
+    async with AsyncClient([f"http://127.0.0.1:{server.port}"]) as own:
+        for name in ("shop", "twin"):
+            await (await own.create_database(name, request.param)).keep_changes(old=True)
+        for name in ("stock", "shelf"):
+            await own["shop"][name].insert_many(STOCK)
+        for name in ("stock", "spare"):
+            await own["twin"][name].put("ink", {"qty": 100})
+        yield own
+    await server.close(drain_s=5)
+
+
+@pytest.fixture
+def rename_during(world: World, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Return a function that gives databases other names during one query. The first query has the number 1."""
+    database = world.database("n1")
+    run_query, numbers = database.run_query, count(1)
+
+    async def run(number: int, renames: list[tuple[str, str]], *arguments: Any, **options: Any) -> Any:
+        due = renames if next(numbers) == number else []
+        for name, to in due:
+            await database.rename_database(world.request(), name, to)
+        try:
+            return await run_query(*arguments, **options)
+        finally:
+            for name, to in reversed(due):
+                await database.rename_database(world.request(), to, name)
+
+    return lambda number, renames: monkeypatch.setattr(database, "run_query", partial(run, number, renames))
+
+
+@pytest.mark.parametrize(("method", "argument"), [("get", "ada"), ("count_documents", {})])
+async def test_a_function_that_has_found_no_database_is_not_committed(
+    own: AsyncClient, method: str, argument: Any
+) -> None:
+    async def book(txn: Any) -> None:
+        with suppress(NotFound):
+            assert not await getattr(txn["guests"], method)(argument)
+        await (await own.create_database("hotel"))["guests"].put("ada", {"room": 1})
+        txn["guests"].put("ada", {"room": 2})
+
+    with pytest.raises(NotFound, match="hotel"):
+        await own["hotel"].transaction(book)
+    assert await own["hotel"]["guests"].distinct("room") == [1]
+
+
+@pytest.mark.parametrize(("name", "renames"), [("stock", AWAY), ("stock", SWAP), ("shelf", SWAP)])
+async def test_a_function_whose_cursor_has_lost_its_collection_is_not_committed(
+    own: AsyncClient, rename_during: Any, monkeypatch: pytest.MonkeyPatch, name: str, renames: Any
+) -> None:
+    async def clear(txn: Any) -> None:
+        with suppress(NotFound, InvalidRequest):
+            async for document in txn[name].find():
+                txn[name].delete_one({"_id": document["_id"]})
+
+    monkeypatch.setattr(cursor, "PAGE_DOCUMENTS", 1)
+    rename_during(2, renames)
+    with pytest.raises((NotFound, InvalidRequest)):
+        await own["shop"].transaction(clear)
+    assert await own["shop"][name].find().to_list() == STOCK
+
+
+async def test_a_get_shows_the_updated_document_that_the_commit_stores(own: AsyncClient, rename_during: Any) -> None:
+    async def add(txn: Any) -> Any:
+        txn["stock"].update_one({"_id": "ink"}, {"$inc": {"qty": 1}})
+        return await txn["stock"].get("ink")
+
+    rename_during(1, SWAP)
+    assert await own["shop"].transaction(add) == await own["shop"]["stock"].get("ink") == {"_id": "ink", "qty": 4}
+
+
+@pytest.mark.parametrize(("number", "renames"), [(2, AWAY), (2, SWAP), (3, SWAP)])
+@pytest.mark.parametrize(("joined", "documents"), [("stock", STOCK), ("spare", [])])
+async def test_each_query_for_the_pipeline_of_a_missing_collection_is_checked(
+    own: AsyncClient, client: Any, rename_during: Any, number: int, renames: Any, joined: str, documents: Any
+) -> None:
+    async def read(session: Any) -> Any:
+        return await (await client.shop.missing.aggregate([{"$unionWith": joined}], session=session)).to_list()
+
+    await own["twin"].create_collection("shelf")
+    rename_during(number, renames)
+    async with client.start_session() as session:
+        assert await session.with_transaction(read) == documents
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        {"create": "people", "validator": {"$jsonSchema": {"required": ["name"]}}},
+        {"createIndexes": "people", "indexes": [{"key": {"name": 1}, "name": "name", "unique": True}]},
+    ],
+)
+async def test_a_rule_that_a_transaction_asks_for_holds_though_its_collection_is_dropped_meanwhile(
+    own: AsyncClient, client: Any, rule: dict[str, Any]
+) -> None:
+    await client.shop.command(rule)
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await client.shop.command(rule, session=session)
+        await client.shop.people.drop()
+        await client.shop.people.insert_many([{}, {}], session=session)
+        with pytest.raises(OperationFailure, match="WriteConflict"):
+            await session.commit_transaction()
+    assert await client.shop.people.count_documents({}) == 0
