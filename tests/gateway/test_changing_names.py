@@ -18,6 +18,7 @@ from raftdoc.api.settings import HttpSettings
 from raftdoc.client import cursor
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, NotFound
+from raftdoc.database.parts.queries import PartQueries
 from raftdoc.telemetry.metrics import Registry
 
 AWAY = [("shop", "away")]
@@ -132,3 +133,29 @@ async def test_a_rule_that_a_transaction_asks_for_holds_though_its_collection_is
         with pytest.raises(OperationFailure, match="WriteConflict"):
             await session.commit_transaction()
     assert await client.shop.people.count_documents({}) == 0
+
+
+@pytest.mark.parametrize("own", [{"parts": 3}], indirect=True)
+@pytest.mark.parametrize("is_undone", [False, True])
+@pytest.mark.parametrize("number", [1, 2], ids=["before the join", "after the join"])
+async def test_a_join_over_parts_and_its_check_are_of_one_database(
+    world: World, own: AsyncClient, monkeypatch: pytest.MonkeyPatch, number: int, is_undone: bool
+) -> None:
+    ask, numbers, rename = PartQueries._ask, count(1), world.database("n1").rename_database
+    pipeline, seen = [{"$unionWith": "stock"}], []
+
+    async def ask_and_swap(*arguments: Any) -> Any:
+        answers = await ask(*arguments)
+        for name, to in SWAP if next(numbers) == number else ():
+            await rename(world.request(), name, to)
+        return answers
+
+    async def read(txn: Any) -> None:
+        seen.append(await txn["stock"].aggregate(pipeline))
+        for name, to in reversed(SWAP) if is_undone and len(seen) == 1 else ():
+            await rename(world.request(), to, name)
+
+    monkeypatch.setattr(PartQueries, "_ask", ask_and_swap)
+    await own["shop"].transaction(read)
+    assert seen[0] in (STOCK * 2, [{"_id": "ink", "qty": 100}] * 2)
+    assert seen[-1] == await own["shop"]["stock"].aggregate(pipeline)

@@ -114,6 +114,11 @@ class PartQueries:
             return await self._home.follow(
                 asked, database, collection, lambda: self._run(asked, database, collection, shared)
             )
+        except NotFound as error:
+            if error.what == "database":
+                # Safety: the answer is not of the states that were read, and their database may get its name back.
+                asked.indexes = asked.oldest = ()
+            raise
         except QueryOverBudget as error:
             # The frames would keep the answers of the parts until the collector finds the error.
             clear_frames(error.__traceback__)
@@ -180,18 +185,25 @@ class PartQueries:
                 terms = merged.terms
         except InvalidRequest:
             # The first refusal ends the other parts. A transaction would take a part without a state for changed.
-            self._note_unasked(request, reading.database, [reading.collection])
+            self._note_unasked(request, reading, [reading.collection])
             raise
         finally:
-            self._note_unasked(request, reading.database, plan.joined)
+            self._note_unasked(request, reading, plan.joined)
 
-    def _note_unasked(self, request: Request, database: str, collections: Iterable[str]) -> None:
+    def _has_its_name(self, reading: _Reading) -> bool:
+        """Return whether the database in which a query began still has the name. Another one may have taken it."""
+        record = self._directory.database(reading.database)
+        return record is not None and reading.places[0].group in (record.group, *record.parts)
+
+    def _note_unasked(self, request: Request, reading: _Reading, collections: Iterable[str]) -> None:
         """Have the request know a state of each group that may have documents of these collections.
 
         What checks later that nothing has changed there has to know since when. A group that was not asked has nothing
         that the answer depends on, so its state as this node knows it will do.
         """
-        known = {group for group, _ in request.indexes}
+        if not self._has_its_name(reading):
+            return
+        database, known = reading.database, {group for group, _ in request.indexes}
         kept = {each.group: Index(each.index) for each in (() if request.cut is None else request.cut.places)}
         for group in {place.group for name in collections for place in self._places.all(database, name)} - known:
             index = kept.get(group) or self._router.reached(group)
@@ -205,7 +217,7 @@ class PartQueries:
 
         async def supply(filter: JsonValue) -> None:
             others = share_of_join(filter, reading.shared.value.moment)
-            needed.take(await self._documents(request, reading.database, needed.collection, others, reading.pending))
+            needed.take(await self._documents(request, reading, needed.collection, others))
 
         try:
             await supply(needed.filter)
@@ -223,12 +235,16 @@ class PartQueries:
                 raise fault from None
 
     async def _documents(
-        self, request: Request, database: str, collection: str, shared: Shared, pending: PendingWrites | None
+        self, request: Request, outer: _Reading, collection: str, shared: Shared
     ) -> Sequence[ShareAnswer]:
         """Return the documents of a collection for a join. One that does not exist is empty."""
+        database = outer.database
 
         async def act() -> Sequence[ShareAnswer]:
-            reading = self._reading(database, collection, shared, pending)
+            if not self._has_its_name(outer):
+                # The road begins the whole query again if another database has the name.
+                raise NotFound("database", database)
+            reading = self._reading(database, collection, shared, outer.pending)
             answers = await self._ask(request, reading, split(shared, reading.parts).first)
             return list(answers.values())
 
@@ -257,7 +273,7 @@ class PartQueries:
                     # Safety: one part may lack a collection that has documents in the others.
                     await self._cuts.check_settled(request, reading.database)
                     # A transaction checks later that it is still missing in every part.
-                    self._note_unasked(request, reading.database, [reading.collection])
+                    self._note_unasked(request, reading, [reading.collection])
                     raise
                 if await self._is_missing(request, reading.database, reading.collection, groups):
                     raise
