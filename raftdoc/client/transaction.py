@@ -177,7 +177,8 @@ class Question:
         self._run = run
         self._pending = pending
         self._is_checked = pending is None
-        self._has_answer = False
+        self._groups: set[str] | None = None
+        """Those that have answered the first page. None: it has no check."""
         self.keys = run.keys
 
     async def call(
@@ -204,7 +205,6 @@ class Question:
                 # The function may take that for an answer: there is nothing, or an expression fails at a document.
                 self._check(path, details, error.as_of)
             raise
-        self._has_answer = True
         index = answer.fields.get("Raftdoc-Index", "")
         # Each further group has answered at a moment of its own.
         run.moment_count += max(len(indexes_of_documents(index)) - 1, 0)
@@ -216,16 +216,18 @@ class Question:
 
         Safety: a database can have the name again at the commit, and its change log does not show that it was away.
         """
-        is_elsewhere = self._has_answer and error.code in ("collection_not_found", "invalid_cursor")
+        is_elsewhere = self._groups is not None and error.code in ("collection_not_found", "invalid_cursor")
         return is_elsewhere or error.code == "database_not_found"
 
     def _check(self, path: str, details: dict[str, Any], index: str) -> None:
         """Have the commit check what a read has seen, as of the state that answered its first page.
 
-        What came between two pages counts as well.
+        What came between two pages counts as well. A page of other groups needs its own check: a cursor with pending
+        writes goes on in another database that has taken the name.
         """
-        if self._is_checked:
-            self._is_checked = False
+        groups = set(indexes_of_documents(index))
+        if self._is_checked and (self._groups is None or self._groups.isdisjoint(groups)):
+            self._groups = self._groups or groups
             *_, collection, _ = path.split("/")
             run, updates = self._run, [write for write in self._pending or () if "update" in write]
             for name, filter in read_by(collection, orjson.loads(details["body"])):

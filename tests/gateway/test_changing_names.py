@@ -159,3 +159,15 @@ async def test_a_join_over_parts_and_its_check_are_of_one_database(
     await own["shop"].transaction(read)
     assert seen[0] in (STOCK * 2, [{"_id": "ink", "qty": 100}] * 2)
     assert seen[-1] == await own["shop"]["stock"].aggregate(pipeline)
+
+
+async def test_a_page_of_another_database_has_the_function_run_again(
+    own: AsyncClient, rename_during: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def read(txn: Any) -> Any:
+        txn["shelf"].put("red", {})
+        return await txn["stock"].find().to_list()
+
+    monkeypatch.setattr(cursor, "PAGE_DOCUMENTS", 1)
+    rename_during(2, SWAP)
+    assert await own["shop"].transaction(read) == STOCK
