@@ -4,19 +4,23 @@ from __future__ import annotations
 
 from typing import Any
 
+import orjson
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftdoc.document import encode_key, id_key
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import portable_part
-from raftdoc.query.reads.find import Selection, count
+from raftdoc.query.plans.position_token import Position
+from raftdoc.query.reads.find import FindQuery, Selection, count
+from raftdoc.query.sort import parse_sort
 from raftdoc.query.spec_size import fits
 from tests.long import examples
 from tests.query import some
 
-from .test_plans import check, collection, stored
+from .test_plans import check, collection, page, stored
 
 fields = some.paths.map(lambda path: f"${path}")
 operands = some.scalars | some.dates | some.values.map(lambda value: {"$literal": value}) | fields | st.just("$$REMOVE")
@@ -86,3 +90,17 @@ def test_equalities_make_no_check_too_large(values: list[Any]) -> None:
     checked = portable_part({"b": 1, "$expr": {"$in": ["$a", listed]}})
     assert fits(checked, for_apply=True)
     assert not parse_filter(checked).matches({"a": values[0], "b": 2})
+
+
+@pytest.mark.parametrize("beside", [{}, {"b": None}])
+def test_a_list_that_the_first_release_began_backwards_goes_on(beside: dict[str, Any]) -> None:
+    """That release did not know that the equality leaves one value to sort by."""
+    reader = collection([{"a": number % 2} for number in range(8)], [{"fields": {"a": 1}}])
+
+    def rest(field: str, value: Any, after: Position) -> list[Any]:
+        filter = parse_filter({"$expr": {"$eq": [f"${field}", value]}, **beside})
+        found = page(FindQuery(filter=filter, sort=parse_sort({field: -1}, ""), limit=9, after=after), reader)
+        return [orjson.loads(body)["_id"] for body in found.documents]
+
+    assert rest("a", 1, Position("r", reader.indexes[0].id, encode_key(1), id_key("d7"))) == ["d5", "d1", 3]
+    assert rest("_id", "d7", Position("q", 0, b"", id_key("d7"))) == []

@@ -113,6 +113,10 @@ def _choose(query: Selection, reader: DocumentReader, wanted: Wanted) -> Plans:
     if isinstance(query, FindQuery) and query.after is not None:
         plans = [plan for plan in plans if _goes_on(plan, query.after, is_sorted=query.sort is not None)]
         if not plans:
+            # Release 0.1.0 planned without the equalities of `$expr`, so it may have read in another direction.
+            earlier = candidates(wanted._replace(filter=wanted.filter.without_equalities()), reader)
+            plans = [plan for plan in earlier if _goes_on(plan, query.after, is_sorted=query.sort is not None)]
+        if not plans:
             raise InvalidCursor("the index that the cursor is of cannot answer the query any more")
     if plans[0].is_full_scan and plans[0].sort == "memory" and _may_end_by_bytes(query, reader):
         # The costs are those of all wanted rows. But each of their pages would read the whole collection again.
