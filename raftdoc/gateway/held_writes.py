@@ -29,7 +29,6 @@ from raftdoc.gateway.unique_values import TakenValues, Versions
 from raftdoc.gateway.write_conflicts import check_reads, check_rivals, watch_driver
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, MIB
 from raftdoc.node.parser import Parser
-from raftdoc.query.filters.named import named_id
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
 from raftdoc.statemachine import update_steps
@@ -47,7 +46,7 @@ class HeldWrites:
     ) -> None:
         self._database = database
         self._transactions = transactions
-        self._pending = Pending(database)
+        self._pending = Pending(database, parser)
         self._unique = TakenValues(database, parser)
         self._settings = settings
         self._bytes_max = settings.document_bytes_max
@@ -58,7 +57,7 @@ class HeldWrites:
     ) -> dict[int, RaftdocError]:
         """Hold new documents; return the error of the first that cannot be created, by its position."""
         transaction.check_database(command.database)
-        written = [Versions(None, item.step[2]) for item in items.values()]
+        written = [Versions(item.step[1], None, item.step[2]) for item in items.values()]
         refused = await self._hold(transaction, command, collection, items.values(), written)
         return {} if refused is None else {[*items][refused.position]: refused.error}
 
@@ -91,10 +90,7 @@ class HeldWrites:
         body: dict[str, Any] = {"filter": wanted.filter, "limit": ATOMIC_STEPS_MAX + 1 if wanted.multi else 1}
         if wanted.sort:
             body["sort"] = wanted.sort
-        id = named_id(wanted.filter)
-        writes = transaction.writes
-        if id is not None:
-            writes = await self._pending.seen(transaction, command, collection, [id])
+        writes = await self._pending.for_filter(transaction, command, collection, wanted.filter)
         read = replace(requests.parse_find(body), pending=encode_pending(writes, self._bytes_max))
         try:
             with seeing(len(writes)):
@@ -120,13 +116,14 @@ class HeldWrites:
     ) -> _Refused | None:
         """Hold writes. Return which of them cannot be done behind the others: read their documents as if all were."""
         self._transactions.hold(transaction, [TransactionWrite(collection, item) for item in items])
+        self._transactions.note_versions(transaction, collection, written)
         transaction.has_driver = watch_driver(self._database, self._settings, command.session)
         keys = [item.step[1] for item in items] + await self._unique.taken(command, collection, written)
         # This comes before the read, which then sees what an earlier owner of the documents has committed.
         await check_rivals(self._database, transaction, command, collection, keys)
         # In a database with parts, only those are asked that have some of these documents.
         ids = [item.id for item in items]
-        writes = await self._pending.seen(transaction, command, collection, ids)
+        writes = await self._pending.for_ids(transaction, command, collection, ids)
         read = replace(
             requests.parse_get_many({"ids": ids, "projection": {"_id": 1}}),
             pending=encode_pending(writes, self._bytes_max),
@@ -173,7 +170,7 @@ def _plan(wanted: Wanted, now_ms: int, *, seed: int) -> Plan:
 
 
 def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem], list[Versions]]:
-    """Return what becomes of documents, the writes that do it, and the documents that these store.
+    """Return what becomes of documents, the writes that do it, and the document around each write.
 
     Raises:
         TooLarge: no transaction can hold the new documents.
@@ -188,10 +185,11 @@ def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem], l
         id, after = document["_id"], b"null"
         if wanted.is_delete:
             items.append(BulkItem(id, update_steps.delete(id_key(id)), None, 0))
+            written.append(Versions(id_key(id), before, None))
         elif (after := with_id(plan.changed(document), id)) != before:
             step = update_steps.update(id_key(id)) if changes else plan.result_step(id_key(id), after)
             items.append(BulkItem(id, step, changes[0] if changes else None, len(after)))
-            written.append(Versions(before, after))
+            written.append(Versions(id_key(id), before, after))
             byte_count += len(after)
             if byte_count > ATOMIC_BATCH_BYTES_MAX:
                 raise TooLarge("a transaction", limit=ATOMIC_BATCH_BYTES_MAX)
@@ -201,7 +199,7 @@ def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem], l
     if not found and wanted.upsert:
         changed.upserted_id, made = plan.created()
         items.append(BulkItem(changed.upserted_id, update_steps.insert(changed.upserted_id, made), None, len(made)))
-        written.append(Versions(None, made))
+        written.append(Versions(id_key(changed.upserted_id), None, made))
         shown = made if wanted.answer == Answer.AFTER else b"null"
     if wanted.answer != Answer.NONE and shown != b"null":
         changed.document = plan.shown(shown)

@@ -31,6 +31,7 @@ from raftdoc.gateway.failures import (
 )
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.retries import key_of
+from raftdoc.gateway.unique_values import MovedValues, Versions
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_S
 from raftdoc.query.filters.portable import portable_part
@@ -43,6 +44,8 @@ TRANSACTIONS_MAX: Final = 10_000
 OF_TRANSACTIONS: Final = frozenset({"lsid", "txnNumber", "autocommit", "startTransaction"})
 HELD_BYTES_MAX: Final = 256 * MIB
 """Of the writes, the filters and the waiting commands of all open transactions."""
+VERSIONS_BYTES_MAX: Final = 4 * MIB
+"""Of the old documents that a transaction keeps, so that its reads can leave out writes."""
 PENDING: Final = "/pending/"
 """In front of the position of a held write, where an error of a read points to it."""
 
@@ -69,7 +72,11 @@ class Transaction:
     conflicts_before: int = 0
     """How many transactions of its session have met a conflict in a row on this node, just before it."""
     has_conflict: bool = False
-    has_unique_index: dict[str, bool] = field(default_factory=dict)
+    versions: dict[str, list[Versions]] | None = field(default_factory=dict)
+    """By collection, the document around each write. None: they have become too large to keep."""
+    versions_bytes: int = 0
+    """Of the old documents. The new ones count in `byte_count`."""
+    moved: dict[str, MovedValues] = field(default_factory=dict)
     """By collection, as far as it was asked for."""
     made: list[tuple[Handler, Body]] = field(default_factory=list)
     """Commands that make collections and indexes, and what does them in front of the writes."""
@@ -202,6 +209,20 @@ class Transactions:
         transaction.writes += writes
         transaction.byte_count += byte_count
 
+    def note_versions(self, transaction: Transaction, collection: str, written: Sequence[Versions]) -> None:
+        """Keep the documents around the writes that were just held. They only save time, so they may be given up."""
+        if transaction.versions is None:
+            return
+        byte_count = sum([len(each.before or b"") for each in written])
+        # They must leave room for the writes of other transactions.
+        room = min(VERSIONS_BYTES_MAX - transaction.versions_bytes, HELD_BYTES_MAX // 4 - self._held_bytes)
+        if byte_count > room:
+            self._drop_versions(transaction)
+            return
+        self._held_bytes += byte_count
+        transaction.versions_bytes += byte_count
+        transaction.versions.setdefault(collection, []).extend(written)
+
     def note_read(self, transaction: Transaction, collection: str, filter: JsonValue, read: Request) -> None:
         """Have the commit check that no document that matches has come, gone or changed since a read.
 
@@ -300,6 +321,11 @@ class Transactions:
         transaction.writes, transaction.checks, transaction.made = [], {}, []
         transaction.byte_count = transaction.checks_bytes = transaction.made_bytes = 0
         transaction.has_driver = None
+        self._drop_versions(transaction)
+
+    def _drop_versions(self, transaction: Transaction) -> None:
+        self._held_bytes -= transaction.versions_bytes
+        transaction.versions, transaction.versions_bytes, transaction.moved = None, 0, {}
 
 
 def encode_pending(writes: Sequence[TransactionWrite], bytes_max: int) -> bytes | None:
@@ -309,7 +335,10 @@ def encode_pending(writes: Sequence[TransactionWrite], bytes_max: int) -> bytes 
 
 def gone(key: str) -> CommandRefused:
     """Return the error for a transaction that this node does not know, and that has done nothing."""
-    detail = f"Given transaction number does not match any in-progress transactions: {key.rpartition(':')[2]}"
+    detail = (
+        f"Given transaction number does not match any in-progress transactions: {key.rpartition(':')[2]}. "
+        f"It has ended, has taken more than {LIFE_S_MAX} seconds, or has lost its node"
+    )
     return CommandRefused(detail, NO_SUCH_TRANSACTION, labels=(TRANSIENT,))
 
 

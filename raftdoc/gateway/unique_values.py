@@ -1,4 +1,4 @@
-"""The values of unique indexes that the writes of a transaction take. Each gets a write intent, as a document does."""
+"""The values of unique indexes that the writes of a transaction take or give up."""
 
 from __future__ import annotations
 
@@ -22,16 +22,58 @@ KNOWN_NS: Final = 5 * NS_PER_S
 """How long a node goes by the indexes that it has seen. Intents are only advice."""
 VALUES_MAX: Final = 4096
 """Of one statement. Arrays can have far more, which are left to the commit."""
+MOVED_MAX: Final = 8192
+"""The values that a transaction follows in a collection. With more, each read does all held writes again."""
 
 
 class Versions(NamedTuple):
     """A document around a write, as JSON."""
 
+    key: bytes
+    """Of its id."""
     before: bytes | None
-    after: bytes
+    after: bytes | None
+
+    @property
+    def byte_count(self) -> int:
+        return len(self.before or b"") + len(self.after or b"")
+
+
+class MovedValues:
+    """Finds the documents of a collection whose writes depend on each other: they take or give up the same value.
+
+    A value that a document only keeps is in the stored index, whether or not its writes are done.
+    """
+
+    def __init__(self, indexes: Sequence[IndexDefinition]) -> None:
+        self._makers = [IndexKeyMaker(index) for index in indexes]
+        self._first: dict[int, bytes] = {}
+        """By the hash of a value, the first document that has moved it. A collision only links one too many."""
+        self.index_count = len(indexes)
+        self.write_count = 0
+        self.linked: set[bytes] | None = set()
+        """The keys of these documents. None: any document may be among them."""
+
+    def add(self, written: Sequence[Versions]) -> None:
+        """Follow the next writes."""
+        for key, before, after in written:
+            if self.linked is None:
+                break
+            try:
+                values = _keys(self._makers, before) ^ _keys(self._makers, after)
+            except NotIndexable:
+                # The trial of the write reports this error.
+                values = None
+            if values is None or len(self._first) + len(values) > MOVED_MAX:
+                self.linked = None
+            elif others := {self._first.setdefault(hash(value), key) for value in values} - {key}:
+                self.linked |= {key, *others}
+        self.write_count += len(written)
 
 
 class TakenValues:
+    """Each taken value gets a write intent, as a document does."""
+
     def __init__(self, database: Database, parser: Parser) -> None:
         self._database = database
         self._parser = parser
@@ -40,10 +82,11 @@ class TakenValues:
 
     async def taken(self, command: Command, collection: str, written: Sequence[Versions]) -> list[bytes]:
         """Return a key for each unique value that these documents get."""
+        written = [each for each in written if each.after is not None]
         indexes = await self._indexes(command, collection) if written else []
         if not indexes:
             return []
-        byte_count = sum([len(before or b"") + len(after) for before, after in written]) * len(indexes)
+        byte_count = sum([each.byte_count for each in written]) * len(indexes)
         keys = islice(_new_keys(indexes, written), VALUES_MAX)
         return await self._parser.run(lambda: [*keys], byte_count, command.request.deadline_ns)
 
@@ -71,7 +114,7 @@ def _new_keys(indexes: Iterable[IndexDefinition], written: Iterable[Versions]) -
     makers = [IndexKeyMaker(index) for index in indexes]
     # The trial of the write reports this error.
     with suppress(NotIndexable):
-        for before, after in written:
+        for _, before, after in written:
             yield from sorted(_keys(makers, after) - _keys(makers, before))
 
 

@@ -72,7 +72,7 @@ class Reads:
         self._cursors = cursors
         self._parser = parser
         self._hints = Hints(database)
-        self._pending = Pending(database)
+        self._pending = Pending(database, parser)
 
     def rows(self) -> Mapping[str, Row]:
         read = (Verb.READ,)
@@ -187,9 +187,9 @@ class Reads:
         transaction = self._transactions.around(command)
         if transaction is None:
             return request
-        writes, id = transaction.writes, named_id(body.get("filter"))
-        if id is not None:
-            writes = await self._pending.seen(transaction, command, command.collection(), [id])
+        writes = transaction.writes
+        if "filter" in given:
+            writes = await self._pending.for_filter(transaction, command, command.collection(), given["filter"])
         return replace(request, pending=encode_pending(writes, self._bytes_max))
 
     # Cursors --------------------------------------------------------------------------------------

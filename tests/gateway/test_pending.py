@@ -1,0 +1,95 @@
+"""A command of a long transaction does only those held writes again that its answer can depend on."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import msgpack
+import pytest
+from pymongo import UpdateOne
+from pymongo.errors import DuplicateKeyError
+
+from raftdoc.gateway import pending, transactions, unique_values
+from raftdoc.statemachine.draft import Draft
+from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.transaction_commands import Transaction
+from tests.long import examples
+
+
+@pytest.mark.parametrize("field", ["_id", "email"])
+async def test_a_write_does_not_repeat_the_writes_of_other_documents(
+    client: Any, monkeypatch: pytest.MonkeyPatch, field: str
+) -> None:
+    users, counts, do = client.shop.users, [], Draft.do
+
+    def counted(draft: Draft, command: bytes) -> Outcome:
+        counts.append(len(Transaction(*msgpack.unpackb(command)).writes))
+        return do(draft, command)
+
+    await users.create_index("email", unique=True)
+    await users.insert_many([{"_id": n, "email": n} for n in range(50)])
+    updates = [UpdateOne({field: n}, {"$set": {"email": 100 + n}}, upsert=True) for n in range(60)]
+    async with client.start_session() as session, await session.start_transaction():
+        await users.bulk_write(updates[:40], session=session)
+        monkeypatch.setattr(Draft, "do", counted)
+        await users.bulk_write(updates[40:], session=session)
+        assert await users.find_one({"email": 3}, session=session) is None
+        assert await users.find_one({"email": 103}, session=session) == {"_id": 3, "email": 103}
+    assert set(counts) == {1}
+    assert await users.distinct("email") == [*range(100, 160)]
+
+
+def some_call(random: Random) -> tuple[str, list[Any]]:
+    id, value, other = random.randrange(9), random.randrange(14), random.randrange(14)
+    filter = random.choice([{"_id": id}, {"u": value}, {"n": id % 3}, {"_id": {"$in": [id, value]}}, {"n": None}])
+    return random.choice(
+        [
+            ("insert_one", [{"_id": id, "u": value}]),
+            ("update_one", [filter, {"$set": {"u": random.choice([other, float(other), [other, value]])}}]),
+            ("update_one", [{"_id": id}, {"$set": {"u": other, "n": 0}}, True]),
+            ("update_many", [filter, {"$inc": {"n": 1}}]),
+            ("find_one_and_delete", [filter]),
+            ("find_one", [filter]),
+            ("distinct", ["u", filter]),
+        ]
+    )
+
+
+async def outcome(collection: Any, call: tuple[str, list[Any]], session: Any = None) -> Any:
+    name, arguments = call
+    try:
+        answer = await getattr(collection, name)(*arguments, session=session)
+    except DuplicateKeyError:
+        return "duplicate"
+    if name.startswith("update"):
+        return answer.matched_count, answer.modified_count, answer.upserted_id
+    return answer.inserted_id if name == "insert_one" else answer
+
+
+@pytest.mark.parametrize("partial", [{}, {"partialFilterExpression": {"n": {"$lt": 2}}}], ids=["whole", "partial"])
+@pytest.mark.parametrize("bound", [None, "bytes", "values"])
+async def test_each_command_answers_as_it_would_without_a_transaction(
+    client: Any, monkeypatch: pytest.MonkeyPatch, partial: dict[str, Any], bound: str | None
+) -> None:
+    monkeypatch.setattr(pending, "FEW", 0)
+    if bound == "bytes":
+        monkeypatch.setattr(transactions, "VERSIONS_BYTES_MAX", 60)
+    if bound == "values":
+        monkeypatch.setattr(unique_values, "MOVED_MAX", 3)
+    for seed in range(examples(6)):
+        random, plain, held = Random(seed), client.shop[f"plain{seed}"], client.shop[f"held{seed}"]
+        for each in (plain, held):
+            await each.create_index("u", unique=True, **partial)
+            await each.insert_many([{"_id": n, "u": n, "n": 0} for n in range(5)])
+        async with client.start_session() as session:
+            await session.start_transaction()
+            for step in range(60):
+                call = some_call(random)
+                expected = await outcome(plain, call)
+                # An error ends the transaction, so it comes late.
+                if expected == "duplicate" and step < 30:
+                    continue
+                assert await outcome(held, call, session) == expected, (seed, step, call)
+                if expected == "duplicate":
+                    break
