@@ -51,3 +51,13 @@ def test_every_command_is_explained() -> None:
 def test_every_error_that_stops_a_node_is_explained() -> None:
     text = manual(OPERATIONS)
     assert [error.code for error in Fatal.__subclasses__() if f"`{error.code}`" not in text] == []
+
+
+def test_change_to_https_names_every_setting_that_scheduled_backups_need() -> None:
+    section = manual("docs/security.md").split("### A cluster that runs without TLS")[1].split("\n#")[0]
+    for_nodes = section.split("Python client")[0]
+    assert [name for name in ("tls_cert", "tls_key", "tls_ca", "http_advertise") if f"`{name}`" not in for_nodes] == []
+
+
+def test_upgrade_says_how_to_save_the_documents_before_its_first_step() -> None:
+    assert "`raftdoc export`" in manual(OPERATIONS).split("## Upgrades")[1].split("\n1. ")[0]
