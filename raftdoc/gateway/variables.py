@@ -60,6 +60,14 @@ class Variables:
         return _in_pipeline(pipeline, self._values) if self._values else pipeline
 
 
+def has_expression(filter: Any) -> bool:
+    """Return whether a filter has `$expr`. It need not be valid."""
+    if not isinstance(filter, dict):
+        return False
+    lists = [filter[name] for name in _LOGIC if isinstance(filter.get(name), list)]
+    return "$expr" in filter or any(has_expression(each) for filters in lists for each in filters)
+
+
 def _in_filter(filter: Any, values: Mapping[str, Any]) -> Any:
     if not isinstance(filter, dict):
         return filter

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from pymongo.errors import OperationFailure
 
 from raftdoc.database.outputs.asked import split_output
 from raftdoc.errors import RaftdocError
@@ -131,3 +132,13 @@ def test_a_pattern_does_not_refer_to_them(variables: Variables) -> None:
     pattern = {"$regularExpression": {"pattern": "$$x.|a", "options": ""}}
     projection = {"a": {"$regexMatch": {"input": "$a", "regex": pattern}}}
     assert variables.in_projection(projection) == projection
+
+
+@pytest.mark.parametrize("method", ["update_one", "find_one_and_update"])
+@pytest.mark.parametrize("logic", [None, "$and", "$or", "$nor"])
+async def test_an_upsert_by_an_expression_is_refused(client: Any, method: str, logic: str | None) -> None:
+    stock, filter = client.shop.stock, {"$expr": {"$eq": ["$sku", "$$sku"]}}
+    change = getattr(stock, method)
+    with pytest.raises(OperationFailure) as refused:
+        await change({logic: [filter]} if logic else filter, {"$inc": {"qty": 1}}, upsert=True, let={"sku": "ink"})
+    assert (refused.value.code, await stock.count_documents({})) == (224, 0)

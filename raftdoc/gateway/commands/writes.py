@@ -25,8 +25,9 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.statements import Result, Statements, Want, describe_failure
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of
-from raftdoc.gateway.variables import Variables
+from raftdoc.gateway.variables import Variables, has_expression
 from raftdoc.node.parser import Parser
+from raftdoc.query.updates.paths import NOT_ALLOWED
 from raftdoc.statemachine.update_steps import Answer
 
 UPDATE_FIELDS: Final = frozenset({"q", "u", "multi", "upsert", "arrayFilters", "hint", "collation", "sort"})
@@ -119,6 +120,7 @@ class Writes:
             new_id=timed_id(),
             bytes_max=self._bytes_max,
         )
+        _check_upsert(wanted)
         wanted = _collated(_with_values(wanted, command.variables(self._database.wall_ms())), command.collation())
         request = keyed_request(command, asked)
         changed = await self._statements.change(command, collection, wanted, request, command.body.get("hint"))
@@ -136,6 +138,12 @@ class Writes:
 def asked_to_modify(command: Command) -> Body:
     """Return the members of a findAndModify as JSON, in one order on all nodes: a retry elsewhere asks the same."""
     return {name: command.json(name) for name in sorted(MODIFY_FIELDS & command.body.keys())}
+
+
+def _check_upsert(wanted: Wanted) -> None:
+    """Refuse `$expr`, as MongoDB does. The new document takes no field from it, so each upsert would create another."""
+    if wanted.upsert and has_expression(wanted.filter):
+        raise CommandRefused("$expr is not allowed in the filter of an upsert", NOT_ALLOWED)
 
 
 def _with_values(wanted: Wanted, variables: Variables) -> Wanted:
@@ -178,6 +186,7 @@ def wanted_update(command: Command, bytes_max: int, variables: Variables, asked:
         new_id=object_id(command, position) if is_multi else timed_id(),
         bytes_max=bytes_max,
     )
+    _check_upsert(wanted)
     return _collated(_with_values(wanted, variables), Collation(asked.get("collation")))
 
 
