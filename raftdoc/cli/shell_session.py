@@ -185,7 +185,7 @@ def update(session: ShellSession, collection: str, filter: object, change: objec
         raise BadLine(f"only `upsert` can follow the update, not {option}")
     docs = session.collection(collection)
     result = docs.update_many(_object(filter, "a filter"), change, upsert=option is not None)
-    created = "" if result.upserted_id is None else f", created {orjson.dumps(result.upserted_id).decode()}"
+    created = "" if result.upserted_id is None else f", created the id {orjson.dumps(result.upserted_id).decode()}"
     return f"matched {result.matched_count}, modified {result.modified_count}{created}"
 
 

@@ -200,7 +200,7 @@ def test_commands_run_against_a_cluster(raftdoc_cluster: LocalCluster) -> None:
     assert "orders" in done.stdout
     assert "(catalog)" in done.stdout
     assert done.stdout.splitlines()[-7:] == [
-        'matched 0, modified 0, created "new"',
+        'matched 0, modified 0, created the id "new"',
         "3",
         "deleted 2",
         "dropped qty_1",

@@ -74,7 +74,8 @@ class Rebalancing:
             return _ended(id, record)
         left = await self._left()
         total = max(record.total, len(left))
-        detail = f"{len(left)} steps are left" + (f", the next because {left[0].why}" if left else "")
+        count = "1 step is" if len(left) == 1 else f"{len(left)} steps are"
+        detail = f"{count} left" + (f", the next because {left[0].why}" if left else "")
         return OperationInfo(id, KIND, "running", detail, total - len(left), total)
 
     async def _left(self) -> list[Relocation]:
