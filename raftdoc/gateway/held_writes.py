@@ -20,7 +20,7 @@ from raftdoc.database.updates.plan import Plan, Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key, with_id
-from raftdoc.errors import NotFound, RaftdocError, TooLarge
+from raftdoc.errors import DuplicateKey, NotFound, RaftdocError, TooLarge
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
@@ -114,13 +114,24 @@ class HeldWrites:
         items: Collection[BulkItem],
         written: Sequence[Versions],
     ) -> _Refused | None:
-        """Hold writes. Return which of them cannot be done behind the others: read their documents as if all were."""
+        """Hold writes. Return which of them cannot be done behind the others."""
         self._transactions.hold(transaction, [TransactionWrite(collection, item) for item in items])
         self._transactions.note_versions(transaction, collection, written)
         transaction.has_driver = watch_driver(self._database, self._settings, command.session)
         keys = [item.step[1] for item in items] + await self._unique.taken(command, collection, written)
         # This comes before the read, which then sees what an earlier owner of the documents has committed.
         await check_rivals(self._database, transaction, command, collection, keys)
+        refused = await self._try(transaction, command, collection, items)
+        if refused is not None and isinstance(refused.error, DuplicateKey) and collection in transaction.moved:
+            # The index may be new. Then the read may have left out the write that gives the value up.
+            del transaction.moved[collection]
+            return await self._try(transaction, command, collection, items)
+        return refused
+
+    async def _try(
+        self, transaction: Transaction, command: Command, collection: str, items: Collection[BulkItem]
+    ) -> _Refused | None:
+        """Read the documents of the newest writes as if these were done. Return which of them cannot be done."""
         # In a database with parts, only those are asked that have some of these documents.
         ids = [item.id for item in items]
         writes = await self._pending.for_ids(transaction, command, collection, ids)

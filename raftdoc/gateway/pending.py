@@ -6,7 +6,7 @@ earlier ones again. The commit does all of them. It also notices what another cl
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from typing import Final
 
@@ -20,12 +20,15 @@ from raftdoc.gateway.command import Command
 from raftdoc.gateway.transactions import Transaction
 from raftdoc.gateway.unique_values import MovedValues, Versions, unique_indexes
 from raftdoc.node.parser import Parser
+from raftdoc.query.context import Budget
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.named import named_id
-from raftdoc.query.plans.brevity import is_brief
+from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES, is_brief
 
 FEW: Final = 32
 """To do this many writes again takes as long as to ask for the indexes of a collection."""
+TESTS_MAX: Final = 500_000
+"""Of one filter in the arrays of held documents. The query sees the rest untested, because it may have an index."""
 
 
 class Pending:
@@ -39,12 +42,12 @@ class Pending:
         """Return the writes that a query has to see, in their order."""
         if (id := named_id(filter)) is not None:
             return await self.for_ids(transaction, command, collection, [id])
-        # A brief filter is quick, and depends on nothing but the document.
+        # A brief filter depends on nothing but the document.
         if len(transaction.writes) <= FEW or transaction.versions is None or not filter or not is_brief(filter):
             return transaction.writes
         written = [*transaction.versions.get(collection, ())]
-        work, byte_count = partial(_ever_matching, filter, written), sum([each.byte_count for each in written])
-        keys = await self._parser.run(work, byte_count, command.request.deadline_ns)
+        budget = Budget(on_loop=sum([each.byte_count for each in written]) <= LARGE_DOCUMENT_BYTES)
+        keys = await self._database.finish_steps(_ever_matching(filter, written), budget, command.request.deadline_ns)
         return await self._of(transaction, command, collection, keys)
 
     async def for_ids(
@@ -86,14 +89,23 @@ class Pending:
         return moved.linked
 
 
-def _ever_matching(filter: JsonValue, written: Sequence[Versions]) -> set[bytes]:
-    """Return the keys of the documents that match a filter before or after one of their writes.
+def _ever_matching(filter: JsonValue, written: Sequence[Versions]) -> Iterator[set[bytes] | None]:
+    """Yield pauses, then the keys of the documents that may match a filter before or after one of their writes.
 
     Safety: another client may have changed a stored document since. Then the commit is refused, whatever was read.
     """
+    keys, tests_left = set[bytes](), TESTS_MAX
     try:
-        matches = parse_filter(filter).matches
-        return {key for key, *texts in written for text in texts if text is not None and matches(orjson.loads(text))}
+        judge = parse_filter(filter).judge
+        for key, *texts in written:
+            for text in texts:
+                if text is not None and key not in keys:
+                    may_match, test_count = judge(orjson.loads(text)) if tests_left > 0 else (True, 0)
+                    tests_left -= test_count
+                    if may_match:
+                        keys.add(key)
+                    yield None
     except (InvalidQuery, QueryOverBudget):
         # The query reports this error if it meets it too.
-        return {each.key for each in written}
+        keys = {each.key for each in written}
+    yield keys

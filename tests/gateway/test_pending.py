@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from random import Random
 from typing import Any
 
@@ -11,6 +12,7 @@ from pymongo import UpdateOne
 from pymongo.errors import DuplicateKeyError
 
 from raftdoc.gateway import pending, transactions, unique_values
+from raftdoc.query.filters.filter import Filter
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transaction_commands import Transaction
@@ -38,6 +40,35 @@ async def test_a_write_does_not_repeat_the_writes_of_other_documents(
         assert await users.find_one({"email": 103}, session=session) == {"_id": 3, "email": 103}
     assert set(counts) == {1}
     assert await users.distinct("email") == [*range(100, 160)]
+
+
+async def test_a_costly_filter_tests_few_held_documents_and_leaves_the_parser_free(
+    orders: Any, client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threads, judge = [], Filter.judge
+
+    def watched(filter: Filter, document: Any) -> tuple[bool, int]:
+        threads.append(threading.current_thread().name)
+        return judge(filter, document)
+
+    costly = {"$or": [{"lines": {"$gt": n}} for n in range(10, -1, -1)], "number": 39}
+    await orders.create_index("number")
+    async with client.start_session() as session, await session.start_transaction():
+        await orders.insert_many([{"_id": n, "number": n, "lines": [1] * 5000} for n in range(40)], session=session)
+        monkeypatch.setattr(Filter, "judge", watched)
+        assert await orders.find_one(costly, ["_id"], session=session) == {"_id": 39}
+        assert 0 < len(threads) < 20
+        assert not [name for name in threads if name.startswith(("parser", "MainThread"))]
+
+
+async def test_a_value_that_was_given_up_is_no_duplicate_in_a_later_index(orders: Any, client: Any) -> None:
+    await orders.insert_many([{"_id": n, "number": n} for n in range(pending.FEW + 1)])
+    async with client.start_session() as session, await session.start_transaction():
+        await orders.delete_many({}, session=session)
+        await orders.create_index("number", unique=True)
+        await orders.insert_one({"_id": "new", "number": 1}, session=session)
+        assert await orders.distinct("_id", {"_id": "new"}, session=session) == ["new"]
+    assert await orders.distinct("_id") == ["new"]
 
 
 def some_call(random: Random) -> tuple[str, list[Any]]:
