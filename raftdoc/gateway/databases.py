@@ -25,7 +25,8 @@ async def in_database(database: Database, command: Command, write: Callable[[], 
     try:
         return await write()
     except NotFound as error:
-        if error.what != "database":
+        # Safety: the answer of a second run would hide what the first one has written, if the database was renamed.
+        if error.what != "database" or error.outcome != "not_applied":
             raise
     caller = command.request.caller
     if caller is not None:

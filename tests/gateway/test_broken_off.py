@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 import pytest
 from pymongo import InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, OperationFailure
+from world import World
 
 from raftdoc.database.database import Database
 from raftdoc.database.writes.writes import Writes
@@ -70,6 +71,20 @@ async def test_an_update_of_many_tells_what_it_has_changed_before_its_collection
     with pytest.raises(OperationFailure, match=f"{STEPS_MAX} documents were already changed"):
         await orders.update_many({}, ADD)
     assert await orders.database.old.count_documents({"n": 1}) == STEPS_MAX
+
+
+async def test_a_write_that_has_begun_does_not_create_its_database_again(
+    world: World, client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def rename(send: Send) -> Outcome:
+        await world.database("n1").rename_database(world.request(), orders.database.name, "old")
+        return await send()
+
+    await orders.insert_many([{"_id": id} for id in range(STEPS_MAX + 1)])
+    at_second_step(monkeypatch, rename)
+    with pytest.raises(OperationFailure, match=f"{STEPS_MAX} documents were already changed"):
+        await orders.update_many({}, ADD, upsert=True)
+    assert orders.database.name not in await client.list_database_names()
 
 
 @pytest.mark.parametrize("is_of_client", [False, True])
