@@ -84,7 +84,7 @@ from raftdoc.query.reads.answers import Work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.rules.rules import check_options, new_options
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.catalog_machine import NodeRecord
+from raftdoc.statemachine.catalog_machine import DatabaseRecord, NodeRecord
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 
 Found = TypeVar("Found")
@@ -177,7 +177,7 @@ class Database:
         reads.get_later = partial(road.do, calls.GET)
         road.open(calls.GET, reads.get_here, answer=reads.get)
         road.open(calls.QUERY, self._run_query_here)
-        road.open(calls.CHANGE, self._updates.change)
+        road.open(calls.CHANGE, self._places.bound(self._updates.change))
         road.open(calls.COLLECTION, reads.collection)
         road.open(calls.CREATE_COLLECTION, self._create_collection_here)
         road.open(calls.SET_COLLECTION, self._set_collection_here)
@@ -391,6 +391,10 @@ class Database:
     def catalog_index(self) -> Index:
         """Return the index up to which this node has applied the catalog's log."""
         return self._node.replicas[CATALOG_GROUP].machine.applied_index
+
+    def record_of(self, database: str) -> DatabaseRecord | None:
+        """Return the database that has a name, as this node knows it."""
+        return self._directory.database(database)
 
     def home_of(self, database: str) -> GroupId | None:
         """Return the home group of a database, as this node knows it. A later database of this name has another one."""

@@ -120,6 +120,7 @@ class OutputLease:
     async def _take(self) -> None:
         deadline_ns, collection = self._request.deadline_ns, self._holder[0]
         record = await self._places.record(self._database, deadline_ns=deadline_ns)
+        self._request.check_bound(self._database, record.group)
         while True:
             await self._take_from(record)
             command = commands.raise_epoch(collection, self._epoch)

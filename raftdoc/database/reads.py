@@ -69,7 +69,7 @@ class Reads:
         replica = self._directory.replica(database) or self._places.replica(request, database, collection, id)
         if request.caller is not None and request.caller.rights.has_filters:
             return self.get_later(request, database, collection, id)
-        if replica is None or request.min_index or request.consistency != "linearizable":
+        if replica is None or request.min_index or request.bound_to or request.consistency != "linearizable":
             return self.get_later(request, database, collection, id)
         if not replica.is_leader:
             return self._get_from_follower(request, replica, database, collection, id)
@@ -229,6 +229,7 @@ class Reads:
     async def _state(self, request: Request, database: str) -> Replica:
         """Return the replica, when it has every entry that it needs for the requested consistency."""
         replica = await self.find(request, database)
+        request.check_bound(database, replica.group)
         for group, index in request.min_index:
             other = self._node.replicas.get(group)
             # Other parts and databases are nothing to this read, and may have lost their leaders.

@@ -8,7 +8,7 @@ from typing import Final, Literal, NamedTuple
 
 from raftdoc.access.caller import Caller
 from raftdoc.database.cancellation import Cancellation
-from raftdoc.errors import NoLeader
+from raftdoc.errors import NoLeader, NotFound
 from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId, Term
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.query.context import Budget
@@ -82,7 +82,7 @@ class Request:
     part: GroupId | None = None
     """In a database with parts, the one group in which all of this is done; None: that is not decided yet."""
     bound_to: DatabaseRecord | None = None
-    """The only database that it may write, even if another one gets the name. None: any."""
+    """The only database that it may write, and read under that name, even if another one gets the name. None: any."""
     attempt: str | None = None
     """The attempt at a restore that must have the database, or nothing is written: see `statemachine.fences`."""
     lease: tuple[str, int] | None = None
@@ -125,6 +125,12 @@ class Request:
         """Raise Cancelled if somebody has cancelled this: nothing more is to be begun for it."""
         if self.cancellation is not None:
             self.cancellation.check()
+
+    def check_bound(self, database: str, group: GroupId) -> None:
+        """Raise NotFound if a name has led to a group of another database than the one that this is bound to."""
+        bound = self.bound_to
+        if bound is not None and bound.name == database and group != bound.group and group not in bound.parts:
+            raise NotFound("database", database)
 
     def in_part(self, group: GroupId) -> Request:
         """Return the request as it is put to one group of a database with parts."""

@@ -256,6 +256,7 @@ class Road:
         if self._directory.level < CALLS_SINCE:
             raise self._not_hosted(group)
         request.check_wanted()
+        request.check_bound(database, group)
         operation = encode_call(kind, database, arguments, request)
         answer = await self._caller.ask(
             peer,

@@ -378,9 +378,8 @@ class Router:
     ) -> None:
         if request is not None:
             self._callers.check(request)
-            bound = request.bound_to
-            if bound is not None and group != bound.group and group not in bound.parts:
-                raise NotFound("database", bound.name)
+            if request.bound_to is not None:
+                request.check_bound(request.bound_to.name, group)
             if request.attempt is not None and group != CATALOG_GROUP:
                 command = fenced(command, request.attempt)
             elif request.lease is not None:

@@ -26,6 +26,7 @@ from raftdoc.ids import GroupId, Index
 from raftdoc.query.reads.answers import Work, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_find
+from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import Mode
 
@@ -136,6 +137,10 @@ class CatalogStore(Protocol):
 
     def catalog_index(self) -> Index:
         """Return the index up to which this node has applied the catalog's log."""
+        ...
+
+    def record_of(self, database: str, /) -> DatabaseRecord | None:
+        """Return the database that has a name, as this node knows it: see `Request.bound_to`."""
         ...
 
     def home_of(self, database: str, /) -> GroupId | None:

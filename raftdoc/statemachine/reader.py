@@ -38,6 +38,12 @@ _BODY: Final = DOCUMENT_HEADER.size
 PAUSE_DOCUMENTS: Final = 64
 
 
+def collection_life(id: int, created_ms: int) -> int:
+    """Return a number that tells a collection from earlier and later ones of its name. It is never 0."""
+    # Other databases of this name had collections with the same ids. All parts have both from home.
+    return zlib.crc32(b"%d/%d" % (id, created_ms)) or 1
+
+
 class DatabaseReader:
     """Every collection of one database. The code that created the reader must close it."""
 
@@ -169,8 +175,7 @@ class CollectionReader:
         if isinstance(self._snapshot, OverlaidSnapshot):
             # Writes that are not done yet may create the collection, anew for each page.
             return 0
-        # Other databases of this name had collections with the same ids. All parts have both from home.
-        return zlib.crc32(b"%d/%d" % (self._collection.id, self._collection.created_ms)) or 1
+        return collection_life(self._collection.id, self._collection.created_ms)
 
     @property
     def rules(self) -> Rules | None:

@@ -463,6 +463,9 @@ class FakeBackend:
     def catalog_index(self) -> Index:
         return Index(1)
 
+    def record_of(self, database: str) -> None:
+        return None
+
     def home_of(self, database: str) -> GroupId | None:
         found = self.written.get(database)
         return None if found is None else found.info.group

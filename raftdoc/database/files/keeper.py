@@ -81,17 +81,17 @@ class FileKeeper:
         that waits for a later round.
         """
         until_ns = self._store.now_ns() + DATABASE_MS * NS_PER_MS
-        while self._directory.is_complete(database):
+        while self._directory.is_complete(database) and (record := self._directory.database(database)):
             now: Any = tagged_date(self._store.wall_ms(), "")
             # Turns have numbers: they come before.
             due = {"_id": {"$gte": FIRST_OBJECT_ID}, "files_id": {"$exists": True}, "delete_after": {"$lte": now}}
             notes, _ = await find(
-                self._store, self._request(), database, UPKEEP, {"filter": due, "limit": NOTES_AT_ONCE}
+                self._store, self._request(record), database, UPKEEP, {"filter": due, "limit": NOTES_AT_ONCE}
             )
             refusal = None
             for note in notes:
                 try:
-                    await self._delete(database, note)
+                    await self._delete(record, note)
                 except PreconditionFailed:
                     # It has just been renewed, by an upload or by another node.
                     continue
@@ -102,23 +102,23 @@ class FileKeeper:
             if refusal is not None or len(notes) < NOTES_AT_ONCE or self._store.now_ns() >= until_ns:
                 return
 
-    async def _delete(self, database: str, note: dict[str, Any]) -> None:
-        id, file = note["_id"], note["files_id"]
-        stored = await get(self._store, self._request(), database, UPKEEP, id)
+    async def _delete(self, record: DatabaseRecord, note: dict[str, Any]) -> None:
+        database, id, file = record.name, note["_id"], note["files_id"]
+        stored = await get(self._store, self._request(record), database, UPKEEP, id)
         if stored is None or orjson.loads(stored.body) != note:
             return
         chunk = check_id(note["chunk"]) if "chunk" in note else None
         renewed = note_of(id, file, self._store.wall_ms() + 2 * FILE_MS, chunk)
         mine = await self._store.put_document(
-            self._request(), database, UPKEEP, id, renewed, if_match=stored.revision, if_none_match=False
+            self._request(record), database, UPKEEP, id, renewed, if_match=stored.revision, if_none_match=False
         )
-        if await get(self._store, self._request(), database, FILES, file) is None:
+        if await get(self._store, self._request(record), database, FILES, file) is None:
             if chunk is None:
-                await self._delete_chunks(self._request(), database, {"files_id": {"$eq": file}})
+                await self._delete_chunks(self._request(record), database, {"files_id": {"$eq": file}})
             else:
-                await self._delete_old_chunks(database, file, chunk)
+                await self._delete_old_chunks(record, file, chunk)
         await self._store.commit_transaction(
-            self._request(),
+            self._request(record),
             database,
             [],
             [delete(UPKEEP, id, revision=mine.revision)],
@@ -126,9 +126,9 @@ class FileKeeper:
             answer=None,
         )
 
-    async def _delete_old_chunks(self, database: str, file: DocumentId, last: DocumentId) -> None:
+    async def _delete_old_chunks(self, record: DatabaseRecord, file: DocumentId, last: DocumentId) -> None:
         """Delete the chunks of a file as long as one of them is there, and that one at the end."""
-        request = self._request()
+        request, database = self._request(record), record.name
         while True:
             found = await some_chunks(self._store, replace(request), database, file, CHUNKS_AT_ONCE)
             # Safety: if this is still there after the search, the search has found no chunk of a new upload.
@@ -146,6 +146,9 @@ class FileKeeper:
                 request, database, CHUNKS, Wanted(filter=filter, is_delete=True, multi=True)
             )
 
-    def _request(self) -> Request:
-        """Return a request of the node itself, which other nodes accept in a locked cluster too."""
-        return Request(self._store.now_ns() + FILE_MS * NS_PER_MS, caller=self._callers.own())
+    def _request(self, record: DatabaseRecord) -> Request:
+        """Return a request of the node itself, which other nodes accept in a locked cluster too.
+
+        Safety: a restored database may get the name, and still need the chunks of a file that this one has deleted.
+        """
+        return Request(self._store.now_ns() + FILE_MS * NS_PER_MS, caller=self._callers.own(), bound_to=record)

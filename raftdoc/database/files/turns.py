@@ -410,7 +410,7 @@ class Turns:
 
     def step(self, request: Request) -> Request:
         """Return the request for one operation of several."""
-        return Request(request.deadline_ns, caller=request.caller)
+        return Request(request.deadline_ns, caller=request.caller, bound_to=request.bound_to)
 
     async def _rest(self, request: Request, attempt: int, cause: RaftdocError) -> None:
         """Wait a little before the next attempt.

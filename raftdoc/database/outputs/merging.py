@@ -96,6 +96,7 @@ class Merging:
         self._bytes_max = bytes_max
         # Who may write a document may merge into it, though he may not read it: he is shown nothing.
         self._request = store.own_request(request.deadline_ns)
+        self._request.bound_to = request.bound_to
         verbs = verbs_of(output)
         filters = [filter_of(request, verb, output.database, output.collection) for verb in verbs]
         self._sight = [filter_ for filter_ in filters if filter_ is not None]
@@ -242,7 +243,7 @@ class Merging:
         return await self._store.aside_if_large(len(body), lambda: filter_.matches(orjson.loads(body)))
 
     def _step(self) -> Request:
-        return Request(self._request.deadline_ns, caller=self._request.caller)
+        return Request(self._request.deadline_ns, caller=self._request.caller, bound_to=self._request.bound_to)
 
     def _item(self, made: Made, stored: StoredDocument | None) -> BulkItem | None:
         """Return the write for one document; None: nothing is to be done."""

@@ -90,7 +90,27 @@ class Outputs:
             DuplicateKey, UpdateRefused: a document is there, or is missing, against what the stage says.
             RaftdocError: what refused the pipeline or a write. Its outcome says whether others were done.
         """
-        progress, is_reading = Progress(self._store, request, output, bytes_max), False
+        while True:
+            # Safety: what the pipeline has read in one database must not replace documents of the next one of its name.
+            bound = request.bound_to = self._store.record_of(output.database)
+            progress = Progress(self._store, request, output, bytes_max)
+            try:
+                return await self._write(progress, request, output, pipeline, new_id, bytes_max)
+            except NotFound as error:
+                is_replaced = bound is not None and self._store.home_of(output.database) not in (None, bound.group)
+                if error.outcome != "not_applied" or progress.has_begun or not is_replaced:
+                    raise
+
+    async def _write(
+        self,
+        progress: Progress,
+        request: Request,
+        output: Output,
+        pipeline: Callable[[], Awaitable[Sequence[bytes]]],
+        new_id: Callable[[int], DocumentId],
+        bytes_max: int,
+    ) -> Written:
+        is_reading = False
 
         async def make() -> list[Made]:
             nonlocal is_reading

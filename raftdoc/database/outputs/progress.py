@@ -61,7 +61,8 @@ class Progress:
         """The staging collections that attempts at this request have begun to fill."""
         self._is_overtaken = False
         """Another attempt has done a step since `begin`."""
-        self._has_begun = False
+        self.has_begun = False
+        """An `$out` has its lease, and has turned to its target."""
         self._wait_count = 0
         self._lease: OutputLease | None = None
 
@@ -119,19 +120,21 @@ class Progress:
 
         An attempt that was overtaken waits while the other one does steps. Else both might begin again and again.
         """
-        while self._has_begun and self._is_overtaken and self.place != ALL:
+        while self.has_begun and self._is_overtaken and self.place != ALL:
             self._is_overtaken = False
             left_s = (self._request.deadline_ns - self._store.now_ns()) / NS_PER_S
             await asyncio.sleep(min(left_s, doubled(WAIT_S_MIN, self._wait_count, bound=WAIT_S_MAX)))
             self._wait_count += 1
             await self.find()
-        self._has_begun, self._is_overtaken = True, False
+        self.has_begun, self._is_overtaken = True, False
         return self.place != ALL
 
     def step(self) -> Request:
         """Return the request of one step."""
         request = self._request
-        step = Request(request.deadline_ns, caller=request.caller, cancellation=request.cancellation)
+        step = Request(
+            request.deadline_ns, caller=request.caller, cancellation=request.cancellation, bound_to=request.bound_to
+        )
         return step if self._lease is None else self._lease.fenced(step)
 
     @contextmanager

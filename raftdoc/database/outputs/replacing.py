@@ -132,7 +132,7 @@ class Replacing:
         if not _fits_one_step(steps):
             await self._steps(taken, "")
             steps = []
-        # Only the writes are bound to the database. The next read may reach another one with its name.
+        # The next read is not bound to the database, and may reach another one with its name.
         if self._store.home_of(self._output.database) != home:
             raise NotFound("database", self._output.database)
         if self._progress.may_go_on and await self._collection_id() != collection_id:

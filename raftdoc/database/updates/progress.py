@@ -44,6 +44,8 @@ class Resume(NamedTuple):
     """The first of them: id key, code, reason."""
     upserts: bool = False
     """Where nothing is matched in the end, a document is made."""
+    life: int | None = None
+    """The life of the collection that was searched. `after` means nothing in another one that gets its name."""
 
     def encode(self, level: int) -> bytes:
         """Return what is recorded; at level 1 without what came later."""

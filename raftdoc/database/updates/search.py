@@ -20,7 +20,6 @@ from raftdoc.database.requests import Request
 from raftdoc.database.updates.plan import STEP_EFFORT_MAX, Found, Plan
 from raftdoc.document import id_key
 from raftdoc.errors import DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
-from raftdoc.ids import GroupId
 from raftdoc.node.replica import Replica
 from raftdoc.query.context import Context
 from raftdoc.query.indexes.definition import IndexDefinition
@@ -30,6 +29,7 @@ from raftdoc.query.plans.execute import Counters
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.find import FindQuery, FoundPage, Selection, find, rows_of
 from raftdoc.statemachine.outcome import StoredDocument
+from raftdoc.statemachine.reader import collection_life
 from raftdoc.statemachine.update_steps import Step, StepKind
 
 SLICE_DOCUMENTS: Final = 64
@@ -51,6 +51,10 @@ class Bounds(NamedTuple):
 
 class Overtaken(Exception):
     """Another write has changed the first document since the query, so that another one may be the first now."""
+
+
+class Replaced(NotFound):
+    """Another collection has got the name since the search began."""
 
 
 class _Ids(NamedTuple):
@@ -83,8 +87,8 @@ class Search:
         self._ids: _Ids | None = None
         self._counters = Counters()
         """Of the query for the ids, and of the scan after it. The slow log shows them."""
-        self._life: tuple[GroupId, int] | None = None
-        """The group and the id of the collection of the first batch."""
+        self.life: int | None = None
+        """The life of the collection that the batches come from; None before the first one."""
         self._last: bytes | None = None
         """The highest id key when the second batch began."""
         self.total = 0
@@ -132,16 +136,13 @@ class Search:
         None: there are no more.
 
         Raises:
-            NotFound: there is no such collection, or another one has got the name since the first batch.
+            NotFound: there is no such collection.
+            Replaced: another one has got the name since the first batch.
             Moved: see `_barrier`.
         """
         keys = await self._find_ids()
         replica = await self._barrier()
-        # Another database that has got the name may have collections with the same ids.
-        life = replica.group, database_machine(replica).collection(self._collection).id
-        if after is not None and self._life not in (None, life):
-            raise NotFound("collection", self._collection)
-        self._life = life
+        self._check_life(replica)
         if after is not None and keys is None and self._is_through(replica, after):
             return [], None
         until_ns = self._reads.now_ns() + bounds.search_ns
@@ -165,6 +166,13 @@ class Search:
             if self._reads.now_ns() >= until_ns:
                 return batch, after
             self._reads.check_here(replica)
+            self._check_life(replica)
+
+    def _check_life(self, replica: Replica) -> None:
+        """Raise Replaced unless the collection of the earlier batches still has the name."""
+        info = database_machine(replica).collection(self._collection)
+        if self.life not in (None, collection_life(info.id, info.created_ms)):
+            raise Replaced("collection", self._collection)
 
     def _is_through(self, replica: Replica, after: bytes) -> bool:
         """Return whether all documents behind an id key are newer than this search. Such inserts may never end."""
@@ -177,7 +185,9 @@ class Search:
 
         It stops reading after `bytes_max`: other writes may have made the documents far larger than they were.
         """
-        documents, unread = self._first_stored(await self._barrier(), keys, bytes_max)
+        replica = await self._barrier()
+        self._check_life(replica)
+        documents, unread = self._first_stored(replica, keys, bytes_max)
         return await self._judge_all(documents), unread
 
     async def steps(self, found: Sequence[Found], bytes_max: int) -> list[Step | RaftdocError]:
@@ -227,9 +237,13 @@ class Search:
             raise
         return bool(self._reads.has_outcome_here(self._request, self._database, key))
 
-    def restart(self) -> None:
-        """Have the next batch look again for what an index finds, and for the end of the collection."""
+    def restart(self, life: int | None = None) -> None:
+        """Have the next batch look again for what an index finds, and for the end of the collection.
+
+        The collection must have this life. None: any.
+        """
         self._ids = self._last = None
+        self.life = life
 
     async def _find_ids(self) -> list[bytes] | None:
         ids = self._ids
@@ -246,6 +260,9 @@ class Search:
         return ids.keys
 
     def _id_work(self, reader: DocumentReader, context: Context) -> Generator[_Ids | None, None, None]:
+        if self.life not in (None, reader.life):
+            raise Replaced("collection", self._collection)
+        self.life = reader.life
         context.now, seed = self._plan.context.now, context.seed
         self._counters = Counters(budget=context.budget)
         plan, rows = rows_of(Selection(filter=self._plan.filter), reader, context, self._counters)

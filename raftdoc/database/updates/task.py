@@ -20,7 +20,7 @@ from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Found, Plan
 from raftdoc.database.updates.progress import Resume, missed, operation_id, resume_of
 from raftdoc.database.updates.rivals import Rivals
-from raftdoc.database.updates.search import Bounds, Overtaken, Search
+from raftdoc.database.updates.search import Bounds, Overtaken, Replaced, Search
 from raftdoc.database.writes.bulk import chunk_key
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, check_id, decode_key, id_key, id_text
@@ -205,7 +205,7 @@ class UpdateTask:
 
         Safety: if the database is gone, the write would go to the next one of its name, where nothing was searched.
         """
-        return self._plan.wanted.upsert and _is_no_collection(error)
+        return self._plan.wanted.upsert and _is_no_collection(error) and not isinstance(error, Replaced)
 
     async def _modify(self, step: Step, *, aim: Aim) -> Changed:
         wanted = self._plan.wanted
@@ -320,6 +320,9 @@ class UpdateTask:
             steps, kept, refused = await self._steps(found)
             steps += map(_postponed, unread)
         except RaftdocError as error:
+            if isinstance(error, Replaced) and not self._changed.matched:
+                self._search.restart()
+                return Resume(), []
             await self._check_decided(error)
             steps, kept, refused, after, is_last = [], [], [], None, True
         key = self._next_key()
@@ -365,6 +368,7 @@ class UpdateTask:
             refused=changed.refused + len(refused),
             refusal=None if first is None else (id_key(first.id), first.error.code, reason_of(first.error)),
             upserts=self._plan.wanted.upsert,
+            life=self._search.life,
         )
 
     async def _batch(self, after: bytes | None) -> tuple[list[Found], bytes | None]:
@@ -421,6 +425,8 @@ class UpdateTask:
         """Go on from what the first attempt had counted before this chunk was done: it may have met other documents."""
         changed = self._changed
         assert recorded.matched is not None
+        if recorded.life != self._search.life:
+            self._search.restart(recorded.life)
         changed.matched, changed.modified, changed.refused = recorded.matched, recorded.modified, recorded.refused
         if recorded.refusal is not None and not changed.errors:
             key, code, reason = recorded.refusal
@@ -503,6 +509,9 @@ class UpdateTask:
                 if not steps and self._plan.wanted.upsert:
                     step, new_id = self._plan.upsert_step()
                     steps = [step]
+            except Replaced:
+                self._search.restart()
+                continue
             except RaftdocError as error:
                 await self._check_decided(error)
                 steps = []

@@ -1,0 +1,184 @@
+"""A request of several steps does not mix two databases or collections that have its name one after the other."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from itertools import count
+from typing import Any
+
+import orjson
+import pytest
+import pytest_asyncio
+from world import World
+
+from raftdoc.database.files import keeper
+from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, UPKEEP
+from raftdoc.database.files.turns import note_of
+from raftdoc.database.files.upload import SENT_MAX, _Upload
+from raftdoc.database.outputs.asked import split_output
+from raftdoc.database.outputs.progress import Progress
+from raftdoc.database.store import find, find_texts
+from raftdoc.database.transactions.found import FoundChanges
+from raftdoc.database.updates import search, task
+from raftdoc.database.updates.plan import Wanted
+from raftdoc.database.updates.search import Search
+from raftdoc.errors import NotFound
+from raftdoc.limits import MIB
+
+OLD, NEW = [1, 2, 3, 4], [101, 102, 103, 104, 105]
+with_and_without_parts = pytest.mark.parametrize("world", [{}, {"parts": 3}], indirect=True, ids=["one", "three"])
+
+
+@pytest_asyncio.fixture
+async def world(request: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    monkeypatch.setattr(task, "CHUNK", task.CHUNK._replace(documents=2))
+    monkeypatch.setattr(search, "SLICE_DOCUMENTS", 3)
+    async with World(1) as world:
+        for name in ("shop", "twin"):
+            await world.database("n1").create_database(world.request(), name, getattr(request, "param", {}))
+        for name, collection, values in (("shop", "c", OLD), ("shop", "twin", NEW), ("twin", "c", NEW)):
+            items = [(n % 100, orjson.dumps({"_id": n % 100, "n": n})) for n in values]
+            await world.database("n1").create_documents(world.request(), name, collection, items, atomic=False)
+        yield world
+
+
+@pytest.fixture
+def after(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Return a function that has something happen after one call of a method. The first call has the number 1."""
+
+    def plan(owner: Any, name: str, number: int, happen: Callable[[], Awaitable[None]]) -> None:
+        method, calls = getattr(owner, name), count(1)
+
+        async def call(*arguments: Any) -> Any:
+            result = await method(*arguments)
+            if next(calls) == number:
+                await happen()
+            return result
+
+        monkeypatch.setattr(owner, name, call)
+
+    return plan
+
+
+async def swap_databases(world: World) -> None:
+    for name, to in (("shop", "away"), ("twin", "shop"), ("away", "twin")):
+        await world.database("n1").rename_database(world.request(), name, to)
+
+
+async def replace_collection(world: World) -> None:
+    await world.database("n1").rename_collection(world.request(), "shop", "twin", "c", drop_target=True)
+
+
+async def numbers(world: World, database: str = "shop", collection: str = "c") -> list[int]:
+    return [each["n"] for each in (await find(world.database("n1"), world.request(), database, collection, {}))[0]]
+
+
+async def change(world: World, key: str | None = None, **wanted: Any) -> task.Changed:
+    return await world.database("n1").change_documents(world.request(key=key), "shop", "c", Wanted(**wanted))
+
+
+@pytest.mark.parametrize("swap", [swap_databases, replace_collection])
+async def test_a_deletion_that_has_begun_spares_what_gets_the_name(world: World, after: Any, swap: Any) -> None:
+    after(Search, "steps", 2, partial(swap, world))
+    with pytest.raises(NotFound) as ended:
+        await change(world, filter={}, is_delete=True, multi=True)
+    assert "2 documents were already changed" in ended.value.detail
+    assert await numbers(world) == NEW
+
+
+async def test_a_retry_does_not_go_on_in_the_middle_of_another_collection(world: World, after: Any) -> None:
+    after(task.UpdateTask, "_send_chunk", 1, partial(replace_collection, world))
+    for _ in range(2):
+        with pytest.raises(NotFound) as ended:
+            await change(world, "k", filter={}, is_delete=True, multi=True)
+        assert "2 documents were already changed" in ended.value.detail
+    assert await numbers(world) == NEW
+
+
+@pytest.mark.parametrize("swap", [swap_databases, replace_collection])
+@pytest.mark.parametrize("is_atomic", [False, True])
+@pytest.mark.parametrize(
+    ("step", "filter", "left"),
+    [
+        ("_find_ids", {"_id": {"$in": [1, 5]}}, NEW[1:4]),
+        ("turn", {"n": {"$in": [4, 101]}}, NEW[1:]),
+        ("steps", {}, []),
+    ],
+)
+async def test_a_deletion_that_has_done_nothing_begins_again_in_what_gets_the_name(
+    world: World, after: Any, swap: Any, is_atomic: bool, step: str, filter: Any, left: list[int]
+) -> None:
+    after(Search, step, 1, partial(swap, world))
+    for _ in range(2):
+        changed = await change(world, "k", filter=filter, is_delete=True, multi=True, atomic=is_atomic)
+        assert (changed.modified, await numbers(world)) == (len(NEW) - len(left), left)
+
+
+@with_and_without_parts
+async def test_an_upsert_creates_no_document_in_a_database_that_it_has_not_searched(world: World, after: Any) -> None:
+    after(Search, "first", 1, partial(swap_databases, world))
+    after(FoundChanges, "_find", 1, partial(swap_databases, world))
+    await change(world, filter={"n": 101}, update={"$setOnInsert": {"_id": 9}}, upsert=True)
+    assert await numbers(world) == NEW
+
+
+async def write_output(world: World, stage: dict[str, str], then: Any = None) -> None:
+    database, (_, output), runs = world.database("n1"), split_output([stage], "shop", "c"), count()
+    assert output is not None
+
+    async def pipeline() -> list[bytes]:
+        texts, _ = await find_texts(database, world.request(), "shop", "c", {})
+        if then is not None and not next(runs):
+            await then(world)
+        return texts
+
+    await database.outputs.write(world.request(), output, pipeline, new_id=str, bytes_max=MIB)
+
+
+@with_and_without_parts
+@pytest.mark.parametrize(("stage", "target"), [("$merge", "c"), ("$merge", "report"), ("$out", "report")])
+async def test_a_pipeline_writes_to_the_database_that_it_has_read(world: World, stage: str, target: str) -> None:
+    await write_output(world, {stage: target}, then=swap_databases)
+    assert await numbers(world, collection=target) == NEW
+
+
+@with_and_without_parts
+async def test_a_merge_does_not_go_on_in_another_database(
+    world: World, after: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGED_AT_ONCE", 2)
+    after(Progress, "commit", 1, partial(swap_databases, world))
+    with pytest.raises(NotFound) as ended:
+        await write_output(world, {"$merge": "report"})
+    assert "2 writes were already done" in ended.value.detail
+    assert not await numbers(world, collection="report")
+
+
+@with_and_without_parts
+async def test_an_upload_stores_no_file_whose_chunks_are_in_another_database(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def send(upload: _Upload, n: int, data: bytes) -> None:
+        if n in (SENT_MAX, SENT_MAX + 1):
+            await swap_databases(world)
+        await upload._store_chunk(n, data)
+
+    async def pieces() -> AsyncIterator[bytes]:
+        yield bytes((SENT_MAX + 2) * CHUNK_BYTES)
+
+    monkeypatch.setattr(_Upload, "_send", send)
+    with pytest.raises(NotFound, match="shop"):
+        await world.database("n1").files.write(world.request(), "shop", "film", pieces(), media_type="video/mp4")
+
+
+@with_and_without_parts
+async def test_the_keeper_spares_the_chunks_of_a_restored_database_that_gets_the_name(world: World, after: Any) -> None:
+    file, create = {"$oid": "1" * 24}, world.database("n1").create_document
+    await create(world.request(), "twin", CHUNKS, 1, orjson.dumps({"_id": 1, "files_id": file, "n": 0}))
+    await create(world.request(), "shop", UPKEEP, file, note_of(file, file, 0))
+    # The second read finds that the file is deleted.
+    after(keeper, "get", 2, partial(swap_databases, world))
+    with pytest.raises(NotFound):
+        await world.processes[world.ids[0]].file_keeper.tidy("shop")
+    assert await numbers(world, collection=CHUNKS) == [0]
