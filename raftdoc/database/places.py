@@ -65,12 +65,12 @@ class Places:
     def replica(self, request: Request, database: str, collection: str, id: DocumentId) -> Replica | None:
         """Return this node's replica of the group that has a document, in a database with parts.
 
-        None: it is elsewhere, or this node does not know the database.
+        None: it is elsewhere, this node does not know the database, or the request is bound to another one.
         """
         if request.part is not None:
             return self._directory.replica_of(request.part)
         record = self._directory.database(database)
-        if record is None or not record.parts:
+        if record is None or not record.parts or (request.bound_to or record).group != record.group:
             return None
         return self._directory.replica_of(self._group(record, collection, id))
 

@@ -279,7 +279,9 @@ class Reads:
         replica = self._directory.replica(database)
         if replica is not None:
             return replica
-        place = await self._places.find(database, deadline_ns=request.deadline_ns, is_doubted=True)
+        record = await self._places.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
+        request.check_bound(database, record.group)
+        place = await self._places.find(database, deadline_ns=request.deadline_ns)
         return await self._router.hosted(place.group, request.deadline_ns)
 
     def check_here(self, replica: Replica) -> None:

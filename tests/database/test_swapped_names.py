@@ -18,7 +18,7 @@ from raftdoc.database.files.turns import note_of
 from raftdoc.database.files.upload import SENT_MAX, _Upload
 from raftdoc.database.outputs.asked import split_output
 from raftdoc.database.outputs.progress import Progress
-from raftdoc.database.store import find, find_texts
+from raftdoc.database.store import find, find_texts, get
 from raftdoc.database.transactions.found import FoundChanges
 from raftdoc.database.updates import search, task
 from raftdoc.database.updates.plan import Wanted
@@ -83,7 +83,7 @@ async def test_a_deletion_that_has_begun_spares_what_gets_the_name(world: World,
     after(Search, "steps", 2, partial(swap, world))
     with pytest.raises(NotFound) as ended:
         await change(world, filter={}, is_delete=True, multi=True)
-    assert "2 documents were already changed" in ended.value.detail
+    assert ended.value.detail.endswith("2 documents were already changed")
     assert await numbers(world) == NEW
 
 
@@ -92,7 +92,7 @@ async def test_a_retry_does_not_go_on_in_the_middle_of_another_collection(world:
     for _ in range(2):
         with pytest.raises(NotFound) as ended:
             await change(world, "k", filter={}, is_delete=True, multi=True)
-        assert "2 documents were already changed" in ended.value.detail
+        assert ended.value.detail.endswith("2 documents were already changed")
     assert await numbers(world) == NEW
 
 
@@ -121,6 +121,30 @@ async def test_an_upsert_creates_no_document_in_a_database_that_it_has_not_searc
     after(FoundChanges, "_find", 1, partial(swap_databases, world))
     await change(world, filter={"n": 101}, update={"$setOnInsert": {"_id": 9}}, upsert=True)
     assert await numbers(world) == NEW
+
+
+@pytest.mark.parametrize(("step", "multi"), [("_find_ids", True), ("steps", True), ("steps", False)])
+async def test_an_update_begins_again_in_a_database_with_parts(
+    world: World, after: Any, step: str, multi: bool
+) -> None:
+    database = world.database("n1")
+    await database.drop_database(world.request(), "twin")
+    await database.create_database(world.request(), "twin", {"parts": 3})
+    await database.create_document(world.request(), "twin", "c", 1, b'{"_id":1}')
+    after(Search, step, 1, partial(swap_databases, world))
+    assert (await change(world, filter={}, update={"$inc": {"n": 1}}, multi=multi)).modified == 1
+
+
+@with_and_without_parts
+async def test_a_request_that_is_bound_reads_no_other_database_of_the_name(world: World) -> None:
+    database, request = world.database("n1"), world.request()
+    request.bound_to = database.record_of("shop")
+    assert await get(database, request, "twin", "c", 1)
+    await swap_databases(world)
+    with pytest.raises(NotFound):
+        await find(database, request, "shop", "c", {})
+    with pytest.raises(NotFound):
+        await get(database, request, "shop", "c", 1)
 
 
 async def write_output(world: World, stage: dict[str, str], then: Any = None) -> None:

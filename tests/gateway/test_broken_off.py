@@ -87,6 +87,29 @@ async def test_a_write_that_has_begun_does_not_create_its_database_again(
     assert orders.database.name not in await client.list_database_names()
 
 
+async def test_a_pipeline_does_not_write_what_it_read_while_another_database_had_the_name(
+    world: World, client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database = world.database("n1")
+    run_query, renames = database.run_query, [(orders.database.name, "away"), ("twin", orders.database.name)]
+
+    async def read_twin(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.setattr(database, "run_query", run_query)
+        for name, to in renames:
+            await database.rename_database(world.request(), name, to)
+        try:
+            return await run_query(*arguments, **options)
+        finally:
+            for name, to in reversed(renames):
+                await database.rename_database(world.request(), to, name)
+
+    await orders.insert_one({"_id": "own"})
+    await client.twin[orders.name].insert_one({"_id": "other"})
+    monkeypatch.setattr(database, "run_query", read_twin)
+    await orders.aggregate([{"$out": orders.name}])
+    assert await orders.distinct("_id") == ["own"]
+
+
 @pytest.mark.parametrize("is_of_client", [False, True])
 @pytest.mark.parametrize("is_insert", [False, True])
 @pytest.mark.parametrize("before", [0, STEPS_MAX])

@@ -110,12 +110,15 @@ class Outputs:
         new_id: Callable[[int], DocumentId],
         bytes_max: int,
     ) -> Written:
-        is_reading = False
+        is_reading, renamed_at = False, self._renamed_at(request)
 
         async def make() -> list[Made]:
             nonlocal is_reading
             is_reading = True
             documents = await pipeline()
+            if self._renamed_at(request) != renamed_at:
+                # Safety: the database may have its name back, but the pipeline has read another one, or none.
+                raise NotFound("database", output.database)
             is_reading = False
             return await _made(self._store, output, documents, new_id, bytes_max)
 
@@ -138,10 +141,13 @@ class Outputs:
                     error.detail += f", and the pipeline reads {output.collection}: it cannot be continued"
                 elif output.name == "$out" and progress.place != ALL:
                     error.detail += ": if you send the request again, it begins again, and needs time for all writes"
-                elif request.idempotency is not None:
+                elif request.idempotency is not None and error.code != "database_not_found":
                     error.detail += ": send the same request with the same key, and it continues from there"
             error.detail += _way_to_finish(progress, output)
             raise
+
+    def _renamed_at(self, request: Request) -> int | None:
+        return None if request.bound_to is None else self._store.renamed_at(request.bound_to.group)
 
     async def _replace(self, progress: Progress, make: Make, output: Output, bytes_max: int) -> None:
         staging = Staging(self._store, progress, output, bytes_max)

@@ -374,6 +374,7 @@ class PartQueries:
                 return None
             own = Request(request.deadline_ns, request.consistency, request.max_staleness_ms, request.min_index)
             own.part, own.cut = group, request.cut
+            request.check_bound(database, group)
             if own.cut is not None:
                 with self._cuts.pins.reading(own, group) as kept:
                     states.append(own)

@@ -666,7 +666,7 @@ def tell_changed(error: RaftdocError, key: Idempotency | None) -> None:
     if error.changed_before:
         error.outcome = "unknown"
         error.detail += f"; at least {error.changed_before} documents were already changed"
-        if key is not None:
+        if key is not None and not isinstance(error, NotFound):
             error.detail += ": send the same request with the same key, and it continues from there"
 
 

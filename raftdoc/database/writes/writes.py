@@ -139,6 +139,7 @@ class Writes:
     async def _write_later(self, request: Request, command: bytes, names: Names) -> Outcome:
         """Send a command to a group that has no replica here."""
         record = await self._places.record(names[0], deadline_ns=request.deadline_ns)
+        request.check_bound(names[0], record.group)
         if record.parts:
             return await self._write_in_parts(request, command, names)
         place = await self._places.find(*names[:3], deadline_ns=request.deadline_ns)
