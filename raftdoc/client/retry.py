@@ -385,7 +385,9 @@ class Journey(Generic[T]):
         call = self._call
         # Safety: the cluster does not remember that a write was cancelled. The same request would do the rest of it.
         is_remembered = error.status in REMEMBERED_STATUSES and error.code != "cancelled"
-        if was_unknown and call.idempotency_key is not None and is_remembered:
+        # Safety: the key has gone with the database. The next one of its name would do the whole write again.
+        is_key_gone = error.code == "database_not_found" and error.outcome == "unknown"
+        if was_unknown and call.idempotency_key is not None and is_remembered and not is_key_gone:
             try:
                 return await self._finish(await self._attempt(None, self._refuser), call)
             except RaftdocError as again:

@@ -220,6 +220,19 @@ async def test_a_write_that_an_administrator_has_cancelled_is_not_sent_again(was
     assert (caught.value.outcome, caught.value.retryable, len(answers)) == ("unknown", False, 1)
 
 
+async def test_a_write_that_has_lost_its_database_halfway_is_not_sent_again() -> None:
+    """A restored database may have the name by now. It does not know the key, and would do all of the write."""
+    answers = [problem(404, "database_not_found", outcome="unknown"), answer(200, b'{"deleted": 9}')]
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(answers.pop(0))
+
+    async with running(ScriptedServer(act)) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.RaftdocError) as caught:
+            await client["d"]["c"].delete_many({})
+    assert (caught.value.outcome, caught.value.retryable, len(answers)) == ("unknown", False, 1)
+
+
 async def test_the_node_that_has_refused_is_asked_what_it_remembers_and_not_one_that_may_be_dead() -> None:
     refusal = "duplicate_key"
     lost = problem(503, "outcome_unknown", retryable=True, outcome="unknown")
