@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import pairwise
 from typing import Final
 
 from raftdoc.errors import escaped, shown
@@ -221,11 +220,8 @@ def _number_of_unknown(name: str, setting: Setting) -> int:
 
 
 def _with_limits(stages: list[Stage]) -> list[Stage]:
-    """Tell a sort the limit that follows it."""
-    known = [
-        replace(stage, limit=following.count)
-        if isinstance(stage, SortStage) and isinstance(following, Limit)
-        else stage
-        for stage, following in pairwise(stages)
+    """Tell a sort how many documents the skips and the limit after it need."""
+    return [
+        replace(stage, limit=needed(stages[place + 1 :])) if isinstance(stage, SortStage) else stage
+        for place, stage in enumerate(stages)
     ]
-    return [*known, *stages[-1:]]
