@@ -4,17 +4,19 @@ Only the conjunction at the top of a filter is used. The intervals of a conditio
 of each matching document. They may contain other keys, because the filter tests every document again. Different
 elements of an array may match the conditions on one path. The planner decides whether their intervals may be
 intersected, because it knows where arrays are. Here, only conditions that `$elemMatch` binds to one plain value are
-intersected.
+intersected. An `$or` in that conjunction restricts the paths that all its branches restrict.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 from raftdoc.document.path import Path, is_index
 from raftdoc.document.value import JsonValue
-from raftdoc.query.filters.ast import All, And, Compare, ElemMatch, Exists, ExprMatch, In, Node, Not, Regex, TypeIs
+from raftdoc.query.filters.ast import All, And, Compare, ElemMatch, Exists, ExprMatch, In, Node, Not, Or, Regex, TypeIs
 from raftdoc.query.plans.intervals import (
     EMPTY_ARRAY,
     EVERYTHING,
@@ -74,6 +76,41 @@ def conjunction_of(root: Node) -> Conjunction:
     conditions: list[Condition] = []
     is_whole = _collect(root, conditions)
     return Conjunction(tuple(conditions), is_whole)
+
+
+def conjunction_with_branches(root: Node) -> Conjunction:
+    """Return the conditions of a filter, and then those that follow from its first LISTS_MAX `$or`s."""
+    plain = conjunction_of(root)
+    common = [condition for node in islice(_ors(root), LISTS_MAX) for condition in _common(node)]
+    return Conjunction((*plain.conditions, *common), plain.is_whole)
+
+
+def width(condition: Condition) -> tuple[bool, bool, int]:
+    """Return a key that sorts the conditions first that probably match few values."""
+    intervals = condition.intervals
+    return intervals == (EVERYTHING,), not all(interval.is_point for interval in intervals), len(intervals)
+
+
+def _ors(node: Node) -> Iterator[Or]:
+    if isinstance(node, Or):
+        yield node
+    elif isinstance(node, And):
+        for child in node.children:
+            yield from _ors(child)
+
+
+def _common(node: Or) -> Iterator[Condition]:
+    """Yield a condition for each path that all branches restrict."""
+    by_path: dict[Path, list[Condition]] = {}
+    for child in node.children:
+        # Safety: different elements may meet the conditions on one path, so only the narrowest one counts.
+        own = {each.path: each for each in sorted(conjunction_of(child).conditions, key=width, reverse=True)}
+        for path, condition in own.items():
+            by_path.setdefault(path, []).append(condition)
+    for path, found in by_path.items():
+        if len(found) == len(node.children):
+            intervals = union([interval for each in found for interval in each.intervals])
+            yield Condition(path, intervals, False, all(each.implies_presence for each in found))
 
 
 def _collect(node: Node, conditions: list[Condition]) -> bool:

@@ -24,7 +24,7 @@ from raftdoc.document.path import Path
 from raftdoc.errors import InvalidQuery, shown
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.plans.bounds import Condition, Conjunction, conjunction_of
+from raftdoc.query.plans.bounds import Condition, Conjunction, conjunction_of, conjunction_with_branches, width
 from raftdoc.query.plans.implication import Implication
 from raftdoc.query.plans.intervals import EVERYTHING, Interval, Intervals, intersection
 from raftdoc.query.plans.paths_read import paths_of
@@ -64,6 +64,8 @@ class Wanted(NamedTuple):
     hint_pointer: str = "/hint"
     is_ordered: bool = True
     """Whether the order matters. Without a sort, it is that of the ids."""
+    uses_branches: bool = True
+    """Whether an `$or` gives ranges."""
 
 
 def candidates(wanted: Wanted, reader: Estimates) -> list[Plan]:
@@ -95,7 +97,8 @@ class _Planner:
     def __init__(self, wanted: Wanted, reader: Estimates) -> None:
         self._wanted = wanted
         self._reader = reader
-        self._conjunction: Conjunction = conjunction_of(wanted.filter.root)
+        conditions_of = conjunction_with_branches if wanted.uses_branches else conjunction_of
+        self._conjunction: Conjunction = conditions_of(wanted.filter.root)
         self._paths = paths_of(wanted.filter.root)
         self._known_bounds: dict[tuple[Path, bool], tuple[Intervals, list[Condition]]] = {}
         self._known_ranges: dict[_Field, tuple[KeyRange, ...]] = {}
@@ -207,11 +210,11 @@ class _Planner:
         if not conditions:
             return (EVERYTHING,), []
         if field.is_multikey:
-            best = min(conditions, key=lambda condition: _width(condition.intervals))
+            best = min(conditions, key=width)
             return best.intervals, [best]
         if len(conditions) > CONDITIONS_MAX:
             # The filter tests the other conditions.
-            conditions = nsmallest(CONDITIONS_MAX, conditions, key=lambda condition: _width(condition.intervals))
+            conditions = nsmallest(CONDITIONS_MAX, conditions, key=width)
         intervals: Intervals = (EVERYTHING,)
         for condition in conditions:
             intervals = intersection(intervals, condition.intervals)
@@ -293,10 +296,6 @@ def _points(intervals: Intervals) -> int:
 
 def _are_points(intervals: Intervals) -> bool:
     return all(interval.is_point for interval in intervals)
-
-
-def _width(intervals: Intervals) -> tuple[bool, bool, int]:
-    return intervals == (EVERYTHING,), not _are_points(intervals), len(intervals)
 
 
 def _ranges(fields: list[_Field], bounds: list[Intervals]) -> tuple[KeyRange, ...]:

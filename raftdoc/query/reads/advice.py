@@ -18,7 +18,7 @@ from raftdoc.errors import InvalidQuery, NotIndexable
 from raftdoc.limits import MIB
 from raftdoc.query.indexes.definition import IndexDefinition, parse_index_definition
 from raftdoc.query.indexes.keys import IndexKeyMaker
-from raftdoc.query.plans.bounds import conjunction_of
+from raftdoc.query.plans.bounds import conjunction_with_branches
 from raftdoc.query.plans.intervals import EVERYTHING
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import ID_PATH, Wanted, candidates
@@ -112,7 +112,7 @@ def _worth_trying(wanted: Wanted) -> Iterable[Fields]:
     """Yield the fields of indexes that may help: those with one value, then those of the order, then one of a range."""
     conditions = [
         condition
-        for condition in conjunction_of(wanted.filter.root).conditions
+        for condition in conjunction_with_branches(wanted.filter.root).conditions
         if condition.path != ID_PATH and condition.intervals != (EVERYTHING,)
     ]
     points = _ascending(c.path for c in conditions if all(interval.is_point for interval in c.intervals))

@@ -113,8 +113,10 @@ def _choose(query: Selection, reader: DocumentReader, wanted: Wanted) -> Plans:
     if isinstance(query, FindQuery) and query.after is not None:
         plans = [plan for plan in plans if _goes_on(plan, query.after, is_sorted=query.sort is not None)]
         if not plans:
-            # Release 0.1.0 planned without the equalities of `$expr`, so it may have read in another direction.
-            earlier = candidates(wanted._replace(filter=wanted.filter.without_equalities()), reader)
+            # Release 0.1.0 took no ranges from `$expr` and `$or`, so it may have read in another direction.
+            earlier = candidates(
+                wanted._replace(filter=wanted.filter.without_equalities(), uses_branches=False), reader
+            )
             plans = [plan for plan in earlier if _goes_on(plan, query.after, is_sorted=query.sort is not None)]
         if not plans:
             raise InvalidCursor("the index that the cursor is of cannot answer the query any more")

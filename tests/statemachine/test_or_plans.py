@@ -1,0 +1,80 @@
+"""A path that all branches of an `$or` restrict narrows what a query reads, and changes no result."""
+
+from __future__ import annotations
+
+from itertools import combinations
+from typing import Any
+
+import orjson
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftdoc.document import encode_key, id_key
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.plans.position_token import Position
+from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.sort import parse_sort
+from tests.long import examples
+from tests.query import some
+
+from .test_plans import check, collection, page
+
+CONDITIONS: list[Any] = [
+    *(None, 1, "a", [], [1, 5], {"$gt": 1}, {"$lte": 1}, {"$gt": 4, "$lt": 2}, {"$in": []}, {"$ne": 1}),
+    *({"$exists": True}, {"$exists": False}, {"$regex": "^a"}, {"$type": "null"}, {"$elemMatch": {"b": 1}}),
+]
+conditions = st.sampled_from(CONDITIONS) | some.scalars
+branches = st.lists(some.paths, min_size=1, max_size=2).flatmap(
+    lambda paths: st.lists(st.fixed_dictionaries(dict.fromkeys(paths, conditions)), min_size=1, max_size=3)
+)
+
+
+@settings(max_examples=examples(60), deadline=None)
+@given(st.lists(some.documents, min_size=5, max_size=12), branches, branches, some.sorts)
+def test_no_plan_misses_a_match_of_a_branch(documents: Any, one: Any, other: Any, sort: Any) -> None:
+    reader = collection(documents, some.INDEXES)
+    check(reader, {"$or": one}, sort, 2)
+    check(reader, {"$or": one + other}, sort, 2)
+    check(reader, {"$or": one, **other[0]}, sort, 2)
+    check(reader, {"$and": [{"$or": one}, {"$or": other}]}, sort, 2)
+
+
+@pytest.mark.parametrize("arrays", [[], [[], [1, 5], [None], [{"b": 1}]]])
+def test_branches_that_overlap_or_touch_give_each_document_once(arrays: list[Any]) -> None:
+    indexes = [{"fields": {"a": 1}, "sparse": True}, {"fields": {"a": -1, "b": 1}}]
+    reader = collection([{}, *({"a": value} for value in [None, 0, 1, 1, 5, "a", "ab", *arrays])], indexes)
+    for one, other in combinations(CONDITIONS, 2):
+        for sort in (None, {"a": 1}):
+            check(reader, {"$or": [{"a": one}, {"a": other}]}, sort, 2)
+
+
+@pytest.mark.parametrize(
+    ("filter", "sort"),
+    [
+        ({"$or": [{"_id": 3}, {"_id": "d500"}]}, None),
+        ({"$or": [{"a": 500}]}, None),
+        ({"b": 1, "$or": [{"c": None, "a": 3}, {"a": {"$in": [7, 500]}}]}, None),
+        ({"$or": [{"a": {"$gt": 500}}, {"a": 500, "_id": {"$gt": "d500"}}]}, {"a": 1, "_id": 1}),
+        ({"$or": [{"a": {"$lt": 500}}, {"a": 500, "_id": {"$lt": "d500"}}]}, {"a": -1, "_id": -1}),
+        ({"$or": [dict.fromkeys("cdefghijk")], "a": {"$in": list(range(500, 509))}}, None),
+    ],
+)
+def test_a_query_reads_only_the_ranges_of_its_branches(filter: Any, sort: Any) -> None:
+    reader = collection([{"a": number, "b": 1} for number in range(1000)], [{"fields": {"a": 1}}])
+    found = page(FindQuery(filter=parse_filter(filter), sort=sort and parse_sort(sort, ""), limit=5), reader)
+    assert found.documents
+    assert found.counters.documents_examined < 10
+
+
+def test_a_list_that_the_first_release_began_backwards_goes_on() -> None:
+    """That release did not know that the branches leave one value to sort by."""
+    reader = collection([{"a": number % 2} for number in range(8)], [{"fields": {"a": 1}}])
+
+    def rest(field: str, value: Any, after: Position) -> list[Any]:
+        filter = parse_filter({"$or": [{field: value, "b": None}, {field: value, "b": 2}]})
+        found = page(FindQuery(filter=filter, sort=parse_sort({field: -1}, ""), limit=9, after=after), reader)
+        return [orjson.loads(body)["_id"] for body in found.documents]
+
+    assert rest("a", 1, Position("r", reader.indexes[0].id, encode_key(1), id_key("d7"))) == ["d5", "d1", 3]
+    assert rest("_id", "d7", Position("q", 0, b"", id_key("d7"))) == []
