@@ -106,6 +106,14 @@ class Directory:
         record = self.owner_of(group)
         return None if record is None else record.name
 
+    def check_name(self, group: GroupId, name: str) -> None:
+        """Raise NotFound if a name has led to a group, and its database has another name now.
+
+        Safety: leaders make a node wait that has missed a rename. Its requests may have come after that rename.
+        """
+        if group in self._node.renamed_at and self.database_of(group) not in (None, name):
+            raise NotFound("database", name)
+
     def owner_of(self, group: GroupId) -> DatabaseRecord | None:
         """Return the record of the database that a group belongs to, whatever its state."""
         return self.catalog.owner_of(group)

@@ -127,6 +127,9 @@ class OutputLease:
             told = await together(self._send(part, command, deadline_ns) for part in record.parts)
             highest = max([outcome.data["epoch"] for outcome in told], default=self._epoch)
             if highest == self._epoch:
+                # This node may have heard of a rename only while it waited.
+                named = await self._places.record(self._database, deadline_ns=deadline_ns)
+                self._request.check_bound(self._database, named.group)
                 return
             # Another request has passed this one already, or a recovery has set home back.
             await self._send(record.group, commands.raise_epoch(collection, highest), deadline_ns)

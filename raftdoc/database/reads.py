@@ -96,6 +96,7 @@ class Reads:
         nearly every read, after it has looked for the way."""
         try:
             replica = await self._router.read_barrier(replica.group, request.deadline_ns)
+            self._directory.check_name(replica.group, database)
             machine, key = database_machine(replica), id_key(id)
             if not machine.has_locks or not machine.transactions.changing(collection, key):
                 document = machine.get(collection, key)
@@ -249,6 +250,7 @@ class Reads:
             self._check_staleness(request, replica)
         else:
             replica = await self._router.read_barrier(replica.group, request.deadline_ns)
+            self._directory.check_name(replica.group, database)
         self._note(request, replica)
         return replica
 

@@ -62,6 +62,7 @@ class FirstAttempt:
     __slots__ = (
         "_accept",
         "_command",
+        "_database",
         "_deadline_ns",
         "_gone",
         "_group",
@@ -83,6 +84,7 @@ class FirstAttempt:
         moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None,
         gone: Gone | None,
         request: Request | None,
+        database: str | None,
         future: asyncio.Future[Outcome],
     ) -> None:
         self._router = router
@@ -94,6 +96,7 @@ class FirstAttempt:
         self._moved = moved
         self._gone = gone
         self._request = request
+        self._database = database
         self.future = future
 
     def done(self) -> bool:
@@ -121,6 +124,7 @@ class FirstAttempt:
                 has_key=self._has_key,
                 after=exception,
                 request=self._request,
+                database=self._database,
             )
             self._leave_to(retry, self.set_result)
         else:
@@ -175,6 +179,7 @@ class Router:
         moved: Callable[[Moved | NotFound], Awaitable[Outcome]] | None = None,
         gone: Gone | None = None,
         request: Request | None = None,
+        database: str | None = None,
     ) -> asyncio.Future[Outcome]:
         """Begin a write as `write` does it; the future has what `accept` returns of its outcome, or raises.
 
@@ -184,8 +189,10 @@ class Router:
         Nearly always the first attempt is the last: it is answered by the turn, without a task.
         """
         future = self._loop.create_future()
-        first = FirstAttempt(self, group, command, deadline_ns, has_key, accept, moved, gone, request, future)
+        first = FirstAttempt(self, group, command, deadline_ns, has_key, accept, moved, gone, request, database, future)
         try:
+            if database is not None:
+                self._directory.check_name(group, database)
             self._attempt(group, command, deadline_ns, first, request)
         except RaftdocError as error:
             first.set_exception(error)
@@ -200,10 +207,11 @@ class Router:
         has_key: bool,
         after: RaftdocError,
         request: Request | None,
+        database: str | None,
     ) -> asyncio.Task[Outcome]:
         """Continue a write whose first attempt ended in `after`, in a task of the node's own loop."""
         return self._loop.create_task(
-            self.write(group, command, deadline_ns, has_key=has_key, request=request, after=after)
+            self.write(group, command, deadline_ns, has_key=has_key, request=request, database=database, after=after)
         )
 
     async def write(
@@ -214,6 +222,7 @@ class Router:
         *,
         has_key: bool,
         request: Request | None = None,
+        database: str | None = None,
         after: RaftdocError | None = None,
         waits: bool = True,
     ) -> Outcome:
@@ -221,6 +230,7 @@ class Router:
 
         Args:
             request: whose sender must still be allowed to do this at each attempt. None: the node itself writes.
+            database: the name that has led the request to the group, if it may differ from the present one.
             after: the error of a first attempt.
             waits: until no transaction has locked its documents. Otherwise, `locked` is an outcome like any other.
 
@@ -230,6 +240,8 @@ class Router:
             Unavailable: no leader took it, and this node cannot follow the catalog because its disk is full.
         """
         attempt, is_unknown, last = 0, isinstance(after, OutcomeUnknown), after
+        if database is None and request is not None:
+            database = self._directory.database_of(group)
         while True:
             if last is not None:
                 self._learn(group, last)
@@ -238,6 +250,8 @@ class Router:
             try:
                 if request is not None and isinstance(last, NoLeader):
                     self.check_room_for_catalog()
+                if database is not None:
+                    self._directory.check_name(group, database)
                 waiter: asyncio.Future[Outcome] = self._loop.create_future()
                 self._attempt(group, command, deadline_ns, waiter, request)
                 outcome = await waiter

@@ -97,8 +97,10 @@ class Outputs:
             try:
                 return await self._write(progress, request, output, pipeline, new_id, bytes_max)
             except NotFound as error:
-                is_replaced = bound is not None and self._store.home_of(output.database) not in (None, bound.group)
-                if error.outcome != "not_applied" or progress.has_begun or not is_replaced:
+                named = self._store.record_of(output.database)
+                if error.outcome != "not_applied" or progress.has_begun or bound is None or named is None:
+                    raise
+                if (named.group, named.renamed_at) == (bound.group, bound.renamed_at):
                     raise
 
     async def _write(

@@ -73,7 +73,12 @@ class Bulk:
         command = commands.create_many(collection, items, atomic=True, idempotency=request.idempotency)
         command = guarded(request, database, command)
         outcome = await self._router.write(
-            group, command, request.deadline_ns, has_key=request.idempotency is not None, request=request
+            group,
+            command,
+            request.deadline_ns,
+            has_key=request.idempotency is not None,
+            request=request,
+            database=database,
         )
         # A refusal also tells of a state, such as that a document exists.
         self._note_state(request, group, [outcome])
@@ -98,7 +103,7 @@ class Bulk:
                 try:
                     request.check_wanted()
                     outcome = await self._router.write(
-                        group, command, request.deadline_ns, has_key=key is not None, request=request
+                        group, command, request.deadline_ns, has_key=key is not None, request=request, database=database
                     )
                     self._router.note_violations(request, outcome)
                     return _split(outcome, chunk, names)

@@ -191,6 +191,7 @@ class Writes:
             command,
             request.deadline_ns,
             has_key=request.idempotency is not None,
+            database=names[0],
             accept=partial(self._accept, request, group, names),
             moved=moved,
             gone=gone,
