@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
@@ -82,9 +82,24 @@ class Sorter:
             byte_count += entry[2]
             if len(kept) % RUN_ROWS == 0:
                 yield
+        earlier = self._runs
         self._runs, self._open, self._held = [kept], [], len(kept)
         self._worst = kept[-1][0]
         self._bytes = byte_count
+        if self.is_large:
+            for run in earlier:
+                while run:
+                    del run[-RUN_ROWS:]
+                    yield
+
+    @property
+    def is_large(self) -> bool:
+        """Whether it has too many rows to free them in one step."""
+        return self._held > RUN_ROWS
+
+    def held(self) -> Iterator[Any]:
+        """Yield all rows in memory, in any order."""
+        return map(itemgetter(1), chain(self._open, *self._runs))
 
     def rows(self) -> Iterator[tuple[bytes, Any]]:
         """Yield the rows in order, no more than wanted."""

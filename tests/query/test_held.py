@@ -12,6 +12,7 @@ import pytest
 
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import Context
+from raftdoc.query.sorter import RUN_ROWS
 from raftdoc.query.stages.group import Group
 
 COUNT = 50
@@ -78,3 +79,18 @@ def test_who_runs_a_pipeline_has_the_last_reference_to_what_it_held(stage: Any, 
     assert {id(document) for document in documents} <= {id(held) for held in context.held}
     context.held.clear()
     assert counts(documents) == before
+
+
+@pytest.mark.parametrize("skip", [2000, 4900])
+def test_a_sort_for_a_late_page_frees_few_documents_in_one_step(skip: int) -> None:
+    freed = [0]
+
+    class Counted(dict[str, Any]):
+        def __del__(self) -> None:
+            freed[-1] += 1
+
+    context = Context(held=[])
+    pipeline = parse_pipeline([{"$sort": {"n": -1}}, {"$skip": skip}, {"$limit": 5}], "/pipeline")
+    for _ in pipeline.run(({"n": n, "in": Counted()} for n in range(5000)), context):
+        freed += [0]
+    assert max(freed) <= 2 * RUN_ROWS

@@ -1,4 +1,4 @@
-"""`$sort`. It only keeps as many documents as a following `$limit` passes on."""
+"""`$sort`. It only keeps as many documents as the `$skip` and `$limit` after it need."""
 
 from __future__ import annotations
 
@@ -24,16 +24,21 @@ class SortStage:
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
         sorter, key_of = Sorter(self.limit, self.pointer), self.sort.key
-        for document in documents:
-            if document is None:
-                yield None
-                continue
-            key = key_of(document)
-            if sorter.takes(key):
-                sorter.add(key, document, len(encode_result(document)))
-                if self.limit is None and context.held is not None:
-                    context.held.append(document)
-                yield from sorter.settle()
+        try:
+            for document in documents:
+                if document is None:
+                    yield None
+                    continue
+                key = key_of(document)
+                if sorter.takes(key):
+                    sorter.add(key, document, len(encode_result(document)))
+                    if self.limit is None and context.held is not None:
+                        context.held.append(document)
+                    yield from sorter.settle()
+        finally:
+            # With a limit, only the end shows which documents stay in memory.
+            if self.limit is not None and sorter.is_large and context.held is not None:
+                context.held.extend(sorter.held())
         yield from paced((document for _, document in sorter.rows()), context)
 
 
