@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import combinations
+from itertools import combinations, product
 from typing import Any
 
 import orjson
@@ -14,7 +14,10 @@ from raftdoc.document import encode_key, id_key
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.requests import parse_count
 from raftdoc.query.sort import parse_sort
+from raftdoc.query.spread.share import Moment
+from raftdoc.query.spread.split import share
 from tests.long import examples
 from tests.query import some
 
@@ -78,3 +81,40 @@ def test_a_list_that_the_first_release_began_backwards_goes_on() -> None:
 
     assert rest("a", 1, Position("r", reader.indexes[0].id, encode_key(1), id_key("d7"))) == ["d5", "d1", 3]
     assert rest("_id", "d7", Position("q", 0, b"", id_key("d7"))) == []
+
+
+@pytest.mark.parametrize(
+    ("filter", "sort"),
+    [
+        ({"tags": {"$in": [997, 998, 999]}, "$or": [{"tags": "all"}, {"tags": "team"}]}, None),
+        ({"tags": {"$gt": 996}, "$or": [{"tags": "all"}, {"tags": "team"}]}, None),
+        ({"a": {"$gt": 990}, "$or": [{"state": {"$in": [1, 2, 3, 4]}}, {"state": {"$gt": 5}}]}, None),
+        ({"a": {"$gt": 990}, "$or": [{"_id": {"$in": [1, 2, 3, 4]}}, {"_id": {"$gt": "d"}}]}, None),
+        ({"$or": [{"state": state} for state in range(10)]}, {"a": -1}),
+        ({"$or": [{"state": 9, "b": None}, {"state": 9, "b": 1}]}, {"state": 1, "_id": 1}),
+        ({"$or": [{"state": 9, "b": None}, {"state": 9, "b": 1}]}, {"state": -1, "_id": -1}),
+    ],
+)
+def test_wide_branches_do_not_displace_a_plan_that_reads_little(filter: Any, sort: Any) -> None:
+    documents = [{"a": number, "state": 9, "tags": ["all", number]} for number in range(1000)]
+    reader = collection(documents, [{"fields": {name: 1}} for name in documents[0]])
+    found = page(FindQuery(filter=parse_filter(filter), sort=sort and parse_sort(sort, ""), limit=5), reader)
+    assert found.documents
+    assert found.counters.documents_examined < 10
+
+
+@pytest.mark.parametrize("fields", [{"a": 1}, {"a": -1}, {"a": 1, "b": -1}, {"c": 1, "a": 1}, {"a": 1, "c": 1}])
+def test_the_ids_give_the_order_if_the_other_sort_key_has_one_value(fields: Any) -> None:
+    reader = collection([{"a": n % 2, "b": n % 3, "c": [1, n]} for n in range(20)], [{"fields": fields}])
+    for one, other, more in product((1, -1), (1, -1), ({}, {"c": 1})):
+        for sort in ({"a": one, "_id": other}, {"_id": one, "a": other}):
+            check(reader, {"$or": [{"a": 1, "b": 0}, {"a": 1, "b": 2}], **more}, sort, 2)
+
+
+def test_a_node_encodes_no_long_branches_to_decide_who_reads_the_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It decides on its loop."""
+    reader = collection([{"a": 1}], [{"fields": {"a": 1}}])
+    body: Any = {"filter": {"$or": [{"a": {"$in": list(range(1000))}}, {"a": -1}]}}
+    shared = share("count", parse_count(body).query, body, Moment(0, 0))
+    monkeypatch.delattr("raftdoc.query.plans.bounds.point")
+    assert not shared.reads_much(reader)

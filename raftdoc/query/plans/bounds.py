@@ -63,6 +63,8 @@ class Condition(NamedTuple):
     """If there is no array on the path, the intervals contain exactly the matching values."""
     implies_presence: bool
     """Only documents with a value at the path match it."""
+    is_of_branches: bool = False
+    """It follows from an `$or`."""
 
 
 class Conjunction(NamedTuple):
@@ -110,7 +112,7 @@ def _common(node: Or) -> Iterator[Condition]:
     for path, found in by_path.items():
         if len(found) == len(node.children):
             intervals = union([interval for each in found for interval in each.intervals])
-            yield Condition(path, intervals, False, all(each.implies_presence for each in found))
+            yield Condition(path, intervals, False, all(each.implies_presence for each in found), is_of_branches=True)
 
 
 def _collect(node: Node, conditions: list[Condition]) -> bool:

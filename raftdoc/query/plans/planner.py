@@ -35,6 +35,9 @@ from raftdoc.query.sort import Sort
 RANGES_MAX: Final = 4096
 """The maximal number of ranges in a plan for an index. If there would be more, fewer fields restrict it."""
 RANGES_ESTIMATED_MAX: Final = 4
+BRANCHES_ESTIMATED_MAX: Final = 64
+"""The ranges of an `$or` often differ in size. So more of them are estimated, as long as they are small."""
+LARGE_RANGE_KEYS: Final = 256
 CONDITIONS_MAX: Final = 16
 """The maximal number of conditions on one path whose intervals are intersected."""
 COST_OF_KEY: Final = 0.3
@@ -114,7 +117,7 @@ class _Planner:
         is_bounded = intervals != (EVERYTHING,)
         if not is_bounded:
             ranges = ((b"", None),)
-        estimate = self._estimate(None, ranges)
+        estimate = self._estimate(None, ranges, used)
         sort, reverse, _ = self._order([field], _points(intervals))
         if sort == "ids":
             sort = "none"
@@ -143,7 +146,7 @@ class _Planner:
             return None
         ranges = self._ranges(fields, bounds)
         is_exact = self._wanted.filter.is_everything or (not index.is_multikey and self._is_exact(used))
-        estimate = self._estimate(index, ranges)
+        estimate = self._estimate(index, ranges, used)
         return Plan(index, ranges, bool(bounds), reverse, sort, is_covered, is_exact, estimate, 0.0, group, point_count)
 
     def with_costs(self, plans: list[Plan]) -> list[Plan]:
@@ -210,7 +213,9 @@ class _Planner:
         if not conditions:
             return (EVERYTHING,), []
         if field.is_multikey:
-            best = min(conditions, key=width)
+            # The width is only a guess, so an `$or` displaces no range that the filter states itself.
+            stated = [each for each in conditions if not each.is_of_branches and each.intervals != (EVERYTHING,)]
+            best = min(stated or conditions, key=width)
             return best.intervals, [best]
         if len(conditions) > CONDITIONS_MAX:
             # The filter tests the other conditions.
@@ -245,10 +250,13 @@ class _Planner:
         fixed = {field.path for field in fields[:point_count] if not field.is_multikey}
         rest = [field for field in sort.fields if field.path not in fixed]
         ids_descend = None
-        if len(rest) > 1 and rest[-1].path == ID_PATH and all(field.path != ID_PATH for field in fields):
+        ends_with_id = len(sort.fields) > 1 and bool(rest) and rest[-1].path == ID_PATH
+        if ends_with_id and all(field.path != ID_PATH for field in fields):
             # Entries with equal whole keys are in the order of ids, as every order requires.
             ids_descend = rest.pop().is_descending
         following = fields[point_count:] if fixed else fields
+        if not rest and ids_descend:
+            return ("index", True, None) if one_key else ("memory", False, None)
         if not rest:
             return ("index", False, None) if one_key else ("ids", False, 0)
         if len(rest) > len(following) or (point_count and not fixed):
@@ -277,10 +285,16 @@ class _Planner:
         sorted_by = () if self._wanted.sort is None else [field.path for field in self._wanted.sort.fields]
         return known.issuperset(paths) and known.issuperset(self._paths) and known.issuperset(sorted_by)
 
-    def _estimate(self, index: IndexDefinition | None, ranges: tuple[KeyRange, ...]) -> int:
-        some = ranges[:RANGES_ESTIMATED_MAX]
-        counted = sum(self._reader.estimate(index, start, stop) for start, stop in some)
-        return counted if len(some) == len(ranges) else counted * len(ranges) // len(some)
+    def _estimate(self, index: IndexDefinition | None, ranges: tuple[KeyRange, ...], used: list[Condition]) -> int:
+        most = BRANCHES_ESTIMATED_MAX if any(each.is_of_branches for each in used) else RANGES_ESTIMATED_MAX
+        keys_left = RANGES_ESTIMATED_MAX * LARGE_RANGE_KEYS
+        counts: list[int] = []
+        for start, stop in ranges[:most]:
+            counts.append(self._reader.estimate(index, start, stop))
+            keys_left -= min(counts[-1], LARGE_RANGE_KEYS)
+            if keys_left <= 0:
+                break
+        return sum(counts) * len(ranges) // max(len(counts), 1)
 
 
 def _cost_per_key(plan: Plan) -> float:

@@ -10,6 +10,8 @@ from typing import Any, Final, NamedTuple
 
 from raftdoc.document.value import JsonValue
 from raftdoc.query.context import Context
+from raftdoc.query.plans.brevity import is_brief
+from raftdoc.query.plans.planner import candidates
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads import requests
 from raftdoc.query.reads.advice import Advice, advice_for_all, advise
@@ -91,7 +93,11 @@ class Shared:
 
     def reads_much(self, reader: DocumentReader) -> bool:
         """Return whether a part may read so much for its share that nodes should not do the shares of others."""
-        return self.may_read_all and choose(self._selection, reader).chosen.cost > COST_OF_MUCH
+        if not self.may_read_all:
+            return False
+        # This runs on the loop, which cannot wait for the ranges of a long `$or`.
+        wanted = wanted_of(self._selection)._replace(uses_branches=is_brief(self.value.body))
+        return candidates(wanted, reader)[0].cost > COST_OF_MUCH
 
     @property
     def _selection(self) -> Selection:
