@@ -112,6 +112,11 @@ class Filter:
         return Filter(_without_equalities(self.root), self._fault, placing=self._placing)
 
     @property
+    def own(self) -> Node:
+        """The conditions without those that `within` has added."""
+        return self._placing
+
+    @property
     def is_everything(self) -> bool:
         """Whether it matches every document."""
         return self.root == Always(True)

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from raftdoc.document.path import Path, is_index
 from raftdoc.document.value import JsonValue
 from raftdoc.query.filters.ast import All, And, Compare, ElemMatch, Exists, ExprMatch, In, Node, Not, Or, Regex, TypeIs
+from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.intervals import (
     EMPTY_ARRAY,
     EVERYTHING,
@@ -80,10 +81,13 @@ def conjunction_of(root: Node) -> Conjunction:
     return Conjunction(tuple(conditions), is_whole)
 
 
-def conjunction_with_branches(root: Node) -> Conjunction:
-    """Return the conditions of a filter, and then those that follow from its first LISTS_MAX `$or`s."""
-    plain = conjunction_of(root)
-    common = [condition for node in islice(_ors(root), LISTS_MAX) for condition in _common(node)]
+def conjunction_with_branches(filter: Filter) -> Conjunction:
+    """Return the conditions of a filter, and then those that follow from its first LISTS_MAX `$or`s.
+
+    The `$or` of a user's grants does not count. It can be long, and a brief query is planned on the loop.
+    """
+    plain = conjunction_of(filter.root)
+    common = [condition for node in islice(_ors(filter.own), LISTS_MAX) for condition in _common(node)]
     return Conjunction((*plain.conditions, *common), plain.is_whole)
 
 

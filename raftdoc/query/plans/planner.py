@@ -100,8 +100,9 @@ class _Planner:
     def __init__(self, wanted: Wanted, reader: Estimates) -> None:
         self._wanted = wanted
         self._reader = reader
-        conditions_of = conjunction_with_branches if wanted.uses_branches else conjunction_of
-        self._conjunction: Conjunction = conditions_of(wanted.filter.root)
+        self._conjunction: Conjunction = (
+            conjunction_with_branches(wanted.filter) if wanted.uses_branches else conjunction_of(wanted.filter.root)
+        )
         self._paths = paths_of(wanted.filter.root)
         self._known_bounds: dict[tuple[Path, bool], tuple[Intervals, list[Condition]]] = {}
         self._known_ranges: dict[_Field, tuple[KeyRange, ...]] = {}

@@ -112,7 +112,7 @@ def _worth_trying(wanted: Wanted) -> Iterable[Fields]:
     """Yield the fields of indexes that may help: those with one value, then those of the order, then one of a range."""
     conditions = [
         condition
-        for condition in conjunction_with_branches(wanted.filter.root).conditions
+        for condition in conjunction_with_branches(wanted.filter).conditions
         if condition.path != ID_PATH and condition.intervals != (EVERYTHING,)
     ]
     points = _ascending(c.path for c in conditions if all(interval.is_point for interval in c.intervals))
