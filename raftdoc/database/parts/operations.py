@@ -103,6 +103,8 @@ class PartOperations:
                 if len(groups) == 1:
                     raise
         await self._home.claim(request, database, collection, Whole(len(groups), 0, is_ordered=False), must_exist=True)
+        # Safety: after the change, the name may be gone. That error would say that nothing was done.
+        home, _ = await self._groups(request, database)
         share = replace(wanted, is_share=True)
         request.now_ms = self._reads.wall_ms()
 
@@ -124,7 +126,6 @@ class PartOperations:
             await asyncio.gather(*map(change, groups), return_exceptions=True), request.idempotency
         )
         if request.idempotency is not None:
-            home, _ = await self._groups(request, database)
             changed.operation = operation_id(home, request.idempotency.key)
         return changed
 
