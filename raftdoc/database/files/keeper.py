@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
@@ -23,10 +22,10 @@ from raftdoc.database.chores import Chores
 from raftdoc.database.files.layout import CHUNKS, FILES, UPKEEP
 from raftdoc.database.files.turns import delete, note_of, some_chunks
 from raftdoc.database.requests import Request
-from raftdoc.database.store import Store, find, get
+from raftdoc.database.store import Store, find, get, unless_missing
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.document import DocumentId, check_id
-from raftdoc.errors import Conflict, InvalidRequest, NotFound, PreconditionFailed
+from raftdoc.errors import Conflict, InvalidRequest, PreconditionFailed
 from raftdoc.limits import DOCUMENT_BYTES_MAX, NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.query.expressions.calendar import tagged_date
@@ -141,7 +140,7 @@ class FileKeeper:
                 return
 
     async def _delete_chunks(self, request: Request, database: str, filter: Any) -> None:
-        with suppress(NotFound):
+        with unless_missing():
             await self._store.change_documents(
                 request, database, CHUNKS, Wanted(filter=filter, is_delete=True, multi=True)
             )

@@ -194,8 +194,9 @@ class FoundChanges:
                         return found
                 await self._rest(request, attempt)
                 attempt += 1
-        except NotFound:
-            if not plan.wanted.upsert:
+        except NotFound as error:
+            # Safety: a database may get its name back, and have a document that matches.
+            if not plan.wanted.upsert or error.what == "database":
                 request.take_in(reading)
                 raise
             return None
