@@ -191,7 +191,8 @@ class Writes:
             command,
             request.deadline_ns,
             has_key=request.idempotency is not None,
-            database=names[0],
+            # A part that has answered this request had the name after the request came. Its share ends there.
+            database=None if request.part == group and group in dict(request.indexes) else names[0],
             accept=partial(self._accept, request, group, names),
             moved=moved,
             gone=gone,
