@@ -19,6 +19,8 @@ from raftdoc.database.files.upload import SENT_MAX, _Upload
 from raftdoc.database.outputs.asked import split_output
 from raftdoc.database.outputs.progress import Progress
 from raftdoc.database.store import find, find_texts, get
+from raftdoc.database.transactions import settler
+from raftdoc.database.transactions.coordinator import Coordinator
 from raftdoc.database.transactions.found import FoundChanges
 from raftdoc.database.updates import search, task
 from raftdoc.database.updates.plan import Wanted
@@ -206,3 +208,25 @@ async def test_the_keeper_spares_the_chunks_of_a_restored_database_that_gets_the
     with pytest.raises(NotFound):
         await world.processes[world.ids[0]].file_keeper.tidy("shop")
     assert await numbers(world, collection=CHUNKS) == [0]
+
+
+@pytest.mark.parametrize("world", [{"parts": 3}], indirect=True)
+async def test_a_transaction_that_a_rename_ends_releases_its_locks_itself(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(*arguments: Any) -> None:
+        raise NotFound("database", "shop")
+
+    async def decide(self: Coordinator, id: bytes, work: Any, *arguments: Any) -> Any:
+        assert any(machine.has_locks for machine in machines)
+        return await real(self, id, work._replace(ask=refuse), *arguments)
+
+    real = Coordinator._decide
+    machines = [world.node("n1").replicas[part].machine for part in world.database("n1").record_of("shop").parts]
+    monkeypatch.setattr(Coordinator, "_decide", decide)
+    monkeypatch.setattr(settler, "LEFT_AFTER_MS", 10**9)
+    items = [(n, orjson.dumps({"_id": n, "n": n})) for n in NEW]
+    with pytest.raises(NotFound):
+        await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=True)
+    await world.until("no locks", lambda: not any(machine.has_locks for machine in machines))
+    assert await numbers(world) == OLD

@@ -231,7 +231,13 @@ class Coordinator:
             answer=work.answer,
             idempotency=work.idempotency,
         )
-        return await work.ask(work.home, command, deadline_ns)
+        try:
+            return await work.ask(work.home, command, deadline_ns)
+        except RaftdocError as error:
+            if refused is None and work.parts and error.outcome == "not_applied":
+                # Its sender has lost a right, or its database the name. Others need not wait for the settler.
+                self._begin(self._resolve(id, work))
+            raise
 
     async def _resolve(self, id: bytes, work: Work) -> None:
         """Have home say for good what became of a transaction, and tell all groups."""
