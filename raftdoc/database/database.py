@@ -6,7 +6,6 @@ A facade over the parts that do the work; nothing is decided here.
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import TypeVar
@@ -14,7 +13,7 @@ from typing import TypeVar
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.access.accounts import Accounts
 from raftdoc.database.access.gate import Gate
-from raftdoc.database.access.permits import require_database_rename, require_rename
+from raftdoc.database.access.permits import require_rename
 from raftdoc.database.backup_schedules import BackupSchedules
 from raftdoc.database.calls import values as calls
 from raftdoc.database.calls.route import goes_on
@@ -46,6 +45,7 @@ from raftdoc.database.parts.queries import PartQueries
 from raftdoc.database.places import Places
 from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
+from raftdoc.database.renames import Renames
 from raftdoc.database.request_fates import Fate, RequestFates
 from raftdoc.database.requests import (
     ClusterStatus,
@@ -75,7 +75,7 @@ from raftdoc.database.writes.bulk import Bulk
 from raftdoc.database.writes.bulk_writes import BulkWrites
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
-from raftdoc.errors import InvalidRequest, NoLeader, NotFound, RaftdocError, Unfinished
+from raftdoc.errors import InvalidRequest, NoLeader, RaftdocError, Unfinished
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId, Term
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.limits import LIST_BYTES_MAX
@@ -160,6 +160,7 @@ class Database:
         self._parts = PartOperations(places, road, home, self.cuts, self._reads, node.clock.now_ns)
         PartQueries(directory, router, places, road, home, self.cuts, self._reads, self._queries)
         PartFeeds(places, road, home, self.cuts, node.clock.now_ns)
+        self.rename_database = Renames(directory, places, road, catalog, status).rename
         self.note_restore = Restores(catalog, places, road, self.cuts, self._writes, self._queries).note
         FoundChanges(road, router, places, over_groups, self._updates, self._reads, self._queries, self._parts.change)
 
@@ -364,25 +365,6 @@ class Database:
         self, request: Request, name: str, options: dict[str, object]
     ) -> tuple[Outcome, DatabaseInfo]:
         return await self._catalog.create(request, name, options)
-
-    async def rename_database(self, request: Request, name: str, to: str) -> tuple[Outcome, DatabaseInfo]:
-        """Give a database another name.
-
-        Raises:
-            Conflict: there is one of the new name.
-            NoLeader: a leader of the database would not hear of it.
-        """
-        if request.caller is not None:
-            require_database_rename(request.caller, name, to)
-        # Without a database of that name, this may be a retry. The catalog knows.
-        with suppress(NotFound):
-            record = await self._places.record(name, deadline_ns=request.deadline_ns, is_doubted=True)
-            await self._catalog.probe(record, request.deadline_ns)
-            await self._status.require_informed_leaders(record, request.deadline_ns)
-        outcome, info = await self._catalog.rename(request, name, to)
-        # Until they know, leaders take writes under the old name, which may soon be that of another database.
-        await self._status.spread(outcome.entry_index, request.deadline_ns)
-        return outcome, info
 
     def renamed_at(self, group: GroupId) -> Index | None:
         """Return the index in the catalog's log of the last rename of a group's database, or None if there was none."""

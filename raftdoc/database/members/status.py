@@ -10,12 +10,10 @@ from raftdoc.cluster.directory import Directory
 from raftdoc.cluster.leaders import Leaders
 from raftdoc.cluster.releases import Releases
 from raftdoc.database.requests import ClusterStatus, GroupStatus, MemberStatus, ReplicaStatus, UpgradeStatus
-from raftdoc.errors import NoLeader
 from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, Term
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.statemachine.catalog_machine import DatabaseRecord, GroupRecord
-from raftdoc.statemachine.catalog_records import RESTORING
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 READY_LAG_ENTRIES_MAX = 1000
@@ -166,35 +164,9 @@ class Status:
     async def spread(self, index: Index, deadline_ns: int) -> tuple[NodeId, ...]:
         """Wait until all nodes that can be reached know what this one knows of the catalog. Return the others."""
         index = max(index, self._directory.catalog.applied_index)
-        return await self._wait_for(lambda: self._behind(index), deadline_ns)
+        return await self.wait_for(lambda: self.behind(index), deadline_ns)
 
-    async def require_informed_leaders(self, record: DatabaseRecord, deadline_ns: int) -> None:
-        """Make sure that the leaders of a database hear the catalog. They refuse the nodes that miss a rename, but
-        nobody refuses a leader.
-
-        Raises:
-            NoLeader: one of them does not, or may not.
-        """
-        if RESTORING in record.options:
-            return
-        index = self._directory.catalog.applied_index
-        groups = (record.group, *record.parts)
-
-        def leaders_behind() -> tuple[NodeId, ...]:
-            leaders = {node for group in groups for node in self._may_lead(group)}
-            return tuple(node for node in self._behind(index) if node in leaders)
-
-        if behind := await self._wait_for(leaders_behind, deadline_ns):
-            detail = f"node {behind[0]} may lead {record.name}, and would not hear of its new name"
-            raise NoLeader(f"{detail}: if that lasts, mend its network or stop it", retry_after_ms=500)
-
-    def _may_lead(self, group: GroupId) -> tuple[NodeId, ...]:
-        leader, record = self._leaders.shown(group), self._directory.group_record(group)
-        if leader is not None:
-            return (leader,)
-        return () if record is None else record.replicas
-
-    async def _wait_for(self, missing: Callable[[], tuple[NodeId, ...]], deadline_ns: int) -> tuple[NodeId, ...]:
+    async def wait_for(self, missing: Callable[[], tuple[NodeId, ...]], deadline_ns: int) -> tuple[NodeId, ...]:
         """Wait a little while nodes are missing that answer. Return those that are still missing."""
         now_ns = self._node.clock.now_ns
         until_ns = min(now_ns() + HEARD_MS_MAX * limits.NS_PER_MS, deadline_ns)
@@ -204,7 +176,8 @@ class Status:
             await asyncio.sleep(LOOK_S)
         return nodes
 
-    def _behind(self, index: Index) -> tuple[NodeId, ...]:
+    def behind(self, index: Index) -> tuple[NodeId, ...]:
+        """Return the other nodes that are not known to have applied the catalog up to an index."""
         applied_index = self._node.staleness.applied_index
         return tuple(
             node
