@@ -132,6 +132,16 @@ class Request:
         if bound is not None and bound.name == database and group != bound.group and group not in bound.parts:
             raise NotFound("database", database)
 
+    def step(self) -> Request:
+        """Return the request for one of several steps of this one. It has no key, and reads linearizably."""
+        return Request(
+            self.deadline_ns,
+            caller=self.caller,
+            bound_to=self.bound_to,
+            cancellation=self.cancellation,
+            now_ms=self.now_ms,
+        )
+
     def in_part(self, group: GroupId) -> Request:
         """Return the request as it is put to one group of a database with parts."""
         return replace(

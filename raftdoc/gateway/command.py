@@ -205,10 +205,7 @@ class Command:
 
     def step(self) -> Request:
         """Return a request of the same caller and deadline, for one of several steps of the command."""
-        request = self.request
-        return Request(
-            request.deadline_ns, caller=request.caller, cancellation=request.cancellation, now_ms=request.now_ms
-        )
+        return self.request.step()
 
     def collection(self, name: str = "") -> str:
         """Return the name of the collection that the command, or one of its fields, names.

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
+from pymongo import IndexModel
 from pymongo.errors import OperationFailure
 from world import World
 
@@ -171,3 +172,29 @@ async def test_a_page_of_another_database_has_the_function_run_again(
     monkeypatch.setattr(cursor, "PAGE_DOCUMENTS", 1)
     rename_during(2, SWAP)
     assert await own["shop"].transaction(read) == STOCK
+
+
+@pytest.mark.parametrize("method", ["create_index", "drop_index"])
+async def test_a_command_about_several_indexes_spares_the_database_that_gets_the_name(
+    own: AsyncClient, client: Any, world: World, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    async def act_and_swap(*arguments: Any) -> Any:
+        result = await act(*arguments)
+        monkeypatch.setattr(database, method, act)
+        for name, to in SWAP:
+            await database.rename_database(world.request(), name, to)
+        return result
+
+    for name in ("shop", "twin"):
+        await client[name].stock.create_indexes([IndexModel("a"), IndexModel("b")])
+    database, stock = world.database("n1"), client.shop.stock
+    act = getattr(database, method)
+    monkeypatch.setattr(database, method, act_and_swap)
+    more = [IndexModel("a"), IndexModel("c")]
+    with pytest.raises(OperationFailure, match="shop"):
+        await (
+            stock.create_indexes(more)
+            if method == "create_index"
+            else client.shop.command("dropIndexes", "stock", index="*")
+        )
+    assert sorted(await stock.index_information()) == ["_id_", "a_1", "b_1"]

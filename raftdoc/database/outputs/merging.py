@@ -178,7 +178,7 @@ class Merging:
         output, asked = self._output, Asked.of(replace(read, pending=pending), find_work)
         try:
             page = await self._store.run_query(
-                self._step(), output.database, output.collection, asked, max_time_ms=None
+                self._request.step(), output.database, output.collection, asked, max_time_ms=None
             )
         except (DuplicateKey, PreconditionFailed, NotFound):
             # An earlier write of the step is refused by now, or the collection is gone.
@@ -220,7 +220,7 @@ class Merging:
         output = self._output
         shown = {"_id": 1} if path[0] == "_id" else {"_id": 1, ".".join(path): 1}
         body = {"filter": filter, "projection": shown, "limit": limit}
-        return await find(self._store, self._step(), output.database, output.collection, body)
+        return await find(self._store, self._request.step(), output.database, output.collection, body)
 
     def _filter(self, made: Made) -> dict[str, JsonValue]:
         return {name: {"$eq": value} for name, value in self._fields(made).items()}
@@ -229,7 +229,7 @@ class Merging:
         """Return the document that one meets, if the caller may write it. `id` is where a search has found it."""
         output = self._output
         while id is not None:
-            stored = await get(self._store, self._step(), output.database, output.collection, id)
+            stored = await get(self._store, self._request.step(), output.database, output.collection, id)
             if output.is_by_id or await self._passes(stored, [self._filter(made)]):
                 return stored if await self._passes(stored, self._sight) else None
             # Safety: another document may have got the values since the search.
@@ -241,9 +241,6 @@ class Merging:
             return stored is not None
         filter_, body = parse_filter({"$and": [*filters]}), stored.body
         return await self._store.aside_if_large(len(body), lambda: filter_.matches(orjson.loads(body)))
-
-    def _step(self) -> Request:
-        return Request(self._request.deadline_ns, caller=self._request.caller, bound_to=self._request.bound_to)
 
     def _item(self, made: Made, stored: StoredDocument | None) -> BulkItem | None:
         """Return the write for one document; None: nothing is to be done."""

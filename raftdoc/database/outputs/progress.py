@@ -131,10 +131,7 @@ class Progress:
 
     def step(self) -> Request:
         """Return the request of one step."""
-        request = self._request
-        step = Request(
-            request.deadline_ns, caller=request.caller, cancellation=request.cancellation, bound_to=request.bound_to
-        )
+        step = self._request.step()
         return step if self._lease is None else self._lease.fenced(step)
 
     @contextmanager
