@@ -378,6 +378,14 @@ class Database:
         """Return the database that has a name, as this node knows it."""
         return self._directory.database(database)
 
+    async def bind(self, request: Request, database: str) -> None:
+        """Keep the next steps of a request out of another database that gets the name.
+
+        Raises:
+            NotFound: no database has the name now.
+        """
+        request.bound_to = await self._places.record(database, deadline_ns=request.deadline_ns)
+
     def home_of(self, database: str) -> GroupId | None:
         """Return the home group of a database, as this node knows it. A later database of this name has another one."""
         record = self._directory.database(database)

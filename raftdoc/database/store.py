@@ -140,7 +140,11 @@ class CatalogStore(Protocol):
         ...
 
     def record_of(self, database: str, /) -> DatabaseRecord | None:
-        """Return the database that has a name, as this node knows it: see `Request.bound_to`."""
+        """Return the database that has a name, as this node knows it."""
+        ...
+
+    def bind(self, request: Request, database: str, /) -> Awaitable[None]:
+        """Set `Request.bound_to`. Raises NotFound if no database has the name."""
         ...
 
     def home_of(self, database: str, /) -> GroupId | None:

@@ -466,6 +466,9 @@ class FakeBackend:
     def record_of(self, database: str) -> None:
         return None
 
+    async def bind(self, request: Request, database: str) -> None:
+        self._database(database)
+
     def home_of(self, database: str) -> GroupId | None:
         found = self.written.get(database)
         return None if found is None else found.info.group

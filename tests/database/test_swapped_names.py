@@ -181,6 +181,24 @@ async def test_a_merge_does_not_go_on_in_another_database(
     assert not await numbers(world, collection="report")
 
 
+async def test_a_merge_that_begins_between_two_renames_writes_to_no_database(
+    world: World, after: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, (_, output) = world.database("n1"), split_output([{"$merge": "report"}], "shop")
+    assert output is not None
+
+    async def pipeline() -> list[bytes]:
+        await database.rename_database(world.request(), "away", "shop")
+        return [orjson.dumps({"_id": n, "n": n}) for n in OLD]
+
+    monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGED_AT_ONCE", 2)
+    after(Progress, "commit", 1, partial(swap_databases, world))
+    await database.rename_database(world.request(), "shop", "away")
+    with pytest.raises(NotFound):
+        await database.outputs.write(world.request(), output, pipeline, new_id=str, bytes_max=MIB)
+    assert await numbers(world, "shop", "report") == await numbers(world, "twin", "report") == []
+
+
 @with_and_without_parts
 async def test_an_upload_stores_no_file_whose_chunks_are_in_another_database(
     world: World, monkeypatch: pytest.MonkeyPatch

@@ -205,7 +205,7 @@ class _Upload:
                 return
             await self._turns.make_collections(self._request, self._database)
             # Safety: if another database had the name for a while, the file would lack the chunks of that time.
-            self._request.bound_to = self._store.record_of(self._database)
+            await self._store.bind(self._request, self._database)
             await self._note(FILE_KEPT_MS)
             held, self._held = self._held, []
             for n, chunk in enumerate(held):

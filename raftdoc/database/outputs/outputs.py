@@ -92,7 +92,14 @@ class Outputs:
         """
         while True:
             # Safety: what the pipeline has read in one database must not replace documents of the next one of its name.
-            bound = request.bound_to = self._store.record_of(output.database)
+            try:
+                await self._store.bind(request, output.database)
+            except NotFound as error:
+                # The faults of the pipeline come first: the gateway creates a missing database.
+                await pipeline()
+                error.pointer = output.pointer
+                raise
+            bound = request.bound_to
             progress = Progress(self._store, request, output, bytes_max)
             try:
                 return await self._write(progress, request, output, pipeline, new_id, bytes_max)

@@ -328,7 +328,8 @@ class Catalog:
             with _one_of_several(has_changed=False):
                 is_whole = any(map(_is_unique, specifications)) and await self._has_parts(command)
                 await self._make(command, collection, {"whole": True} if is_whole else {})
-        self._bind(command)
+        with _one_of_several(has_changed=is_new):
+            await self._database.bind(command.request, command.database)
         created = 0
         known = [status.info.definition for status in found if status.info.definition.state != "failed"]
         for specification, definition in wanted:
@@ -343,10 +344,6 @@ class Catalog:
         if not created:
             answer["note"] = "all indexes already exist"  # type: ignore[assignment]
         return {**answer, "createdCollectionAutomatically": is_new, "ok": 1.0}
-
-    def _bind(self, command: Command) -> None:
-        """Keep the next steps of a command out of another database that gets the name."""
-        command.request.bound_to = self._database.record_of(command.database)
 
     async def _has_parts(self, command: Command) -> bool:
         try:
@@ -435,13 +432,13 @@ class Catalog:
         collection = command.collection()
         try:
             statuses = await self._indexes(command, collection)
+            await self._database.bind(command.request, command.database)
         except NotFound:
             raise CommandRefused(f"ns not found {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
         found = [status.info.definition for status in statuses]
         wanted = command.body.get("index")
         names = [each.name for each in found] if wanted == "*" else _names(wanted, found)
         fields = next(each.fields for each in found if each.name in names) if isinstance(wanted, dict) else ()
-        self._bind(command)
         for position, name in enumerate(names):
             try:
                 with _one_of_several(has_changed=position > 0):
