@@ -12,6 +12,7 @@ list_append       transactions, by the lists that they append to and read; cycle
                   order
 feeds             checks readers of changes, by the list of all changes
 outputs, merges   collections whose documents `$out` replaces, or to which `$merge` adds
+swaps             requests under a name that goes from one database to another
 sanity            whether enough happened for the other verdicts to mean something
 load              and whether it happened during faults
 models            what a key may do if its operations happen one after another

@@ -17,6 +17,7 @@
     duty         clients that keep a rule over many documents, by checks of what a filter finds
     outputs      clients that replace the documents of one collection by `$out`
     merges       clients that add to the same documents by `$merge` and by updates
+    swaps        databases that take turns with one name, and its clients
     readers      readers of feeds, and the operator who decides how long changes are kept
     part_readers readers who follow a database with parts
     probes       clients that show whether a node serves while faults last

@@ -12,6 +12,7 @@ from raftdoc.simulation.checkers.resolution import resolve, settled
 from raftdoc.simulation.checkers.sanity import check_sanity
 from raftdoc.simulation.checkers.sessions import check_sessions
 from raftdoc.simulation.checkers.sets import check_counter
+from raftdoc.simulation.checkers.swaps import check_swaps
 from raftdoc.simulation.checkers.verdict import Verdict
 from raftdoc.simulation.checkers.witness import check_witness
 from raftdoc.simulation.history import Operation, RaftPosition, operations
@@ -20,6 +21,7 @@ from raftdoc.simulation.nodes.duty import DUTY
 from raftdoc.simulation.nodes.lists import LISTS
 from raftdoc.simulation.nodes.outputs import REPORT, OutClient
 from raftdoc.simulation.nodes.parts import OWN
+from raftdoc.simulation.nodes.swaps import LIVE, SwapClient, Swapper
 from raftdoc.simulation.nodes.world import World
 from raftdoc.statemachine.requests import PART_MARK
 
@@ -38,7 +40,7 @@ def judge(world: World) -> None:
         world.ledger.check()
     history = operations(events)
     resolution = resolve(history, _effects_to_resolve(world))
-    registers = [operation for operation in history if operation.key not in {COUNTER, LISTS, DUTY, OWN, REPORT}]
+    registers = [operation for operation in history if operation.key not in {COUNTER, LISTS, DUTY, OWN, REPORT, LIVE}]
     strong = [operation for operation in registers if operation.f not in WEAK_READS]
     counted = [operation for operation in history if operation.key == COUNTER]
     reports = (
@@ -48,6 +50,7 @@ def judge(world: World) -> None:
         check_counter(counted),
         check_list_append(history),
         check_outputs(history),
+        check_swaps(history),
         check_feeds(world.ledger.changes, [reading for reader in world.readers for reading in reader.readings]),
         *[check_feeds(ledger.changes, [one]) for reader in world.part_readers for ledger, one in reader.readings()],
         check_sessions(history, _session_of),
@@ -60,18 +63,21 @@ def judge(world: World) -> None:
 
 
 def _effects_to_resolve(world: World) -> dict[str, list[RaftPosition]]:
-    """Return the effects of all keys but those of pipelines and their steps, which the history does not name.
+    """Return the effects of all keys but those of requests with steps, which the history does not name.
 
     Raises:
         InvariantBroken: one of those took effect twice.
     """
-    sent = {key for client in world.clients if isinstance(client, OutClient) for key in client.idempotency_keys}
+    senders = [client for client in world.clients if isinstance(client, OutClient | SwapClient | Swapper)]
+    sent = {key for client in senders for key in client.idempotency_keys}
     # No other client sends a write without a key.
-    made = world.watch.node_keys if world.plan.out_client_count else set()
+    made = world.watch.node_keys if senders else set()
     effects = {}
     for key, places in world.watch.effects.items():
         if key in made or key.partition(PART_MARK)[0] in sent:
-            require(len(places) == 1, "I13: a step of a pipeline took effect twice", key, places)
+            # The parts of a database do their shares of a bulk under one key. `check_swaps` counts what they wrote.
+            is_once = len(places) == 1 or bool(world.plan.swapped_part_counts)
+            require(is_once, "I13: a step of a pipeline took effect twice", key, places)
         else:
             effects[key] = places
     return effects

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from raftdoc.ids import NodeId
+from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.raft.quorum import has_quorum
 from raftdoc.simulation.nodes.plan import MS
 from raftdoc.simulation.nodes.process import Process
@@ -139,6 +139,12 @@ class Nemesis:
         """Break the connections of a node for a moment. Messages on their way are lost, and both ends are told."""
         self._world.network.isolate(process.id, self._world.machines)
         self._world.loop.after_ns(random.randrange(1, 50) * MS, self._world.network.mend)
+
+    def _miss_catalog(self, process: Process, random: Random) -> None:
+        """Cut a node off from the leader of the catalog only. It goes on in the groups that others lead."""
+        for leader in self._world.processes.values():
+            if leader is not process and any(replica.group == CATALOG_GROUP for replica in leader.leads()):
+                self._cut([(leader.id, process.id), (process.id, leader.id)], random)
 
     def _lose_answers(self, process: Process, random: Random) -> None:
         self._world.gateway.loses_answers = True

@@ -103,6 +103,8 @@ class Plan:
     has_outs_in_parts: bool = False
     has_merges: bool = False
     """Whether these clients add to the documents by `$merge` instead."""
+    swapped_part_counts: tuple[int, ...] = ()
+    """The parts of each of the databases that take turns with one name. Additional clients use that name."""
     key_count: int = 4
     padding_bytes: int = 0
     """The size of the padding in every document."""
@@ -169,6 +171,7 @@ LARGE_FIRST: Final = 22
 OUTS_EVERY: Final = 24
 OUTS_FIRST: Final = 19
 MERGES_FIRST: Final = 21
+SWAPS_FIRST: Final = 18
 
 
 def plan_of(seed: int, random: Random) -> Plan:
@@ -179,6 +182,8 @@ def plan_of(seed: int, random: Random) -> Plan:
         return draw_outs(random)
     if seed % OUTS_EVERY == MERGES_FIRST:
         return draw_merges(random)
+    if seed % OUTS_EVERY == SWAPS_FIRST:
+        return draw_swaps(random)
     if seed % LASTING_EVERY == 0:
         return replace(draw(random), lasting_faults=LASTING_FAULTS)
     number, rest = divmod(seed, SITUATION_EVERY)
@@ -236,6 +241,24 @@ def draw_merges(random: Random) -> Plan:
         think_ns=50 * MS,
         fault_interval_ns=random.choice((400, 1_000)) * MS,
         faults=("break_link", *random.sample(FAULTS, 5)),
+    )
+
+
+def draw_swaps(random: Random) -> Plan:
+    """Return a plan with databases that take turns with one name. Requests wait for long enough to see several."""
+    return Plan(
+        node_count=random.choice((3, 3, 5)),
+        heartbeat_interval_ms=100,
+        delay_tail_ns=random.choice((0, 0, 100, 400)) * MS,
+        client_count=1,
+        swapped_part_counts=random.choice(((1, 1), (1, 2), (2, 2))),
+        think_ns=100 * MS,
+        timeout_ns=3_500 * MS,
+        deadline_ms=3_000,
+        fault_interval_ns=random.choice((400, 1_000)) * MS,
+        faults=("miss_catalog", "miss_catalog", "isolate_leader", "pause", *random.sample(FAULTS, 2)),
+        has_index=False,
+        has_collections=False,
     )
 
 

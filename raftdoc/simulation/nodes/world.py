@@ -14,7 +14,7 @@ from contextvars import copy_context
 from functools import partial
 from itertools import product
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from raftdoc.database.requests import Request
 from raftdoc.errors import DiskFailed, NodeRemoved, RaftdocError
@@ -44,6 +44,7 @@ from raftdoc.simulation.nodes.plan import MS, Plan, plan_of
 from raftdoc.simulation.nodes.probes import Probe
 from raftdoc.simulation.nodes.process import REPLICAS, Machine, Process, first_error
 from raftdoc.simulation.nodes.readers import FeedReader, Keeper
+from raftdoc.simulation.nodes.swaps import SwapClient, Swapper
 from raftdoc.simulation.nodes.watch import Watch
 from raftdoc.statemachine.catalog_machine import DatabaseRecord
 
@@ -58,8 +59,10 @@ LASTING_NS: Final = 4_000 * MS
 SERVED_WITHIN_NS: Final = 20_000 * MS
 REQUEST_MS: Final = 5_000
 DUTY_CLIENTS: Final = 3
+SWAP_CLIENTS: Final = 9
 BURIED_WITHIN_S: Final = 20.0
 CRASH_WITHIN_NS: Final = {"write": 1, "flush": 80 * MS, "install": 5 * MS}
+AnyClient = TypeVar("AnyClient", bound=Client)
 Trace = tuple[int, str, str, str, str]
 """(time, kind, from, to, what)."""
 
@@ -100,28 +103,17 @@ class World:
             machine.level_max = LEVEL_MIN if machine.number <= plan.old_count else LEVEL_MAX
         self._founders = tuple(self.machines)
         self.members = Members(self, Random(random.getrandbits(62)), plan.node_count)
-        self.clients = [Client(self, number, Random(random.getrandbits(62))) for number in range(plan.client_count)]
+        self.clients: list[Client] = []
+        self._add_clients(Client, plan.client_count, random)
         self.operator = Operator(self, Random(random.getrandbits(62)))
-        for number in range(plan.client_count, plan.client_count + plan.list_client_count):
-            self.clients.append(ListClient(self, number, Random(random.getrandbits(62))))
-        first = len(self.clients)
-        for number in range(first, first + DUTY_CLIENTS if plan.reader_count else first):
-            self.clients.append(DutyClient(self, number, Random(random.getrandbits(62))))
+        self._add_clients(ListClient, plan.list_client_count, random)
+        self._add_clients(DutyClient, DUTY_CLIENTS if plan.reader_count else 0, random)
         self.readers = [FeedReader(self, number, Random(random.getrandbits(62))) for number in range(plan.reader_count)]
-        first = len(self.clients)
-        self._part_clients = [
-            PartClient(self, number, Random(random.getrandbits(62)))
-            for number in range(first, first + plan.part_client_count)
-        ]
-        self.clients += self._part_clients
-        first = len(self.clients)
-        for number in range(first, first + plan.part_list_client_count):
-            self.clients.append(PartListClient(self, number, Random(random.getrandbits(62))))
-        first = len(self.clients)
-        self.clients += [
-            (MergeClient if plan.has_merges else OutClient)(self, number, Random(random.getrandbits(62)))
-            for number in range(first, first + plan.out_client_count)
-        ]
+        self._part_clients = self._add_clients(PartClient, plan.part_client_count, random)
+        self._add_clients(PartListClient, plan.part_list_client_count, random)
+        self._add_clients(MergeClient if plan.has_merges else OutClient, plan.out_client_count, random)
+        self._swappers = self._add_clients(Swapper, 1 if plan.swapped_part_counts else 0, random)
+        self._add_clients(SwapClient, SWAP_CLIENTS if plan.swapped_part_counts else 0, random)
         self.part_readers = [
             PartFeedReader(self, number, Random(random.getrandbits(62))) for number in range(plan.part_reader_count)
         ]
@@ -130,6 +122,11 @@ class World:
         """Of the groups of databases with parts."""
         self._wide: DatabaseRecord | None = None
         self._tasks: list[asyncio.Task[None]] = []
+
+    def _add_clients(self, kind: type[AnyClient], count: int, random: Random) -> list[AnyClient]:
+        added = [kind(self, len(self.clients) + number, Random(random.getrandbits(62))) for number in range(count)]
+        self.clients += added
+        return added
 
     # Running ----------------------------------------------------------------------------------------
 
@@ -182,6 +179,8 @@ class World:
             index: dict[str, object] = {"name": INDEX, "fields": {"v": 1}}
             await self._insist(lambda p: p.database.create_index(_request(p), DATABASE, COLLECTION, index))
             await self._until("the index is not built", self._is_index_ready, FOUNDED_WITHIN_NS)
+        for swapper in self._swappers:
+            await self._complete("databases are not created", swapper.create_databases())
         self.network.is_calm = False
 
     def _heal(self) -> None:
@@ -259,6 +258,8 @@ class World:
         await self._until("I16: transactions stay open", self.watch.are_transactions_over, SETTLED_WITHIN_NS)
         for reader in self._all_readers:
             await reader.drain()
+        for swapper in self._swappers:
+            await self._complete("I16: reads after renames are not answered", swapper.take_census())
         if self.plan.has_index:
             for process in list(self.processes.values()):
                 if process.directory.replica(DATABASE) is not None:
@@ -308,6 +309,10 @@ class World:
             require(self.loop.now_ns < stop_ns, what, *self.watch.states())
             await asyncio.sleep(POLL_NS / NS_PER_S)
             self._check()
+
+    async def _complete(self, what: str, work: Coroutine[Any, Any, None]) -> None:
+        self.spawn(work)
+        await self._until(what, self._tasks[-1].done, SETTLED_WITHIN_NS)
 
     def _check(self) -> None:
         if self.violation:

@@ -1,0 +1,89 @@
+"""Whether requests stay in one database while several take turns with a name: docs/rest.md, "Renaming".
+
+Each document has a list of marks, and no request has the mark of another. The first documents of a database also say
+which database they are in: their origin. Reads answer rows of an id, an origin and marks.
+
+    lend       the database `value` gets the shared name
+    reclaim    it gets its own name back
+    stamp      one attempt at adding a mark to documents. `value` is the kind of request, the mark and the ids. The
+               result says of each document whether it has got the mark: ok, fail or info
+    glance     a read under the shared name. `value` is the kind of request and the ids
+    census     all documents of the database `value`, after everything else
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from raftdoc.simulation.checkers.merges import precedes
+from raftdoc.simulation.checkers.verdict import Report, report
+from raftdoc.simulation.history import Operation
+
+LEND: Final = "lend"
+RECLAIM: Final = "reclaim"
+STAMP: Final = "stamp"
+GLANCE: Final = "glance"
+CENSUS: Final = "census"
+MISSING: Final = "database_not_found"
+
+
+def check_swaps(history: Sequence[Operation]) -> Report:
+    swaps = _Swaps(history)
+    judges = {STAMP: swaps.faults_of_write, GLANCE: swaps.faults_of_read}
+    requests = [one for one in history if one.f in judges]
+    illegal = [f"{fault}: {one}" for one in requests for fault in judges[one.f](one)]
+    illegal += [f"a database had the name all the time: {one}" for one in requests if swaps.is_wrongly_missing(one)]
+    return report("swaps", illegal)
+
+
+class _Swaps:
+    def __init__(self, history: Sequence[Operation]) -> None:
+        lends, reclaims = ([one for one in history if one.f == f] for f in (LEND, RECLAIM))
+        self._turns = list(zip(lends, reclaims, strict=True))
+        self._writes = [one for one in history if one.f == STAMP and one.type == "ok"]
+        self._places: dict[int, list[tuple[str, int]]] = defaultdict(list)
+        """For each mark, the databases and ids that have it in the end."""
+        for census in (one for one in history if one.f == CENSUS):
+            for id, _, marks in census.result:
+                for mark in marks:
+                    self._places[mark].append((census.value, id))
+
+    def faults_of_write(self, write: Operation) -> Iterator[str]:
+        _, mark, ids = write.value
+        yield from self._faults_of_choice(write, {database for database, _ in self._places[mark]})
+        marked = [id for _, id in self._places[mark]]
+        for id, fate in zip(ids, write.result or [write.type] * len(ids), strict=True):
+            if marked.count(id) not in {"ok": (1,), "fail": (0,), "info": (0, 1)}[fate]:
+                yield f"document {id} has the mark {marked.count(id)} times after {fate}"
+
+    def faults_of_read(self, read: Operation) -> Iterator[str]:
+        if read.type != "ok":
+            return
+        if sorted(id for id, _, _ in read.result) != sorted(read.value[1]):
+            yield "documents are missing, or come twice"
+        yield from self._faults_of_choice(read, {origin for _, origin, _ in read.result})
+        for write in (one for one in self._writes if precedes(one, read)):
+            _, mark, ids = write.value
+            fates = dict(zip(ids, write.result, strict=True))
+            for id, origin, marks in read.result:
+                if fates.get(id) == "ok" and (origin, id) in self._places[mark] and mark not in marks:
+                    yield f"document {id} lacks the mark of {write}"
+
+    def is_wrongly_missing(self, request: Operation) -> bool:
+        return request.error == MISSING and any(
+            precedes(lend, request) and precedes(request, reclaim) for lend, reclaim in self._turns
+        )
+
+    def _faults_of_choice(self, request: Operation, databases: set[str]) -> Iterator[str]:
+        """Yield why a request must not have used these databases."""
+        if len(databases) > 1:
+            yield f"it has used several databases, {sorted(databases)}"
+        named = {
+            lend.value
+            for lend, reclaim in self._turns
+            if not precedes(request, lend) and not precedes(reclaim, request)
+        }
+        for database in sorted(databases - named):
+            yield f"{database} did not have the name"
