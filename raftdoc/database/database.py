@@ -178,7 +178,7 @@ class Database:
         reads.get_later = partial(road.do, calls.GET)
         road.open(calls.GET, reads.get_here, answer=reads.get)
         road.open(calls.QUERY, self._run_query_here)
-        road.open(calls.CHANGE, self._places.bound(self._updates.change))
+        road.open(calls.CHANGE, self._updates.change)
         road.open(calls.COLLECTION, reads.collection)
         road.open(calls.CREATE_COLLECTION, self._create_collection_here)
         road.open(calls.SET_COLLECTION, self._set_collection_here)

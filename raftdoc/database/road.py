@@ -75,13 +75,17 @@ class Road:
         way. If `lack_of` finds fault with the replica here, the other replicas are asked first."""
         if lack_of is not None:
             self._lacks[kind.name] = lack_of
-        self._acts[kind.name] = act
-        self._answers[kind.name] = answer or act
+        self._acts[kind.name] = self._bound(kind, act)
+        self._answers[kind.name] = self._bound(kind, answer or act)
 
     def open_over_parts(self, kind: Kind[Any], act: Act) -> None:
         """Register the code that does an operation in a database with parts, by means of `do_in`. It runs on the node
         that has the request."""
-        self._over_parts[kind.name] = act
+        self._over_parts[kind.name] = self._bound(kind, act)
+
+    def _bound(self, kind: Kind[Any], act: Act) -> Act:
+        """Keep all steps of a write in one database, also those that read its answer."""
+        return self._places.bound(act) if kind.is_write else act
 
     def own_request(self, deadline_ns: int) -> Request:
         """Return a request for what no user has asked for, and the node itself needs to know."""

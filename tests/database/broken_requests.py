@@ -197,7 +197,7 @@ class Client:
                 continue
             collection = f"{path}/collections/{name}"
             # With parts, the first write creates its collection in a step of its own. It stays, empty.
-            if collection != IMPLIED:
+            if not IMPLIED.endswith(f"/{name}"):
                 state[collection] = options, await self._list(f"{collection}/indexes", "name")
             state |= {f"{collection}/docs/{each['_id']}": each for each in await self._list(f"{collection}/docs")}
         return state
@@ -236,7 +236,7 @@ def untruths(case: Case, layout: Layout, *faults: Fault) -> Iterator[str]:
     assert whole.state != before, "the request changes nothing"
     for fault, step in product(faults, range(1, whole.step_count + 1)):
         answer, state, _ = trial(case, layout, fault, step)
-        for outcome, names in _claims(case.ask, answer, {*before, *whole.state, *state}):
+        for outcome, names in claims(case.ask, answer, {*before, *whole.state, *state}):
             wanted = {"applied": whole.state, "not_applied": before, "unknown": state}[outcome]
             wrong = {
                 name: state.get(name, "missing") for name in names if state.get(name, ...) != wanted.get(name, ...)
@@ -245,7 +245,7 @@ def untruths(case: Case, layout: Layout, *faults: Fault) -> Iterator[str]:
                 yield f"{fault} at step {step} of {whole.step_count}: {answer.status} {outcome}, but {wrong}"
 
 
-def _claims(ask: Ask, answer: Answer, names: set[str]) -> Iterator[tuple[str, set[str]]]:
+def claims(ask: Ask, answer: Answer, names: set[str]) -> Iterator[tuple[str, set[str]]]:
     """Yield the outcomes in an answer, each with the parts of the state that it speaks of."""
     if answer.status >= 400:
         yield answer.json()["outcome"], names

@@ -145,7 +145,7 @@ async def test_collections_are_told_as_of_a_moment_at_which_no_part_has_what_hom
     drop, deadline_ns = commands.drop_collection("accounts"), world.request(timeout_ms=60_000).deadline_ns
     while (await world.router("n1").write(groups.group, drop, deadline_ns, has_key=True)).code == MOVED:
         # The parts have to close it first.
-        await world.database("n1")._parts._home.settle("bank", deadline_ns)
+        await world.database("n1")._parts._home.settle(world.database("n1").record_of("bank"), deadline_ns)
     assert await world.database("n2").collections(snapshot(world), "bank") == []
     for group in groups.parts:
         replicas = [process.node.replicas.get(group) for process in world.processes.values()]
@@ -159,9 +159,9 @@ async def test_documents_are_not_hidden_because_a_part_does_not_have_their_colle
 ) -> None:
     may_settle, settle, take = asyncio.Event(), Home.settle, Cuts.take
 
-    async def settle_later(home: Home, database: str, deadline_ns: int) -> None:
+    async def settle_later(home: Home, record: Any, deadline_ns: int) -> None:
         await may_settle.wait()
-        await settle(home, database, deadline_ns)
+        await settle(home, record, deadline_ns)
 
     async def take_before_it_is_settled(cuts: Cuts, request: Request, database: str) -> Cut:
         cut = await take(cuts, request, database)

@@ -885,10 +885,10 @@ def lose_parts_when(world: World, monkeypatch: pytest.MonkeyPatch, is_due: Calla
     """Have no part follow home while something is true of it."""
     settle = Home.settle
 
-    async def settle_if_reached(home: Home, database: str, deadline_ns: int) -> None:
+    async def settle_if_reached(home: Home, record: Any, deadline_ns: int) -> None:
         if is_due(home_of(world)):
             raise NoLeader("the part has no leader now")
-        await settle(home, database, deadline_ns)
+        await settle(home, record, deadline_ns)
 
     monkeypatch.setattr(Home, "settle", settle_if_reached)
 

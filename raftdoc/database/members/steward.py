@@ -191,11 +191,11 @@ class Steward:
         owner = self._directory.owner_of(replica.group)
         if owner is None:
             return
-        await self._home.settle(owner.name, self._deadline_ns())
+        await self._home.settle(owner, self._deadline_ns())
         if owner.group != replica.group and machine.unsettled():
             # This part has lost the end of its log, and home does not know what it has lost with that.
             await self._router.write(owner.group, commands.begin_life(0), self._deadline_ns(), has_key=True)
-            await self._home.settle(owner.name, self._deadline_ns())
+            await self._home.settle(owner, self._deadline_ns())
 
     async def _open_collections(self) -> None:
         """Open the collections whose drop was begun by a node that is lost."""

@@ -130,7 +130,8 @@ class PartFeeds:
             return tuple([Reached(end_of(Index(place.index)), watermark) for place in as_of.cut.places])
 
         while (reached := await self._cuts.read(request, database, settled)) is None:
-            await self._home.settle(database, request.deadline_ns)
+            record = await self._places.record(database, deadline_ns=request.deadline_ns)
+            await self._home.settle(record, request.deadline_ns)
         return reached
 
     async def _is_settled_here(self, request: Request, database: str) -> bool:

@@ -28,6 +28,7 @@ from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.decide_commands import is_decision
 from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, Outcome, Whole
 from raftdoc.statemachine.requests import PART_MARK
@@ -146,7 +147,7 @@ class Home:
         collection_id = 0 if info is None else info.id
         command = commands.claim(collection_id, key._replace(whole=whole))
         if info is None and must_exist:
-            await self.finish_drop(database, request.deadline_ns)
+            await self.finish_drop(record, request.deadline_ns)
             command = commands.refuse(NO_COLLECTION, idempotency=key)
         outcome = await self._router.write(record.group, command, request.deadline_ns, has_key=True)
         outcome = result_of(outcome, {"database": database, "collection": collection})
@@ -335,10 +336,10 @@ class Home:
         if outcome.code != "conflict":
             # With other options, it was created by somebody else.
             result_of(outcome, {"database": database, "collection": collection})
-        await self.settle(database, deadline_ns)
+        await self.settle(record, deadline_ns)
 
     async def drop(
-        self, request: Request, database: str, collection: str, drop: Callable[[], Awaitable[Outcome]]
+        self, request: Request, record: DatabaseRecord, collection: str, drop: Callable[[], Awaitable[Outcome]]
     ) -> Outcome:
         """Drop a collection. `drop` sends the command to home, which refuses it until every part takes no more
         documents: one that cannot follow would drop them later, with the others.
@@ -346,7 +347,7 @@ class Home:
         Raises:
             NoLeader, DeadlineExceeded: a part cannot be reached. Nothing was dropped.
         """
-        await self._reach_parts(request, database)
+        await self._reach_parts(request, record.name)
         attempt = 0
         while True:
             try:
@@ -356,29 +357,28 @@ class Home:
                 refusal = moved
             except NotFound as missing:
                 if missing.what == "collection":
-                    await self.finish_drop(database, request.deadline_ns)
+                    await self.finish_drop(record, request.deadline_ns)
                 raise
             try:
                 if attempt:
                     await self._router.back_off(attempt, request.deadline_ns, refusal)
-                await self.settle(database, request.deadline_ns)
+                await self.settle(record, request.deadline_ns)
             except RaftdocError as error:
-                await self._open(database, collection)
+                await self._open(record, collection)
                 error.outcome = "not_applied"
                 raise
             attempt += 1
 
-    async def finish_drop(self, database: str, deadline_ns: int) -> None:
+    async def finish_drop(self, record: DatabaseRecord, deadline_ns: int) -> None:
         """Have the parts follow the drop of another request: else they would still have what was dropped."""
         with not_applied():
-            await self.settle(database, deadline_ns)
+            await self.settle(record, deadline_ns)
 
-    async def _open(self, database: str, collection: str) -> None:
+    async def _open(self, record: DatabaseRecord, collection: str) -> None:
         """Have home take back that a collection is about to be dropped. Its steward tells the parts."""
         deadline_ns = self._now_ns() + OPENING_MS * NS_PER_MS
         try:
-            home = (await self._places.record(database, deadline_ns=deadline_ns)).group
-            await self._router.write(home, commands.set_collection(collection, {}), deadline_ns, has_key=True)
+            await self._router.write(record.group, commands.set_collection(collection, {}), deadline_ns, has_key=True)
         except (*NOT_NOW, NotFound) as error:
             log.debug("a collection is closed: the leader of home opens it later reason=%s", error)
 
@@ -395,22 +395,23 @@ class Home:
             own = self._road.own_request(request.deadline_ns)
             await self._road.do_in_each(record.parts, COLLECTIONS, own, database)
 
-    async def settle(self, database: str, deadline_ns: int) -> None:
+    async def settle(self, record: DatabaseRecord, deadline_ns: int) -> None:
         """Make the collections alike in every part, as they are in home now.
+
+        Safety: this takes no name, because another database may have got the name since home was changed.
 
         Raises:
             NotFound: there is no such database any more.
             NoLeader, DeadlineExceeded: a part cannot be reached.
         """
-        record = await self._places.record(database, deadline_ns=deadline_ns)
         turn = self._turns.setdefault(record.group, asyncio.Lock())
         try:
             async with asyncio.timeout(max(0, deadline_ns - self._now_ns()) / NS_PER_S):
                 await turn.acquire()
         except TimeoutError:
-            raise DeadlineExceeded(f"the deadline passed before all parts of {database} could follow") from None
+            raise DeadlineExceeded(f"the deadline passed before all parts of {record.name} could follow") from None
         try:
-            while await self._settle_some(database, record.group, record.parts, deadline_ns):
+            while await self._settle_some(record.name, record.group, record.parts, deadline_ns):
                 pass
         finally:
             turn.release()

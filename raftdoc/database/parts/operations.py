@@ -104,7 +104,7 @@ class PartOperations:
                     raise
         await self._home.claim(request, database, collection, Whole(len(groups), 0, is_ordered=False), must_exist=True)
         # Safety: after the change, the name may be gone. That error would say that nothing was done.
-        home, _ = await self._groups(request, database)
+        record = await self._places.record(database, deadline_ns=deadline_ns)
         share = replace(wanted, is_share=True)
         request.now_ms = self._reads.wall_ms()
 
@@ -119,14 +119,14 @@ class PartOperations:
                 if info is None or groups != self._groups_of(database, collection):
                     raise
             # Only this part does not have the collection as home has it yet. The others may have done their share.
-            await self._home.settle(database, deadline_ns)
+            await self._home.settle(record, deadline_ns)
             return await act()
 
         changed = together_changed(
             await asyncio.gather(*map(change, groups), return_exceptions=True), request.idempotency
         )
         if request.idempotency is not None:
-            changed.operation = operation_id(home, request.idempotency.key)
+            changed.operation = operation_id(record.group, request.idempotency.key)
         return changed
 
     def _groups_of(self, database: str, collection: str) -> list[GroupId]:
@@ -200,10 +200,10 @@ class PartOperations:
         name: str,
         options: dict[str, object],
     ) -> tuple[Outcome, CollectionInfo]:
-        home, _ = await self._groups(request, database)
-        outcome, _ = await self._road.do_in(home, kind, request, database, name, options)
+        record = await self._places.record(database, deadline_ns=request.deadline_ns)
+        outcome, _ = await self._road.do_in(record.group, kind, request, database, name, options)
         with applied():
-            await self._home.settle(database, request.deadline_ns)
+            await self._home.settle(record, request.deadline_ns)
             return outcome, await self.collection(request, database, name)
 
     # Indexes --------------------------------------------------------------------------------------
@@ -231,10 +231,12 @@ class PartOperations:
     async def create_index(
         self, request: Request, database: str, collection: str, specification: dict[str, object]
     ) -> tuple[Outcome, IndexStatus]:
-        home, _ = await self._groups(request, database)
-        outcome, made = await self._road.do_in(home, calls.CREATE_INDEX, request, database, collection, specification)
+        record = await self._places.record(database, deadline_ns=request.deadline_ns)
+        outcome, made = await self._road.do_in(
+            record.group, calls.CREATE_INDEX, request, database, collection, specification
+        )
         with applied():
-            await self._home.settle(database, request.deadline_ns)
+            await self._home.settle(record, request.deadline_ns)
             statuses = await self.indexes(request, database, collection)
             return outcome, created_index(statuses, made.info.definition)
 

@@ -82,7 +82,7 @@ class FoundChanges:
         self._queries = queries
         self._change_elsewhere = change_elsewhere
         self._rivals = Rivals(reads.now_ns)
-        road.open_over_parts(calls.CHANGE, places.bound(self.change))
+        road.open_over_parts(calls.CHANGE, self.change)
 
     async def change(self, request: Request, database: str, collection: str, wanted: Wanted) -> Changed:
         """Update, replace or delete the first document that matches, wherever it is.

@@ -17,6 +17,7 @@ from raftdoc.document import DocumentId, id_text
 from raftdoc.errors import Moved, NotFound, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
 
 Refusal: TypeAlias = Callable[[Outcome], RaftdocError]
@@ -29,12 +30,12 @@ documents of an atomic bulk. Where names do not say enough: what makes the error
 class Home(Protocol):
     """See `database.parts.home`, which needs calls, and so this module."""
 
-    async def settle(self, database: str, deadline_ns: int) -> None: ...
+    async def settle(self, record: DatabaseRecord, deadline_ns: int) -> None: ...
 
-    async def finish_drop(self, database: str, deadline_ns: int) -> None: ...
+    async def finish_drop(self, record: DatabaseRecord, deadline_ns: int) -> None: ...
 
     async def drop(
-        self, request: Request, database: str, collection: str, drop: Callable[[], Awaitable[Outcome]]
+        self, request: Request, record: DatabaseRecord, collection: str, drop: Callable[[], Awaitable[Outcome]]
     ) -> Outcome: ...
 
     async def write(
@@ -154,18 +155,18 @@ class Writes:
         """
         database, collection, document, *_ = names
         if commands.is_about_collections(command):
-            home = await self._places.record(database, deadline_ns=request.deadline_ns)
-            act = partial(self._send, request, home.group, command, names)
+            record = await self._places.record(database, deadline_ns=request.deadline_ns)
+            act = partial(self._send, request, record.group, command, names)
             is_drop = commands.drops_documents(command)
             try:
-                outcome = await (self._home.drop(request, database, collection, act) if is_drop else act())
+                outcome = await (self._home.drop(request, record, collection, act) if is_drop else act())
             except NotFound as missing:
                 if missing.what == "index":
                     # Safety: a part may not have followed an earlier drop, and still deletes documents by the index.
-                    await self._home.finish_drop(database, request.deadline_ns)
+                    await self._home.finish_drop(record, request.deadline_ns)
                 raise
             with applied():
-                await self._home.settle(database, request.deadline_ns)
+                await self._home.settle(record, request.deadline_ns)
             return outcome
         # What is not possible is refused before the key is used.
         self._places.known(*names[:3])
