@@ -16,6 +16,8 @@ OTHER_HOST: Final = frozenset({62, 64})
 WRONG_PURPOSE: Final = 26
 """Of OpenSSL: X509_V_ERR_..."""
 
+CLOSED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError)
+"""The other end has only closed the connection, as a proxy does whose node is down."""
 PLAIN: Final = frozenset({"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"})
 OTHER_VERSION: Final = frozenset(
     {
@@ -46,7 +48,8 @@ def explain(error: BaseException, *, trust: str) -> str:
         return _explain_certificate(error, trust)
     if is_plain(error):
         return "the other end does not speak TLS"
-    reason = error.reason if isinstance(error, ssl.SSLError) else ""
+    # Whatever its stub says, the reason is None if Python has no name for it.
+    reason = (error.reason or "") if isinstance(error, ssl.SSLError) else ""
     if reason in UNTRUSTED:
         return f"the other end does not accept the certificate of this one ({_words(reason)})"
     if reason in OTHER_VERSION:
@@ -55,7 +58,7 @@ def explain(error: BaseException, *, trust: str) -> str:
         return "the other end offers no cipher that is allowed here and fits the key of this end's certificate"
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
         return "the other end shows no certificate"
-    if isinstance(error, ConnectionError) and not str(error):
+    if isinstance(error, CLOSED) or (isinstance(error, ConnectionError) and not str(error)):
         return (
             "the other end closed the connection in the handshake; unless it was stopping, "
             "it may not accept the certificate of this one"
