@@ -19,6 +19,7 @@ from raftdoc.client.errors import InvalidUse, RaftdocError, error_of_problem
 from raftdoc.client.nodes import parse_node, parse_nodes, stays_here
 from raftdoc.client.options import ClientOptions
 from raftdoc.client.trust import Trust, untrusted
+from raftdoc.tls.failures import CLOSED
 
 CALL_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 12.0
@@ -99,11 +100,12 @@ def call(
     *,
     timeout_s: float = CALL_TIMEOUT_S,
     tls: ssl.SSLContext | None = None,
+    hint: str = "",
     **headers: str,
 ) -> Answer:
     """Return the answer, whatever its status. Header names are written with underscores: `content_type=...`.
 
-    `tls` is for HTTPS; None: the CAs of the system are trusted.
+    `tls` is for HTTPS; None: the CAs of the system are trusted. `hint` is added if the node ends such a connection.
 
     Raises:
         NodeUnreachable: no answer came.
@@ -120,11 +122,14 @@ def call(
             return Answer(response.status, _lower(response.headers.items()), response.read())
     except (OSError, http.client.HTTPException, ValueError) as error:
         reason = error.reason if isinstance(error, urllib.error.URLError) else error
-        if isinstance(reason, ssl.SSLError):
-            raise NodeUntrusted(url, reason) from error
         # urllib wraps an error only until it has sent the request.
         is_sent = not isinstance(error, urllib.error.URLError | http.client.InvalidURL | ValueError)
-        raise NodeUnreachable(url, reason, is_in_doubt=is_sent and method not in READS) from error
+        is_in_doubt = is_sent and method not in READS
+        if isinstance(reason, ssl.SSLError) and not isinstance(reason, CLOSED) and not is_in_doubt:
+            raise NodeUntrusted(url, reason) from error
+        if tls is not None and isinstance(reason, (ConnectionResetError, BrokenPipeError, *CLOSED)):
+            reason = f"{reason}{hint}"
+        raise NodeUnreachable(url, reason, is_in_doubt=is_in_doubt) from error
 
 
 def _lower(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
@@ -171,7 +176,7 @@ class Control:
         """
         if self._authorization:
             headers[AUTHORIZATION] = self._authorization
-        answer = call(method, url, body, timeout_s=timeout_s, tls=self.tls_for(url), **headers)
+        answer = call(method, url, body, timeout_s=timeout_s, tls=self.tls_for(url), hint=self._trust.doubt, **headers)
         if NODE_FIELD.lower() not in answer.headers:
             reason = f"a proxy or another server answered, not a raftdoc node: status {answer.status}"
             # A proxy may have passed the request on.

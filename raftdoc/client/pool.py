@@ -15,6 +15,7 @@ from raftdoc.client.nodes import NodeState
 from raftdoc.client.options import ClientOptions
 from raftdoc.client.timeouts import timeout_at
 from raftdoc.client.trust import Trust, untrusted
+from raftdoc.tls.failures import CLOSED
 
 IDLE_S_MAX: Final = 30.0
 """A connection at rest for longer is not used again: the node, or something between, may have forgotten it."""
@@ -138,10 +139,10 @@ class Pool:
             node.is_near = connection.is_near
         except TimeoutError:
             raise Unreachable(f"{node.url} did not take a connection within {timeout_s:.1f} s") from None
-        except ssl.SSLError as error:
-            raise untrusted(node.url, error) from error
         except OSError as error:
-            raise Unreachable(f"{node.url} cannot be reached: {error}") from error
+            if isinstance(error, ssl.SSLError) and not isinstance(error, CLOSED):
+                raise untrusted(node.url, error) from error
+            raise Unreachable(f"{node.url} cannot be reached: {str(error) or type(error).__name__}") from error
         finally:
             if connection is None:
                 self._free()

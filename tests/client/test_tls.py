@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import os
 import shutil
 import socket
 import ssl
@@ -12,8 +13,8 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from raftdoc import AsyncClient, ClientOptions
-from raftdoc.client import errors
+from raftdoc import AsyncClient, CallOptions, ClientOptions
+from raftdoc.client import control, errors
 from raftdoc.client.connection import Connection
 from tests.certificates import Certificates, crt, key
 
@@ -237,3 +238,41 @@ def test_a_slow_reader_gets_what_came_before_the_end(certificates: Certificates,
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop if is_uvloop else asyncio.new_event_loop) as runner:
         assert runner.run(read_late()) == b"rest"
+
+
+@pytest.mark.parametrize("answer", [b"", bytes.fromhex("15030300020100")], ids=["silently", "with close_notify"])
+async def test_an_address_that_closes_in_the_handshake_is_unreachable(
+    answer: bytes, certificates: Certificates
+) -> None:
+    """A proxy does that while its node is down."""
+
+    async def close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1 << 16)
+        writer.write(answer)
+        writer.close()
+
+    async with await asyncio.start_server(close, "127.0.0.1", 0) as server:
+        url = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        with pytest.raises(control.NodeUnreachable, match="does not answer") as caught:
+            await asyncio.to_thread(control.call, "POST", url, tls=certificates.client_tls())
+        assert not caught.value.is_in_doubt
+        client = AsyncClient([url], tls_ca=certificates.ca, call_options=CallOptions(timeout_s=0.5))
+        assert not isinstance(await failure(client), errors.Untrusted)
+
+
+async def test_a_change_whose_answer_cannot_be_decrypted_is_in_doubt(certificates: Certificates) -> None:
+    async def damage(request: Received, writer: asyncio.StreamWriter) -> None:
+        os.write(writer.get_extra_info("socket").fileno(), bytes.fromhex("1703030020") + bytes(32))
+
+    async with running(ScriptedServer(damage, tls=certificates.server_tls())) as urls:
+        with pytest.raises(control.NodeUnreachable) as caught:
+            await asyncio.to_thread(control.call, "DELETE", f"{urls[0]}/v1/dbs/d", tls=certificates.client_tls())
+    assert caught.value.is_in_doubt
+
+
+async def test_a_command_says_if_its_certificate_may_be_the_fault(certificates: Certificates, tmp_path: Path) -> None:
+    ada = Certificates(tmp_path / "others").client("ada")
+    async with running(ScriptedServer(echo, tls=certificates.server_tls(takes_clients=True))) as urls:
+        nodes = control.Control(urls, ClientOptions(tls_ca=certificates.ca, tls_cert=crt(ada), tls_key=key(ada)))
+        with pytest.raises(control.NodeUnreachable, match="not accept the certificate"):
+            await asyncio.to_thread(nodes.ask, "GET", "/v1/cluster")
