@@ -36,12 +36,11 @@ class Trust:
         if self._context is None or self._files:
             state = [_state(file) for file in self._files]
             if self._context is None or state != self._state:
-                self._renew()
-                self._state = state
+                self._renew(state)
         assert self._context is not None
         return self._context
 
-    def _renew(self) -> None:
+    def _renew(self, state: list[object]) -> None:
         ca, certificate, key = self._options.tls_ca, self._options.tls_cert, self._options.tls_key
         try:
             self._context = client_context(
@@ -52,6 +51,9 @@ class Trust:
         except UnusableFile as error:
             if self._context is None:
                 raise Untrusted(str(error)) from None
+        else:
+            # Only now: the same files may be readable for the next connection.
+            self._state = state
 
     @property
     def doubt(self) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import errno
 import os
 import shutil
 import socket
@@ -16,6 +17,7 @@ import uvloop
 from raftdoc import AsyncClient, CallOptions, ClientOptions
 from raftdoc.client import control, errors
 from raftdoc.client.connection import Connection
+from raftdoc.client.trust import Trust
 from tests.certificates import Certificates, crt, key
 
 from .scripted import Received, ScriptedServer, echo, problem, running
@@ -268,6 +270,22 @@ async def test_a_change_whose_answer_cannot_be_decrypted_is_in_doubt(certificate
         with pytest.raises(control.NodeUnreachable) as caught:
             await asyncio.to_thread(control.call, "DELETE", f"{urls[0]}/v1/dbs/d", tls=certificates.client_tls())
     assert caught.value.is_in_doubt
+
+
+def test_new_files_that_could_not_be_read_are_tried_again(certificates: Certificates) -> None:
+    """Root writes a file, and then gives it to the user of the program. That changes neither its time nor its size."""
+    trust = Trust(ClientOptions(tls_ca=certificates.ca))
+    old = trust.context()
+    certificates.ca.write_bytes(certificates.ca.read_bytes() + b"\n")
+
+    def deny(path: Path) -> bytes:
+        raise OSError(errno.EACCES, "Permission denied")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Path, "read_bytes", deny)
+        assert trust.context() is old
+    assert trust.context() is not old
+    assert trust.context() is trust.context()
 
 
 async def test_a_command_says_if_its_certificate_may_be_the_fault(certificates: Certificates, tmp_path: Path) -> None:
