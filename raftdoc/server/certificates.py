@@ -130,7 +130,8 @@ class Certificates:
                     await self._sooner.wait()
             at_once = self._sooner.is_set()
             self._sooner.clear()
-            if self.look():
+            # An earlier look may have found the files for which SIGHUP is sent.
+            if self.look() or at_once:
                 renew_links(at_once)
 
     def days_left(self) -> dict[str, float]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import signal
 import ssl
@@ -204,3 +205,15 @@ async def test_a_key_that_is_gone_while_it_is_loaded_ends_no_node(
     monkeypatch.setattr("raftdoc.tls.contexts.read_file", read_and_lose)
     assert not certificates.look()
     assert certificates.refused_count == 1
+
+
+async def test_sighup_renews_the_links_at_once_also_if_the_node_has_found_the_new_files_before(place: Place) -> None:
+    certificates = place.open()
+    place.put("peer")
+    assert certificates.look()
+    renewals = asyncio.Queue[bool]()
+    running = asyncio.create_task(certificates.run(renewals.put_nowait))
+    signal.raise_signal(signal.SIGHUP)
+    assert await renewals.get()
+    running.cancel()
+    await asyncio.wait([running])
