@@ -43,7 +43,27 @@ def keep_permissions(target: Path, part: IO[bytes]) -> None:
     # There may be none, and some file systems have no permissions.
     with suppress(OSError):
         # A command that goes on after an interruption has to write to it again.
-        os.fchmod(part.fileno(), target.stat().st_mode & 0o777 | stat.S_IWUSR)
+        _copy_permissions(target.stat(), part.fileno(), stat.S_IWUSR)
+
+
+def _keep_folder_permissions(target: Path, part: Path) -> None:
+    """Do the same for a folder. Its files get its group if those of the old one would."""
+    with suppress(OSError):
+        old, descriptor = target.stat(), os.open(part, os.O_RDONLY)
+        try:
+            _copy_permissions(old, descriptor, stat.S_IRWXU | old.st_mode & (stat.S_ISGID | stat.S_ISVTX))
+        finally:
+            os.close(descriptor)
+
+
+def _copy_permissions(old: os.stat_result, descriptor: int, added: int) -> None:
+    with suppress(OSError):
+        os.fchown(descriptor, -1, old.st_gid)
+    mode = old.st_mode & 0o777 | added
+    if os.fstat(descriptor).st_gid != old.st_gid:
+        # This user is not in the old group. The new one gets no more than all others had.
+        mode &= ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3
+    os.fchmod(descriptor, mode)
 
 
 @contextmanager
@@ -134,6 +154,7 @@ def open_folder(name: str) -> Iterator[Path]:
     except FileExistsError:
         raise BadFile(f"{part} is there: another export is writing it, or one was killed; then delete it") from None
     try:
+        _keep_folder_permissions(target, part)
         yield part
         for path in part.iterdir():
             with path.open("rb") as file:

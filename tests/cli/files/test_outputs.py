@@ -331,3 +331,29 @@ def test_two_fields_do_not_get_columns_of_one_name() -> None:
 def test_a_number_that_is_no_position_in_a_list_names_a_field_of_its_objects(path: str, value: object) -> None:
     document = {"y": [{"2024": 1, "01": 3}, {"2024": 2}], "rows": [[1, 2, 3]]}
     assert value_at(document, path.split(".")) == value
+
+
+def test_a_private_folder_stays_private(tmp_path: Path) -> None:
+    target = tmp_path / "orders"
+    target.mkdir(mode=0o700)
+    with open_folder(str(target)) as part:
+        assert part.stat().st_mode & 0o777 == 0o700
+    assert target.stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to any group")
+@pytest.mark.parametrize("is_member", [True, False])
+def test_the_rights_of_a_group_go_to_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_member: bool) -> None:
+    def deny(*_: int) -> None:
+        raise PermissionError
+
+    target = tmp_path / "orders.json"
+    target.touch()
+    target.chmod(0o640)
+    os.chown(target, -1, 1234)
+    if not is_member:
+        monkeypatch.setattr(os, "fchown", deny)
+    with open_output(str(target)):
+        pass
+    found = target.stat()
+    assert (found.st_gid, found.st_mode & 0o777) == ((1234, 0o640) if is_member else (os.getegid(), 0o600))
