@@ -142,12 +142,15 @@ def open_folder(name: str) -> Iterator[Path]:
     """Make a folder for the caller's files. It appears under its name when all are whole and durable, or not at all.
 
     Raises:
-        BadFile: there is something already that would be lost.
+        BadFile: there is something already that would be lost, or that cannot be replaced.
         OSError: the folder cannot be made.
     """
     target = Path(name).resolve()
     if target.exists() and (not target.is_dir() or any(target.iterdir())):
         raise BadFile(f"{name} is there already: choose another name, or delete it")
+    if kind := _irreplaceable(target):
+        inner = os.path.join(name, "export/")
+        raise BadFile(f"{name} is {kind}, which an export cannot replace: name a new folder in it, such as {inner}")
     part = beside(target, ".part")
     try:
         part.mkdir()
@@ -166,6 +169,17 @@ def open_folder(name: str) -> Iterator[Path]:
         shutil.rmtree(part, ignore_errors=True)
         raise
     sync_folder(target.parent)
+
+
+def _irreplaceable(folder: Path) -> str | None:
+    """Return what a folder is, if no other one may take its place.
+
+    Source: rename(2). A mount point gives EBUSY. A shell stays in the folder that was replaced, and sees no files.
+    """
+    with suppress(OSError):
+        if folder.samefile("."):
+            return "the current folder"
+    return "a mount point" if os.path.ismount(folder) else None
 
 
 @contextmanager

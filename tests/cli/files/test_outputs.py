@@ -357,3 +357,15 @@ def test_the_rights_of_a_group_go_to_no_other(tmp_path: Path, monkeypatch: pytes
         pass
     found = target.stat()
     assert (found.st_gid, found.st_mode & 0o777) == ((1234, 0o640) if is_member else (os.getegid(), 0o600))
+
+
+def test_the_current_folder_is_not_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(BadFile, match=r"is the current folder.*such as \./export/"), open_folder("./"):
+        pass
+
+
+def test_a_mount_point_is_refused_before_the_export(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os.path, "ismount", lambda path: path == tmp_path)
+    with pytest.raises(BadFile, match="is a mount point"), open_folder(str(tmp_path)):
+        pytest.fail("the export has begun")
