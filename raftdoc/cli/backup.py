@@ -19,6 +19,7 @@ from raftdoc.cli.commands import (
     add_command,
     complain,
     counted,
+    database_name,
     named_path,
     not_empty,
     period_ms,
@@ -67,7 +68,7 @@ def add_parser(commands: Subparsers) -> None:
     for action in (create, restore):
         add_connection(action)
     for action in (create, restore, prune):
-        action.add_argument("database")
+        action.add_argument("database", type=database_name)
         action.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
     restore.add_argument(
         "--only",
@@ -78,7 +79,7 @@ def add_parser(commands: Subparsers) -> None:
     )
     keep = actions.add_parser("keep", help="back a database up until Ctrl-C", allow_abbrev=False)
     add_connection(keep)
-    keep.add_argument("database")
+    keep.add_argument("database", type=database_name)
     keep.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
     keep.add_argument("--every", metavar="1m", type=period_ms, default="1m", help="how much one may lose (default: 1m)")
     keep.add_argument("--full", metavar="7d", type=period_ms, default="7d", help="all documents so often (default: 7d)")
@@ -103,16 +104,16 @@ def add_parser(commands: Subparsers) -> None:
         "--parts", metavar="N", type=whole_number(1, PARTS_MAX), help="spread the new database (default: as it was)"
     )
     restore.add_argument(
-        "--as", dest="name", metavar="NAME", type=not_empty, help="name of the new database (default: its own)"
+        "--as", dest="name", metavar="NAME", type=database_name, help="name of the new database (default: its own)"
     )
     prune.add_argument("--keep", metavar="30d", type=period_ms, required=True, help="how far back one wants to go")
     for name, text in (("list", "show what can be restored"), ("verify", "read all backups, and compare")):
         action = actions.add_parser(name, help=text, allow_abbrev=False)
         action.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
-        action.add_argument("database", nargs="?", help="default: all")
+        action.add_argument("database", type=database_name, nargs="?", help="default: all")
     show = actions.add_parser("show", help="show the backups of a database, and what they have", allow_abbrev=False)
     show.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
-    show.add_argument("database")
+    show.add_argument("database", type=database_name)
     users = actions.add_parser("restore-users", help="restore users, roles, tokens and schedules", allow_abbrev=False)
     add_connection(users)
     users.add_argument("place", type=not_empty, help="where scheduled backups are: a folder, or s3://BUCKET/PREFIX")

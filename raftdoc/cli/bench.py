@@ -16,6 +16,7 @@ from raftdoc.cli.commands import (
     Subparsers,
     add_command,
     complain,
+    database_name,
     named_path,
     table,
     whole_number,
@@ -70,7 +71,9 @@ def add_parser(commands: Subparsers) -> None:
     ):
         metavar = flag[2:].upper().replace("-", "_")
         parser.add_argument(flag, type=parse, default=default, metavar=metavar, help=f"{text} ({default})")
-    parser.add_argument("--database", default="bench", metavar="NAME", help="database to use (bench)")
+    parser.add_argument(
+        "--database", type=database_name, default="bench", metavar="NAME", help="database to use (bench)"
+    )
     parser.add_argument(
         "--parts",
         type=number(1, PARTS_MAX),

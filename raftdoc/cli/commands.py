@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any, Final, TextIO, TypeAlias
 
 from raftdoc.api.protocol.periods import period_of
-from raftdoc.errors import shown
+from raftdoc.document.document import parse_name
+from raftdoc.errors import InvalidName, shown
 
 Subparsers: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
@@ -172,6 +173,14 @@ def not_empty(text: str) -> str:
     if not text:
         raise argparse.ArgumentTypeError("it is empty; is a variable not set?")
     return text
+
+
+def database_name(text: str) -> str:
+    """Return the name of a database, for argparse. It needs no escapes in a URL or as the name of a folder."""
+    try:
+        return parse_name(not_empty(text))
+    except InvalidName as error:
+        raise argparse.ArgumentTypeError(error.detail) from None
 
 
 def named_path(text: str) -> Path:

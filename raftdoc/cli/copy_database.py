@@ -17,7 +17,7 @@ from raftdoc.cli.commands import (
     add_command,
     complain,
     counted,
-    not_empty,
+    database_name,
     tell,
     whole_number,
 )
@@ -70,8 +70,8 @@ def add_parser(commands: Subparsers) -> None:
         commands, "copy", run, summary="copy a database, also to another cluster", description=DESCRIPTION
     )
     add_connection(parser)
-    parser.add_argument("database", type=not_empty)
-    parser.add_argument("name", type=not_empty, help="name of the new database")
+    parser.add_argument("database", type=database_name)
+    parser.add_argument("name", type=database_name, help="name of the new database")
     parser.add_argument("--to", metavar="URL", action="append", help="node of the other cluster (default: the same)")
     parser.add_argument("--parts", metavar="N", type=whole_number(1, PARTS_MAX), help="spread it (default: as it is)")
     parser.add_argument("--follow", action="store_true", help="go on with what changes, until Ctrl-C")

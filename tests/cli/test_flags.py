@@ -98,3 +98,28 @@ def test_an_unset_variable_names_no_folder_and_no_database(command: str, capsys:
     with pytest.raises(SystemExit, match="2"):
         build_parser().parse_args(shlex.split(command))
     assert "it is empty" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["книги", "shop/", "n%2D1"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "copy {} new",
+        "copy shop {}",
+        "backup create {} backups",
+        "backup keep {} backups",
+        "backup restore {} backups",
+        "backup restore shop backups --as {}",
+        "backup prune {} backups --keep 1d",
+        "backup list backups {}",
+        "backup verify backups {}",
+        "backup show backups {}",
+        "bench --database {}",
+    ],
+)
+def test_a_name_that_no_database_can_have_gets_into_no_path(
+    command: str, name: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        build_parser().parse_args(command.format(name).split())
+    assert f"{name!r} does not match" in capsys.readouterr().err
