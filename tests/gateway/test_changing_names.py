@@ -198,3 +198,28 @@ async def test_a_command_about_several_indexes_spares_the_database_that_gets_the
             else client.shop.command("dropIndexes", "stock", index="*")
         )
     assert sorted(await stock.index_information()) == ["_id_", "a_1", "b_1"]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [{"dropIndexes": "stock", "index": "*"}, {"createIndexes": "stock", "indexes": [{"key": {"c": 1}, "name": "c"}]}],
+    ids=["drop", "create"],
+)
+async def test_a_command_changes_the_indexes_only_of_the_database_that_has_listed_them(
+    own: AsyncClient, client: Any, world: World, monkeypatch: pytest.MonkeyPatch, command: Any
+) -> None:
+    async def list_and_swap(*arguments: Any) -> Any:
+        monkeypatch.setattr(database, "list_indexes", list_indexes)
+        found = await list_indexes(*arguments)
+        for name, to in SWAP:
+            await database.rename_database(world.request(), name, to)
+        return found
+
+    await client.shop.stock.create_index("a")
+    await client.twin.stock.create_indexes([IndexModel("a"), IndexModel("b")])
+    database = world.database("n1")
+    list_indexes = database.list_indexes
+    monkeypatch.setattr(database, "list_indexes", list_and_swap)
+    with pytest.raises(OperationFailure, match="shop"):
+        await client.shop.command(command)
+    assert sorted(await client.shop.stock.index_information()) == ["_id_", "a_1", "b_1"]

@@ -12,7 +12,7 @@ from bson.int64 import Int64
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.indexes.indexes import HIDDEN_FAILURE, IndexStatus
-from raftdoc.database.requests import Consistency
+from raftdoc.database.requests import Consistency, Request
 from raftdoc.database.store import ensure_collection
 from raftdoc.database.together import together
 from raftdoc.document import JsonValue, encode_json
@@ -307,8 +307,9 @@ class Catalog:
             raise CommandRefused("Must specify at least one index to create", BAD_VALUE)
         # An index that is not valid must not create the collection: it would decide for good how that is spread.
         wanted = [(each, parse_index_definition(each)) for each in specifications if each is not None]
+        listing = command.step()
         try:
-            found, is_new = await self._indexes(command, collection), False
+            found, is_new = await self._database.list_indexes(listing, command.database, collection), False
         except NotFound:
             found, is_new = [], True
         before = len(listed(found)) + 1
@@ -329,7 +330,7 @@ class Catalog:
                 is_whole = any(map(_is_unique, specifications)) and await self._has_parts(command)
                 await self._make(command, collection, {"whole": True} if is_whole else {})
         with _one_of_several(has_changed=is_new):
-            await self._database.bind(command.request, command.database)
+            await self._bind(command, None if is_new else listing)
         created = 0
         known = [status.info.definition for status in found if status.info.definition.state != "failed"]
         for specification, definition in wanted:
@@ -344,6 +345,16 @@ class Catalog:
         if not created:
             answer["note"] = "all indexes already exist"  # type: ignore[assignment]
         return {**answer, "createdCollectionAutomatically": is_new, "ok": 1.0}
+
+    async def _bind(self, command: Command, listing: Request | None) -> None:
+        """Keep the next steps of a command out of another database that gets the name.
+
+        Raises:
+            NotFound: the database that has answered `listing` has lost the name already.
+        """
+        await self._database.bind(command.request, command.database)
+        if listing is not None and self._database.home_of(command.database) not in dict(listing.indexes):
+            raise NotFound("database", command.database)
 
     async def _has_parts(self, command: Command) -> bool:
         try:
@@ -430,15 +441,16 @@ class Catalog:
 
     async def drop_indexes(self, command: Command) -> Body:
         collection = command.collection()
+        listing = command.step()
         try:
-            statuses = await self._indexes(command, collection)
-            await self._database.bind(command.request, command.database)
+            statuses = await self._database.list_indexes(listing, command.database, collection)
         except NotFound:
             raise CommandRefused(f"ns not found {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
         found = [status.info.definition for status in statuses]
         wanted = command.body.get("index")
         names = [each.name for each in found] if wanted == "*" else _names(wanted, found)
         fields = next(each.fields for each in found if each.name in names) if isinstance(wanted, dict) else ()
+        await self._bind(command, listing)
         for position, name in enumerate(names):
             try:
                 with _one_of_several(has_changed=position > 0):
