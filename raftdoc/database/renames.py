@@ -84,6 +84,10 @@ class Renames:
         index = self._directory.catalog.applied_index
         groups = (record.group, *record.parts)
         for nodes in await together(self._rivals(record.name, group, index, deadline_ns) for group in groups):
+            if len(nodes) > 1:
+                # To stop them would not help: no other node can tell that from a broken network.
+                detail = f"nodes {', '.join(nodes)} could elect a leader of {record.name}, and do not hear the catalog"
+                raise NoLeader(f"{detail}: if that lasts, start them or mend their network", retry_after_ms=500)
             if nodes:
                 detail = f"node {nodes[0]} may lead {record.name}, and does not hear the catalog"
                 raise NoLeader(f"{detail}: if that lasts, mend its network or stop it", retry_after_ms=500)

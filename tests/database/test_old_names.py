@@ -78,3 +78,15 @@ async def test_a_node_knows_of_a_rename_after_a_power_cut_without_a_leader_of_th
         await world.until("it has replayed its log", lambda: catalog.machine.applied_index == catalog.core.commit_index)
         assert world.database("n2").record_of("shop") is None
         assert world.database("n2").record_of("old") is not None
+
+
+async def test_a_rename_that_lacks_most_replicas_asks_to_start_them() -> None:
+    async with World(5) as world:
+        await world.database("n1").create_database(world.request(), "shop", {})
+        alive, *dead = sorted(world.database("n1").record_of("shop").replicas)
+        await lead(world, CATALOG_GROUP, alive)
+        for node in dead:
+            await world.kill(node)
+        with pytest.raises(NoLeader, match=f"{', '.join(dead)}.*start") as refused:
+            await world.database(alive).rename_database(world.request(), "shop", "old")
+        assert refused.value.outcome == "not_applied"
