@@ -529,7 +529,7 @@ ACTING = """async (m, answers) => {
     window.fetch = async (path, options) => {
         const request = `${options.method} ${path}`;
         if (!(request in answers)) return fetch(path, options);
-        asked.push({ request, signal: options.signal, body: options.body });
+        asked.push({ request, signal: options.signal, body: options.body, headers: options.headers });
         if (answers[request] === null) throw new TypeError("network error");
         const headers = { "Raftdoc-Node": "n1" };
         return Response.json(answers[request], { status: answers[request].status ?? 200, headers });
@@ -581,6 +581,27 @@ def test_an_action_without_an_answer_may_have_been_done(run: Any, answer: Any) -
         await agree();
         return (await until(() => find(".problem"))).textContent;"""
     assert "may have been done" in act(run, "pages/data/databases.js", script, {f"POST {SHOP}/rename": answer})
+
+
+@pytest.mark.parametrize(
+    ("answer", "key_count"),
+    [(None, 2), ({"status": 503, "outcome": "applied"}, 2), ({"status": 409, "code": "conflict"}, 3)],
+    ids=["lost", "unfinished", "refused"],
+)
+def test_a_rename_keeps_its_key_until_it_is_decided(run: Any, answer: Any, key_count: int) -> None:
+    script = """m.askForNewName("/v1/dbs/shop", "shop", String);
+        for (const name of ["old", "old", "other"]) {
+            find("input").value = name;
+            await agree();
+            await until(() => find(".problem"));
+        }
+        return new Set(asked.map(({headers}) => headers["Idempotency-Key"])).size;"""
+    assert act(run, "pages/data/databases.js", script, {f"POST {SHOP}/rename": answer}) == key_count
+
+
+def test_nodes_that_do_not_hear_the_catalog_are_not_told_as_an_election(run: Any) -> None:
+    problem = {"code": "no_leader", "message": "node n2 may lead shop, and does not hear the catalog"}
+    assert "page Cluster" in run("widgets/dialog.js", "(m, problem) => m.helpFor(problem)", problem)
 
 
 @pytest.mark.parametrize(

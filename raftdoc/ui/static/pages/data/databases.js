@@ -154,13 +154,22 @@ function askForCollection(database) {
 export function askForNewName(path, present, linkTo) {
   const name = h("input", { id: freshId("name"), required: true, pattern: NAME, autofocus: true, autocapitalize: "none", spellcheck: "false" });
   name.value = present;
+  // Safety: with a new key, a second attempt would rename whatever has got the old name since the first one.
+  const keys = /** @type {Map<string, string>} */ (new Map());
   openForm({
     title: `Rename ${present}`,
     action: "Rename",
     content: h("label", { class: "field", for: name.id }, "New name", name, h("small", null, "Programs that use the old name do not find it any more.")),
     submit: async () => {
-      await api.change("POST", `${path}/rename`, { to: name.value });
-      go(linkTo(name.value));
+      const to = name.value;
+      const key = keys.get(to) ?? api.freshKey();
+      keys.set(to, key);
+      await api.call("POST", `${path}/rename`, { to }, { headers: { "Idempotency-Key": key } }).catch((error) => {
+        // The cluster would give the same refusal again for this key, even if its reason is gone.
+        if (error instanceof api.Problem && api.isRemembered(error)) keys.delete(to);
+        throw error;
+      });
+      go(linkTo(to));
     },
   });
 }
