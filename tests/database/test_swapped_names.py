@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from itertools import count
 from typing import Any
+from unittest.mock import AsyncMock
 
 import orjson
 import pytest
@@ -16,8 +17,10 @@ from raftdoc.database.files import keeper
 from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, UPKEEP
 from raftdoc.database.files.turns import note_of
 from raftdoc.database.files.upload import SENT_MAX, _Upload
+from raftdoc.database.members.steward import Steward
 from raftdoc.database.outputs.asked import split_output
 from raftdoc.database.outputs.progress import Progress
+from raftdoc.database.parts.home import Home
 from raftdoc.database.store import find, find_texts, get
 from raftdoc.database.transactions import settler
 from raftdoc.database.transactions.coordinator import Coordinator
@@ -248,3 +251,13 @@ async def test_a_transaction_that_a_rename_ends_releases_its_locks_itself(
         await world.database("n1").create_documents(world.request(), "shop", "c", items, atomic=True)
     await world.until("no locks", lambda: not any(machine.has_locks for machine in machines))
     assert await numbers(world) == OLD
+
+
+@pytest.mark.parametrize("world", [{"parts": 3}], indirect=True)
+async def test_a_drop_reaches_the_parts_of_its_own_database_before_it_succeeds(
+    world: World, after: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Steward, "_settle", AsyncMock())
+    after(Home, "drop", 1, partial(swap_databases, world))
+    await world.database("n1").drop_collection(world.request(), "shop", "c")
+    assert (await numbers(world, "twin"), await numbers(world)) == ([], NEW)
