@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from itertools import count
 from typing import Any
-from unittest.mock import AsyncMock
 
 import orjson
 import pytest
@@ -257,7 +256,10 @@ async def test_a_transaction_that_a_rename_ends_releases_its_locks_itself(
 async def test_a_drop_reaches_the_parts_of_its_own_database_before_it_succeeds(
     world: World, after: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Steward, "_settle", AsyncMock())
+    async def rest(*_: Any) -> None:
+        """The steward would hide the fault after a moment."""
+
+    monkeypatch.setattr(Steward, "_settle", rest)
     after(Home, "drop", 1, partial(swap_databases, world))
     await world.database("n1").drop_collection(world.request(), "shop", "c")
     assert (await numbers(world, "twin"), await numbers(world)) == ([], NEW)
