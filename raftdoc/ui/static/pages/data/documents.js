@@ -54,7 +54,7 @@ class DocumentList {
     this.sort = /** @type {Map<string, number>} */ (query.sort ? parse(query.sort) : new Map());
     this.isJson = query.view === "json";
     /** @type {string[] | null} */
-    this.columns = query.columns ? query.columns.split(",") : null;
+    this.columns = query.columns ? parse(query.columns) : null;
     /** @type {Map<string, any>} */
     this.filter = new Map();
     /** @type {string | null} the id of the open document, as JSON */
@@ -274,7 +274,7 @@ class DocumentList {
         filter: this.field.text,
         sort: this.sort.size ? write(this.sort) : "",
         view: this.isJson ? "json" : "",
-        columns: this.columns?.join(","),
+        columns: this.columns && write(this.columns),
         id: this.shownId,
       }),
     );

@@ -4,6 +4,7 @@ import * as api from "../../core/api.js";
 import { freshId, h, show } from "../../core/dom.js";
 import { ago, bytes, count } from "../../core/format.js";
 import { write } from "../../core/json.js";
+import { readNames } from "../../core/names.js";
 import { confirm, noteProblem, openForm } from "../../widgets/dialog.js";
 
 const LOOK_MS = 2_000;
@@ -123,9 +124,8 @@ function askForIndex(place, done) {
       h("label", { class: "field", for: expire.id }, "Delete documents after so many seconds", expire, h("small", null, "Only for an index on one date; leave it empty to keep all documents.")),
     ],
     submit: async () => {
-      const names = fields.value.split(",").map((name) => name.trim()).filter(Boolean);
       const body = {
-        fields: new Map(names.map((name) => [name.replace(/^-/, ""), name.startsWith("-") ? -1 : 1])),
+        fields: readNames(fields.value, -1),
         unique: unique.checked || undefined,
         expire_after_s: expire.value ? Number(expire.value) : undefined,
       };

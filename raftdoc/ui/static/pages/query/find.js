@@ -5,6 +5,7 @@ import { freshId, h, show } from "../../core/dom.js";
 import { Fields } from "../../core/fields.js";
 import { things } from "../../core/format.js";
 import { dense, parse, write } from "../../core/json.js";
+import { readNames, sortText } from "../../core/names.js";
 import { link, note as noteAddress } from "../../core/router.js";
 import { problemBox } from "../../widgets/dialog.js";
 import { FilterField } from "../../widgets/filter-field.js";
@@ -30,24 +31,31 @@ export async function openFind(view, signal, place, address) {
   const sort = h("input", { id: freshId("sort"), placeholder: "-created, name", autocapitalize: "none", spellcheck: "false" });
   const chosen = h("input", { id: freshId("fields"), placeholder: "all", autocapitalize: "none", spellcheck: "false" });
   const limit = h("input", { id: freshId("limit"), type: "number", min: 1, max: 1000, value: address.query.limit ?? 20 });
-  sort.value = sortText(address.query.sort);
+  sort.value = address.query.sort ? sortText(parse(address.query.sort)) : "";
   chosen.value = address.query.fields ?? "";
   let running = new AbortController();
 
-  /** The body of the query as it is typed; null if the filter cannot be read. */
+  /** The body of the query as it is typed; null if it cannot be read, and the page then says why. */
   const body = () => {
     const read = filter.read();
     if (!read) return null;
-    const order = namesIn(sort.value).map((name) => /** @type {[string, number]} */ ([name.replace(/^-/, ""), name.startsWith("-") ? -1 : 1]));
-    const shown = namesIn(chosen.value).map((name) => /** @type {[string, number]} */ ([name, 1]));
-    return new Map(
-      /** @type {[string, any][]} */ ([
-        ["filter", read],
-        ...(order.length ? [["sort", new Map(order)]] : []),
-        ...(shown.length ? [["projection", new Map(shown)]] : []),
-        ["limit", Number(limit.value) || 20],
-      ]),
-    );
+    try {
+      const order = readNames(sort.value, -1);
+      const shown = readNames(chosen.value, 0);
+      return new Map(
+        /** @type {[string, any][]} */ ([
+          ["filter", read],
+          ...(order.size ? [["sort", order]] : []),
+          ...(shown.size ? [["projection", shown]] : []),
+          ["limit", Number(limit.value) || 20],
+        ]),
+      );
+    } catch (error) {
+      running.abort();
+      results.replaceChildren(problemBox(error));
+      plan.replaceChildren();
+      return null;
+    }
   };
 
   const run = async () => {
@@ -103,18 +111,6 @@ export async function openFind(view, signal, place, address) {
   const sample = await api.callExact("POST", path("query"), { limit: SAMPLE }, { signal });
   fields.learn(sample.get("documents"));
   await run();
-}
-
-/** @param {string} text */
-function namesIn(text) {
-  return text.split(",").map((name) => name.trim()).filter(Boolean);
-}
-
-/** Write a sort of the address as it is typed. That of a slow list is such a text already. @param {string | undefined} sort */
-function sortText(sort) {
-  const order = sort ? parse(sort) : "";
-  if (typeof order === "string") return order;
-  return [...order].map(([name, direction]) => (Number(direction) === -1 ? `-${name}` : name)).join(", ");
 }
 
 /**
