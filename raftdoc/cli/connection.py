@@ -27,8 +27,8 @@ def add_connection(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--user",
         metavar="NAME",
-        help="user of a locked cluster; asks for the password (default: the token in RAFTDOC_TOKEN, or the last "
-        "`raftdoc login`)",
+        help="user of a locked cluster; asks for the password (default: the token in RAFTDOC_TOKEN, else the user of "
+        "--tls-cert, else the last `raftdoc login`)",
     )
     add_tls(parser)
 

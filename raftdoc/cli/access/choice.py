@@ -24,7 +24,7 @@ class Choice(NamedTuple):
 
 
 def choose(arguments: argparse.Namespace, urls: tuple[str, ...], login_command: str) -> Choice:
-    """Return what was given first: the secret of the cluster, --user, RAFTDOC_TOKEN, a login of these nodes, nothing.
+    """Return what was given first: the secret of the cluster, --user, RAFTDOC_TOKEN, --tls-cert, a login, nothing.
 
     Raises:
         CannotRun: it was given, and cannot be used.
@@ -42,6 +42,13 @@ def choose(arguments: argparse.Namespace, urls: tuple[str, ...], login_command: 
     if token := token_for_commands():
         credentials = _checked(TOKEN_VARIABLE, token=token)
         return Choice(credentials, f"the token in {TOKEN_VARIABLE} is not valid, or has expired")
+    if arguments.tls_cert is not None:
+        # A node prefers a session to a certificate, so a stored login would change the user without a message.
+        remedy = (
+            f"the certificate in {arguments.tls_cert} does not get in: its common name must be a user, and the nodes "
+            f"need the setting tls_client_ca. Or add --user, or set {TOKEN_VARIABLE}"
+        )
+        return Choice(NOBODY, remedy)
     return choose_login(urls, login_command)
 
 
