@@ -6,28 +6,17 @@ driver's name again.
 
 from __future__ import annotations
 
-import hashlib
-import re
 from collections.abc import Iterable
 from typing import Any
 
-from raftdoc.document.document import parse_name
-from raftdoc.errors import InvalidName
-from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.definition import IndexDefinition, stored_name
+
+__all__ = ["name_by_driver", "shown_name", "stored_name", "with_stored_name"]
 
 
 def name_by_driver(fields: Iterable[tuple[str, object]]) -> str:
     """Return the name that a driver gives an index if the program chooses none."""
     return "_".join(f"{path}_{direction}" for path, direction in fields)
-
-
-def stored_name(name: str) -> str:
-    """Return a name if it is valid, else its substitute. Indexes are stored under it, so it must never change."""
-    try:
-        return parse_name(name)
-    except InvalidName:
-        readable = re.sub(r"[^A-Za-z0-9]", "_", name[:64])
-        return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:12]}"
 
 
 def with_stored_name(specification: dict[str, Any]) -> dict[str, Any]:

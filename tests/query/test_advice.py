@@ -112,3 +112,11 @@ def test_the_sample_is_from_all_over_the_collection(name: str | None) -> None:
     tenths = Counter(document["at"] // 2000 for document in sample)
     assert len(tenths) >= 7, tenths
     assert max(tenths.values()) <= len(sample) / 2
+
+
+@pytest.mark.parametrize("field", ["größe", "Order Date", "@timestamp", "x" * 119])
+def test_a_field_whose_name_no_index_may_have_gets_an_advice_too(field: str) -> None:
+    reader = ListReader({id_key(n): orjson.dumps({"_id": n, field: n}) for n in range(200)})
+    told = advice({"filter": {field: 7}}, reader)
+    assert told is not None
+    assert told["index"] == {"fields": {field: 1}}

@@ -70,3 +70,12 @@ def test_a_column_with_a_comma_keeps_its_values_after_a_reload(look: Look, raftd
     page.reload()
     expect(page.get_by_role("columnheader")).to_have_text(["_id", "net, %"])
     expect(page.get_by_role("cell", name="22")).to_be_visible()
+
+
+def test_an_index_needs_no_name_whatever_its_fields_are_called(look: Look, raftdoc_database: Any, orders: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/orders?tab=indexes")
+    page.get_by_role("button", name="New index").click()
+    page.get_by_label("Fields").fill('{"Order Date": 1}')
+    page.get_by_role("button", name="Create", exact=True).click()
+    # A driver's index on this field is stored under the same name, so the two do not conflict.
+    expect(page.get_by_role("row", name="Order_Date_1-315bfc864c48")).to_contain_text("Order Date")

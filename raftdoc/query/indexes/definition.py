@@ -9,6 +9,8 @@ and logic only. A time-to-live index has one field. Documents whose date in it i
 
 from __future__ import annotations
 
+import hashlib
+import re
 from collections.abc import Mapping
 from typing import Any, Final, Literal, NamedTuple
 
@@ -96,6 +98,15 @@ def parse_index_definition(specification: Mapping[str, Any], pointer: str = "") 
     return definition
 
 
+def stored_name(name: str) -> str:
+    """Return a name if it is valid, else its substitute. Indexes are stored under it, so it must never change."""
+    try:
+        return parse_name(name)
+    except InvalidName:
+        readable = re.sub(r"[^A-Za-z0-9]", "_", name[:64])
+        return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:12]}"
+
+
 def _unnamed(definition: IndexDefinition) -> tuple[Any, ...]:
     partial = None if definition.partial is None else repr(definition.partial)
     return definition.fields, definition.unique, definition.sparse, partial, definition.expire_after_s
@@ -126,7 +137,7 @@ def _fields(value: JsonValue, pointer: str) -> tuple[tuple[str, int], ...]:
 
 
 def _name(value: JsonValue, fields: tuple[tuple[str, int], ...], pointer: str) -> str:
-    name = "_".join(f"{path}_{direction}" for path, direction in fields) if value is None else value
+    name = stored_name("_".join(f"{path}_{direction}" for path, direction in fields)) if value is None else value
     if not isinstance(name, str):
         raise _fault(f"the name of an index must be a string, not {shown(name)}", pointer)
     if name == ID_INDEX_NAME:
@@ -134,8 +145,7 @@ def _name(value: JsonValue, fields: tuple[tuple[str, int], ...], pointer: str) -
     try:
         return parse_name(name)
     except InvalidName as error:
-        hint = ": it was made from the fields, so give the index a name" if value is None else ""
-        raise _fault(f"the name of an index: {error.detail}{hint}", pointer) from None
+        raise _fault(f"the name of an index: {error.detail}", pointer) from None
 
 
 def _flag(specification: Mapping[str, Any], member: str, pointer: str) -> bool:
