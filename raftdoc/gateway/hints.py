@@ -10,9 +10,8 @@ from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.gateway.command import Command, shown_bson
 from raftdoc.gateway.failures import CommandRefused
-from raftdoc.gateway.index_names import stored_name
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, stored_name
 from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.plans.implication import Implication
 

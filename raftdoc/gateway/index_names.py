@@ -11,8 +11,6 @@ from typing import Any
 
 from raftdoc.query.indexes.definition import IndexDefinition, stored_name
 
-__all__ = ["name_by_driver", "shown_name", "stored_name", "with_stored_name"]
-
 
 def name_by_driver(fields: Iterable[tuple[str, object]]) -> str:
     """Return the name that a driver gives an index if the program chooses none."""

@@ -39,14 +39,14 @@ from raftdoc.gateway.failures import (
     CommandRefused,
 )
 from raftdoc.gateway.framing import Body
-from raftdoc.gateway.index_names import shown_name, stored_name, with_stored_name
+from raftdoc.gateway.index_names import shown_name, with_stored_name
 from raftdoc.gateway.sizes import collection_stats, listed
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of, json_of
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
 from raftdoc.node.replica import FULL_AND_BEHIND
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, parse_index_definition
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, parse_index_definition, stored_name
 from raftdoc.query.rules.rules import REFUSE, WARN
 from raftdoc.statemachine.commands import encode_options
 from raftdoc.statemachine.outcome import Outcome
