@@ -34,6 +34,13 @@ STORE_TIMES = {
 }
 """For requests to object stores. One hangs if it does not answer, or sends nothing more, for the first time; the second
 is for a whole request. By default that has 30 seconds, and over a line of 10 Mbit/s no long file would ever arrive."""
+STORE_RIVALS = {
+    "AWS_ENDPOINT_URL": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT"),
+    "AWS_ENDPOINT": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"),
+    "AWS_ACCESS_KEY_ID": ("AWS_SESSION_TOKEN",),
+    "AZURE_STORAGE_SAS_KEY": ("AZURE_STORAGE_ACCOUNT_KEY",),
+}
+"""For a variable in `backup_credentials`: those of the node that the library would prefer to it, or mix with it."""
 HEARTBEATS_PER_ELECTION_TIMEOUT_MIN = 3
 TEXT = "utf-8-sig"
 """Editors on Windows begin a file with a mark."""
@@ -99,14 +106,16 @@ def environment_for_backups(file: Path | None, data: Path) -> dict[str, str]:
         lines = file.read_text(encoding=TEXT).splitlines()
     except (OSError, UnicodeDecodeError) as error:
         raise InvalidSettings(f"backup_credentials {file} cannot be read: {error}") from error
+    given: dict[str, str] = {}
     for number, line in enumerate(lines, start=1):
         name, equals, value = line.strip().partition("=")
         if not name or name.startswith("#"):
             continue
         if not equals or not name.isidentifier():
             raise InvalidSettings(f"backup_credentials {file}, line {number}, must be NAME=VALUE")
-        environment[name] = value
-    return environment
+        given[name] = value
+    rivals = {rival for name in given for rival in STORE_RIVALS.get(name, ())}
+    return {name: value for name, value in environment.items() if name not in rivals} | given
 
 
 def folder_for_commands() -> Path | None:

@@ -275,3 +275,22 @@ def test_backups_have_the_environment_of_the_node_and_what_a_file_adds(
     assert "hidden" not in str(refused.value)
     with pytest.raises(InvalidSettings, match="cannot be read"):
         environment_for_backups(tmp_path / "none", tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("given", "rival"),
+    [
+        ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"),
+        ("AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
+        ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"),
+        ("AZURE_STORAGE_SAS_KEY", "AZURE_STORAGE_ACCOUNT_KEY"),
+    ],
+)
+def test_the_environment_does_not_overrule_the_file_of_credentials(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, given: str, rival: str
+) -> None:
+    monkeypatch.setenv(rival, "of the node")
+    file = tmp_path / "credentials"
+    for text, value in [("", "of the node"), (f"{given}=a", None), (f"{rival}=b\n{given}=a", "b")]:
+        file.write_text(text)
+        assert environment_for_backups(file, tmp_path).get(rival) == value
