@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from raftdoc.cli.access.logins import NAME, Login, read_logins
 from raftdoc.cli.access.passwords import ask
-from raftdoc.cli.commands import CannotRun
+from raftdoc.cli.commands import CannotRun, complain
 from raftdoc.client.credentials import NOBODY, Credentials, credentials_of
 from raftdoc.client.errors import InvalidUse
 
@@ -41,6 +41,10 @@ def choose(arguments: argparse.Namespace, urls: tuple[str, ...], login_command: 
         return Choice(_checked("--user", arguments.user, password), "the user or the password is wrong")
     if token := token_for_commands():
         credentials = _checked(TOKEN_VARIABLE, token=token)
+        if arguments.tls_cert is not None:
+            complain(
+                f"{TOKEN_VARIABLE} is set: the command acts as the user of that token, not of {arguments.tls_cert}"
+            )
         return Choice(credentials, f"the token in {TOKEN_VARIABLE} is not valid, or has expired")
     if arguments.tls_cert is not None:
         # A node prefers a session to a certificate, so a stored login would change the user without a message.
@@ -49,7 +53,19 @@ def choose(arguments: argparse.Namespace, urls: tuple[str, ...], login_command: 
             f"need the setting tls_client_ca. Or add --user, or set {TOKEN_VARIABLE}"
         )
         return Choice(NOBODY, remedy)
-    return choose_login(urls, login_command)
+    choice = choose_login(urls, login_command)
+    return choice if choice.credentials else Choice(NOBODY, f"{choice.remedy}, or set {TOKEN_VARIABLE}")
+
+
+def overruling(arguments: argparse.Namespace) -> list[str]:
+    """Return the line that says why commands with these arguments use no stored login; none if they use it."""
+    from raftdoc.server.config import TOKEN_VARIABLE, token_for_commands
+
+    if token_for_commands():
+        return [f"{TOKEN_VARIABLE} is set: the commands use that token, and not this login"]
+    if arguments.tls_cert is not None:
+        return ["commands with --tls-cert use that certificate, and not this login, except for `copy --to`"]
+    return []
 
 
 def choose_login(urls: tuple[str, ...], login_command: str) -> Choice:
@@ -58,13 +74,11 @@ def choose_login(urls: tuple[str, ...], login_command: str) -> Choice:
     Raises:
         CannotRun: the file of logins cannot be used.
     """
-    from raftdoc.server.config import TOKEN_VARIABLE
-
     if login := login_of(urls):
         who = f"the login of {login.user}" if login.user else "the token"
         credentials = _checked(str(logins_file()), token=login.token)
         return Choice(credentials, f"{who} in {logins_file()} has ended: run `{login_command}`")
-    return Choice(NOBODY, f"this cluster is locked: run `{login_command}`, or set {TOKEN_VARIABLE}")
+    return Choice(NOBODY, f"this cluster is locked: run `{login_command}`")
 
 
 def _checked(

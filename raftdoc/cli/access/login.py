@@ -8,7 +8,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any
 
-from raftdoc.cli.access.choice import logins_file
+from raftdoc.cli.access.choice import logins_file, overruling
 from raftdoc.cli.access.logins import Login, read_logins, replace_login
 from raftdoc.cli.access.passwords import ask, read_line
 from raftdoc.cli.commands import CannotRun, Subparsers, add_command, complain
@@ -43,7 +43,7 @@ def add_parser(commands: Subparsers) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from raftdoc.server.config import TOKEN_VARIABLE, token_for_commands
+    from raftdoc.server.config import TOKEN_VARIABLE
 
     file = logins_file()
     if file is None:
@@ -58,8 +58,7 @@ def run(arguments: argparse.Namespace) -> int:
     except OSError as error:
         raise CannotRun(f"the login cannot be stored: {error}") from None
     print(f"logged in as {name} until {time.strftime('%Y-%m-%d %H:%M', time.localtime(end_ms / 1000))}")
-    if token_for_commands():
-        complain(f"{TOKEN_VARIABLE} is set: the commands use that token, and not this login")
+    complain(*overruling(arguments))
     return 0
 
 
