@@ -7,9 +7,11 @@ import json
 import os
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, Final
 
+from raftdoc.cli.access.grants import covers_all
 from raftdoc.cli.commands import (
     EXIT_BAD_NEWS,
     EXIT_READER_GONE,
@@ -52,8 +54,8 @@ have the whole list, so that each element keeps its position.
 
 An export that is killed, also by SIGTERM, leaves NAME.part. The next export to the same file replaces it.
 
-Exit code 0: all documents are written. 1: the cluster refused or could not be reached. 2: the file cannot be written.
-141: the reader of a pipe has closed it before the end.
+Exit code 0: all documents that the user may read are written. 1: the cluster refused or could not be reached.
+2: the file cannot be written. 141: the reader of a pipe has closed it before the end.
 """
 
 
@@ -98,9 +100,24 @@ def run(arguments: argparse.Namespace) -> int:
     except RaftdocError as error:
         complain(refusal(arguments, error))
         return EXIT_BAD_NEWS
+    _tell_hidden(arguments)
     if arguments.file != STANDARD and not is_device(Path(arguments.file)):
         print(f"{counted(count, 'document')} written to {arguments.file}")
     return 0
+
+
+def _tell_hidden(arguments: argparse.Namespace) -> None:
+    """Say if a grant has narrowed the export. The user may come from a login that the caller has forgotten."""
+    from raftdoc.client.errors import RaftdocError
+
+    if not options_of(arguments).credentials and arguments.tls_cert is None:
+        return
+    # The file is complete, also if the cluster does not say more.
+    with suppress(RaftdocError), client_of(arguments) as client:
+        me = client.whoami()
+        if not covers_all(me, "read", arguments.database, arguments.collection):
+            who = f"this token of {me['user']}" if me.get("within") else me["user"]
+            complain(f"{who} may read only the documents that match the filter of a grant: the export has no others")
 
 
 def _to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None) -> int:

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from raftdoc.access.grants import Verb, parse_grants
-from raftdoc.access.rights import EVERYTHING, Rights
+from raftdoc.cli.access.grants import covers_all
 from raftdoc.cli.commands import first_fault
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Hint, Notes
@@ -243,14 +242,11 @@ class Import:
         except NotFound:
             # A node of release 0.1.0 has no users.
             return
-        for shown in filter(None, (me["grants"], me.get("within"))):
-            # One by one: all roles together may have more grants than one list can.
-            rights = Rights(me["user"], [grant for each in shown for grant in parse_grants([each])])
-            if rights.permit(Verb.WRITE, self._database, self._collection) is not EVERYTHING:
-                raise CannotGoOn(
-                    f"{self._collection} was not dropped, because {me['user']} may write only those of its documents "
-                    "that match a filter. Use --upsert instead of --drop, or a user who may write all documents"
-                )
+        if not covers_all(me, "write", self._database, self._collection):
+            raise CannotGoOn(
+                f"{self._collection} was not dropped, because {me['user']} may write only those of its documents "
+                "that match a filter. Use --upsert instead of --drop, or a user who may write all documents"
+            )
 
     def _take_nothing(self, skip: int) -> None:
         """Note that there is nothing to create. A file that was to be dumped, and was not, is no reason to delete."""

@@ -1,4 +1,4 @@
-"""Grants as they are typed: `read,write@shop/orders*`."""
+"""Grants as they are typed: `read,write@shop/orders*`, and what those of a caller allow."""
 
 from __future__ import annotations
 
@@ -45,3 +45,16 @@ def short_form(grant: dict[str, Any]) -> str:
     place = grant.get("database", "")
     collection = grant.get("collection", "*")
     return ",".join(grant["verbs"]) + (f"@{place}" if place else "") + (f"/{collection}" if collection != "*" else "")
+
+
+def covers_all(me: dict[str, Any], verb: str, database: str, collection: str) -> bool:
+    """Return whether the caller that `whoami` describes may use a verb for all documents of a collection."""
+    from raftdoc.access.grants import Verb, parse_grants
+    from raftdoc.access.rights import EVERYTHING, Rights
+
+    for grants in filter(None, (me["grants"], me.get("within"))):
+        # One by one: all roles together may have more grants than one list can.
+        rights = Rights(me["user"], [grant for each in grants for grant in parse_grants([each])])
+        if rights.permit(Verb(verb), database, collection) is not EVERYTHING:
+            return False
+    return True

@@ -133,6 +133,25 @@ def test_an_import_drops_nothing_if_its_user_may_write_only_some_documents(
     assert (refused.code, "some was not dropped" in refused.errors) == (2, True), refused.errors
 
 
+def test_an_export_says_if_its_user_may_read_only_some_documents(
+    cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with Client(cluster.urls, user="ada", password=PASSWORD) as client:
+        client["shop"]["halved"].insert_many([{"n": 1}, {"n": 2}])
+        client.create_role("half", [{"database": "shop", "verbs": {"read": {"filter": {"n": 1}}}}])
+        client.create_user("viewer", roles=["read"])
+        for of_user, of_token, count in [("half", "read", 1), ("read", "half", 1), ("read", "read", 2)]:
+            client.change_user("viewer", roles=[of_user])
+            token = client.create_token(of_user + of_token, user="viewer", roles=[of_token]).token
+            monkeypatch.setenv("RAFTDOC_TOKEN", token)
+            assert main(["export", "shop", "halved", str(tmp_path / "out.json"), "--url", cluster.urls[0]]) == 0
+            output, errors = capsys.readouterr()
+            assert output.startswith(f"{count} document")
+            assert ("viewer may read only" in errors) == (count == 1)
+        client.drop_user("viewer")
+        client.drop_role("half")
+
+
 def test_a_user_is_asked_for_his_password_and_it_is_no_argument(terminal: Terminal) -> None:
     asked = terminal.run("status", "--user", "ada", typed=(PASSWORD,))
     assert (asked.code, asked.errors.strip()) == (0, "Password of ada:")
