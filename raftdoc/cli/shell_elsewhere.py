@@ -92,7 +92,7 @@ _SQL: Final = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 _JAVASCRIPT: Final = re.compile(
-    r""""(?:[^"\\]|\\.)*"|'(?P<text>[^'\\]*)'|(?P<name>[A-Za-z_$][\w$.]*)(?=\s*:)|[()]|,(?=\s*[}\])])"""
+    r""""(?:[^"\\]|\\.)*"|'(?P<text>[^'\\]*)'|(?P<name>(?:[^\W\d]|\$)[\w$.]*)(?=\s*:)|[()]|,(?=\s*[}\])])"""
 )
 _SIGNS: Final = {"(": " [", ")": "] ", ",": ""}
 

@@ -17,6 +17,7 @@ from raftdoc.cli.shell_words import cut
         ("db.orders.find()", "find orders"),
         ("db.orders.find({qty: {$gt: 3}, 'a.b': 'x'})", 'find orders {"qty": {"$gt": 3}, "a.b": "x"}'),
         ("db.orders.find({qty: 3}).limit(5);", 'find orders {"qty": 3} {} 5'),
+        ("db.orders.find({état: 3, 名前: 1})", 'find orders {"état": 3, "名前": 1}'),
         ("db.orders.find({qty: 3}).count()", 'count orders {"qty": 3}'),
         ("db.orders.find().sort({qty: -1}).pretty()", 'find orders {} {"qty": -1}'),
         ("db.orders.findOne()", "find orders {} {} 1"),

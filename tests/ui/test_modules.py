@@ -979,6 +979,8 @@ def test_a_field_with_a_dot_in_its_name_is_a_column(run: Any) -> None:
     [
         ("fir", '"First Name"'),
         ('{"fir', '"First Name"'),
+        ('{"First N', '"First Name"'),
+        ("{grö", '"größe"'),
         ('"First Name" = ', "Ada"),
         ("born = ", "1969-12-31T00:00:00.000Z"),
     ],
@@ -989,5 +991,5 @@ def test_completion_offers_what_a_filter_can_have(run: Any, typed: str, offer: s
         fields.learn([(await import("/ui/core/json.js")).parse(text)]);
         return m.complete(typed, fields).offers.map(({text}) => text);
     }"""
-    document = '{"First Name": "Ada", "born": {"$date": {"$numberLong": "-86400000"}}}'
+    document = '{"First Name": "Ada", "größe": 1, "born": {"$date": {"$numberLong": "-86400000"}}}'
     assert run("core/filter.js", offers, document, typed) == [offer]

@@ -297,11 +297,11 @@ const JSON_OPERATORS = ["$eq", "$ne", "$gt", "$gte", "$lt", "$lte", "$in", "$nin
  * @returns {{begin: number, offers: Offer[]}}
  */
 function completeJson(text, fields) {
-  const found = /[{,]\s*(["']?[\w.$]*)$/.exec(text);
+  const found = /[{,]\s*(["'][^"']*|[\p{L}\p{N}_.$]*)$/u.exec(text);
   if (!found) return { begin: text.length, offers: [] };
   const typed = found[1].toLowerCase();
-  const begin = text.length - typed.length;
+  const begin = text.length - found[1].length;
   const isInCondition = /:\s*\{[^{}]*$/.test(text);
-  const names = isInCondition ? JSON_OPERATORS.map((name) => ({ text: `"${name}"`, note: "" })) : fieldOffers(fields).map(({ text: name, note }) => ({ text: `"${name}"`, note }));
+  const names = isInCondition ? JSON_OPERATORS.map((name) => ({ text: `"${name}"`, note: "" })) : fieldOffers(fields).map(({ text: name, note }) => ({ text: JSON.stringify(name), note }));
   return { begin, offers: matching(names, typed) };
 }
