@@ -19,7 +19,7 @@ Sizes can be written as 64MiB, durations as 500ms, 30s, 5m, 24h.
 
 The first of three nodes; start the other two in the same way, with their own names, data and addresses:
   raftdoc serve --node n1 --cluster-id shop --data /var/lib/raftdoc/n1 --secret-file /etc/raftdoc/secret \\
-      --peers n1=127.0.0.1:7101,n2=127.0.0.1:7102,n3=127.0.0.1:7103
+      --http 127.0.0.1:8101 --peer 127.0.0.1:7101 --peers n1=127.0.0.1:7101,n2=127.0.0.1:7102,n3=127.0.0.1:7103
 
 On SIGTERM the node hands its leaderships over, finishes the open requests and stops. A second SIGTERM stops it at
 once, which is also safe.
