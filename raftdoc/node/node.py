@@ -69,6 +69,9 @@ from raftdoc.wire.messages import (
 AWAITED_MS_MAX = 10_000
 """How long a leader tells a peer of its commits at once, without being asked again."""
 
+SHORT_ENTRY_BYTES_MAX = 2048
+"""In each turn, one replica can apply ahead of the others that wait, if its next entry has at most this size."""
+
 
 class Note(NamedTuple):
     """What to do for one group when a frame of the log is durable."""
@@ -782,27 +785,24 @@ class Node:
         """Apply slices until the turn's time is used up, but at least one; the next turn continues."""
         until_ns = self._now_ns() + APPLY_SLICE_MS * NS_PER_MS
         served: list[Replica] = []
+        short: list[Replica] = []
         for replica in touched:
             if not self.hosts(replica):
                 continue  # the catalog has just said so, in this very loop
             has_more = replica.has_to_apply(now_ns)
             if has_more and (not served or self._now_ns() < until_ns + APPLY_SLICE_MS * NS_PER_MS):
                 served.append(replica)
-                before, before_bytes = replica.applied_entries, replica.applied_bytes
-                has_more = replica.apply_until(until_ns, now_ns, self._now_ns)
-                if replica.applied_entries != before:
-                    self.metrics.applied_entries.value += replica.applied_entries - before
-                    self.metrics.applied_bytes.value += replica.applied_bytes - before_bytes
-                    self._digests.tell(replica, self._outbox.put)
-                    self._on_applied(replica)
-                    self.health.state_refuses_since_ns = None
-                elif replica.is_busy and self.health.state_refuses_since_ns is None:
-                    self.health.state_refuses_since_ns = now_ns
-                if replica.is_working_out:
-                    self._work_out(replica)
+                has_more = self._apply_slices(replica, until_ns, now_ns)
+            elif has_more and len(replica.to_apply[0].payload) <= SHORT_ENTRY_BYTES_MAX:
+                short.append(replica)
             if has_more or replica.core.has_ready() or replica.proposals.is_due or replica.reads.asking:
                 self.touch(replica)
             replica.look_ahead()
+        if short:
+            # One request can give a long slice to each of 64 parts. A small write must not wait for all of them.
+            shortest = min(short, key=lambda each: len(each.to_apply[0].payload))
+            self._apply_slices(shortest, until_ns, now_ns)
+            served.append(shortest)
         for replica in served:
             # Replicas that had no slice in this turn come first in the next one.
             again = self._touched.pop(replica.group, None)
@@ -812,3 +812,19 @@ class Node:
             if self._now_ns() >= until_ns:
                 return
             replica.prepare()
+
+    def _apply_slices(self, replica: Replica, until_ns: int, now_ns: int) -> bool:
+        """Apply at least one slice of a replica; return whether it has more to do now."""
+        before, before_bytes = replica.applied_entries, replica.applied_bytes
+        has_more = replica.apply_until(until_ns, now_ns, self._now_ns)
+        if replica.applied_entries != before:
+            self.metrics.applied_entries.value += replica.applied_entries - before
+            self.metrics.applied_bytes.value += replica.applied_bytes - before_bytes
+            self._digests.tell(replica, self._outbox.put)
+            self._on_applied(replica)
+            self.health.state_refuses_since_ns = None
+        elif replica.is_busy and self.health.state_refuses_since_ns is None:
+            self.health.state_refuses_since_ns = now_ns
+        if replica.is_working_out:
+            self._work_out(replica)
+        return has_more

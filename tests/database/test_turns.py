@@ -81,6 +81,16 @@ async def test_every_group_with_entries_to_apply_has_its_turn_however_late_it_is
         await asyncio.gather(*long)
 
 
+@pytest.mark.parametrize("byte_count", [1000, 10_000])
+async def test_a_short_entry_does_not_wait_for_the_longer_ones_of_all_other_groups(byte_count: int) -> None:
+    async with World(count=1, clock=HurriedClock()) as world:
+        *busy, last = [await database(world, name) for name in "abcdefghijklmnop"]
+        long = [propose(world, replica, "d", byte_count) for replica in busy]
+        await propose(world, last, "d", 10)
+        assert sum(waiter.done() for waiter in long) < len(long) / 2
+        await asyncio.gather(*long)
+
+
 async def test_a_patient_command_begins_no_turn_and_goes_with_the_next_one_that_proposes() -> None:
     async with World(count=1) as world:
         replica = await database(world, "a")
