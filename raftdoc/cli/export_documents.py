@@ -7,7 +7,6 @@ import json
 import os
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -108,16 +107,22 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _tell_hidden(arguments: argparse.Namespace) -> None:
     """Say if a grant has narrowed the export. The user may come from a login that the caller has forgotten."""
-    from raftdoc.client.errors import RaftdocError
+    from raftdoc.client.errors import NotFound, RaftdocError
 
     if not options_of(arguments).credentials and arguments.tls_cert is None:
         return
-    # The file is complete, also if the cluster does not say more.
-    with suppress(RaftdocError), client_of(arguments) as client:
-        me = client.whoami()
-        if not covers_all(me, "read", arguments.database, arguments.collection):
-            who = f"this token of {me['user']}" if me.get("within") else me["user"]
-            complain(f"{who} may read only the documents that match the filter of a grant: the export has no others")
+    try:
+        with client_of(arguments) as client:
+            me = client.whoami()
+    except NotFound:
+        # A node of release 0.1.0 has no users.
+        return
+    except RaftdocError as error:
+        complain(f"the export is written, but the cluster did not say whether a grant hides documents: {error}")
+        return
+    if not covers_all(me, "read", arguments.database, arguments.collection):
+        who = f"this token of {me['user']}" if me.get("within") else me["user"]
+        complain(f"{who} may read only the documents that match the filter of a grant: the export has no others")
 
 
 def _to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None) -> int:
