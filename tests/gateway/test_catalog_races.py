@@ -177,3 +177,18 @@ async def test_at_level_1_a_failed_index_stays_unlisted_until_it_is_dropped(worl
     assert [*await orders.index_information()] == ["_id_"]
     await orders.database.command("dropIndexes", "orders", index={"n": 1})
     assert not await world.database("n1").list_indexes(world.request(), "shop", "orders")
+
+
+async def test_rules_that_were_set_are_not_denied_if_their_collection_is_renamed_before_the_answer(
+    client: Any, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def rename_and_read(*arguments: Any) -> Any:
+        monkeypatch.undo()
+        await client.shop.orders.rename("old")
+        return await reads.collection(*arguments)
+
+    await client.shop.command(CREATE)
+    reads = world.database("n1")._reads
+    monkeypatch.setattr(reads, "collection", rename_and_read)
+    await client.shop.command("collMod", "orders", validator=WITH_RULES["validator"])
+    assert (await client.shop.old.options())["validator"] == WITH_RULES["validator"]

@@ -236,7 +236,10 @@ class Catalog:
             options = {"schema": None}
         try:
             await self._database.set_collection(command.request, command.database, collection, options)
-        except NotFound:
+        except NotFound as error:
+            if error.outcome == "applied":
+                # The rules were set, and somebody else has dropped or renamed the collection since then.
+                return {"ok": 1.0}
             raise CommandRefused(f"ns does not exist: {command.namespace(collection)}", NAMESPACE_NOT_FOUND) from None
         return {"ok": 1.0}
 
