@@ -5,7 +5,7 @@ A facade over the parts that do the work; nothing is decided here.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random
 from typing import TypeVar
@@ -415,6 +415,9 @@ class Database:
         return databases if caller is None else [info for info in databases if caller.rights.sees(info.name)]
 
     async def database_info(self, request: Request, name: str) -> DatabaseInfo:
+        return await self._places.newest(self._describe)(request, name)
+
+    async def _describe(self, request: Request, name: str) -> DatabaseInfo:
         info = await self._catalog.info(request, name)
         parts = await self._parts.sizes(request, name, info.parts)
         return info._replace(parts=parts, changes=await self._changes.info(request, name))
@@ -422,18 +425,20 @@ class Database:
     async def keep_changes(
         self, request: Request, name: str, *, old: bool | None, keep_ms: int | None
     ) -> tuple[Outcome, DatabaseInfo]:
-        outcome = await self._places.newest(self._changes.keep)(request, name, old=old, keep_ms=keep_ms)
-        return outcome, await self._database_after(request, name)
+        keep = partial(self._changes.keep, old=old, keep_ms=keep_ms)
+        return await self._places.newest(self._places.bound(self._set_database))(request, name, keep)
 
     async def stop_changes(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:
-        outcome = await self._places.newest(self._changes.stop)(request, name)
-        return outcome, await self._database_after(request, name)
+        return await self._places.newest(self._places.bound(self._set_database))(request, name, self._changes.stop)
 
-    async def _database_after(self, request: Request, name: str) -> DatabaseInfo:
-        """Return what a database is after a write of its settings."""
+    async def _set_database(
+        self, request: Request, name: str, write: Callable[[Request, str], Awaitable[Outcome]]
+    ) -> tuple[Outcome, DatabaseInfo]:
+        """Write the settings of a database, and return what it is after that."""
+        outcome = await write(request, name)
         request.min_index = request.indexes
         with applied():
-            return await self.database_info(request, name)
+            return outcome, await self._describe(request, name)
 
     def request_outcome(self, request: Request, database: str | None, key: str) -> Awaitable[Fate]:
         if database is None:

@@ -223,3 +223,34 @@ async def test_a_command_changes_the_indexes_only_of_the_database_that_has_liste
     with pytest.raises(OperationFailure, match="shop"):
         await client.shop.command(command)
     assert sorted(await client.shop.stock.index_information()) == ["_id_", "a_1", "b_1"]
+
+
+def swap_before_sizes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Swap the names while a database is described, after the catalog has answered."""
+
+    async def swap_and_ask(*arguments: Any) -> Any:
+        monkeypatch.undo()
+        for name, to in SWAP:
+            await database.rename_database(world.request(), name, to)
+        return await database._parts.sizes(*arguments)
+
+    database = world.database("n1")
+    monkeypatch.setattr(database._parts, "sizes", swap_and_ask)
+
+
+@pytest.mark.parametrize("own", [{"parts": 3}], indirect=True)
+async def test_a_unique_index_gets_a_whole_collection_in_the_database_that_gets_the_name(
+    own: AsyncClient, client: Any, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swap_before_sizes(world, monkeypatch)
+    await client.shop.people.create_index("name", unique=True)
+    assert (await client.shop.people.index_information())["name_1"]["unique"]
+
+
+async def test_a_change_of_settings_is_not_answered_with_those_of_another_database(
+    own: AsyncClient, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swap_before_sizes(world, monkeypatch)
+    with pytest.raises(NotFound) as raised:
+        await own["shop"].keep_changes(old=False)
+    assert raised.value.outcome == "applied"
