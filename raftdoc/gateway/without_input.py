@@ -25,13 +25,20 @@ NOTHING: Final[dict[str, Any]] = {"$match": {"$nor": [{}]}}
 
 async def run_without_input(database: Database, command: Command, pipeline: list[Any]) -> list[bytes]:
     """Return what a pipeline makes of no documents, or of those that it begins with."""
-    collection = await _any_collection(database, command)
-    if collection is None:
-        return await run_without_collections(database, command, pipeline)
-    request = requests.parse_aggregate({"pipeline": taking_nothing(pipeline)})
-    work = Asked.of(request, answers.aggregate_work)
-    answer = await database.run_query(command.step(), command.database, collection, work, max_time_ms=None)
-    return answer.documents
+    gone: set[str] = set()
+    while (collection := await _any_collection(database, command, gone)) is not None:
+        request = requests.parse_aggregate({"pipeline": taking_nothing(pipeline)})
+        work = Asked.of(request, answers.aggregate_work)
+        try:
+            answer = await database.run_query(command.step(), command.database, collection, work, max_time_ms=None)
+        except NotFound as error:
+            if error.what != "collection":
+                raise
+            # Another client has dropped or renamed it. The pipeline does not need this one.
+            gone.add(collection)
+        else:
+            return answer.documents
+    return await run_without_collections(database, command, pipeline)
 
 
 async def run_without_collections(database: Database, command: Command, pipeline: list[Any]) -> list[bytes]:
@@ -53,13 +60,14 @@ def taking_nothing(pipeline: list[Any]) -> list[Any]:
     return pipeline if begins else [NOTHING, *pipeline]
 
 
-async def _any_collection(database: Database, command: Command) -> str | None:
-    """Return a collection that the caller may read; None: there is none."""
+async def _any_collection(database: Database, command: Command, gone: set[str]) -> str | None:
+    """Return a collection that the caller may read, and that is not `gone`; None: there is none."""
     caller = command.request.caller
     try:
-        names = [info.name for info in await database.collections(command.step(), command.database)]
+        infos = await database.collections(command.step(), command.database)
     except NotFound:
         return None
+    names = [info.name for info in infos if info.name not in gone]
     return next(
         (name for name in names if caller is None or caller.rights.may(Verb.READ, command.database, name)), None
     )

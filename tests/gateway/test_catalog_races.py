@@ -22,11 +22,11 @@ def overtake(world: World, client: Any, monkeypatch: pytest.MonkeyPatch) -> Over
         method: Callable[..., Awaitable[object]] = getattr(world.database("n1"), name)
         left = [commands]
 
-        async def late(*arguments: object) -> object:
+        async def late(*arguments: object, **options: object) -> object:
             if left:
                 for command in left.pop():
                     await client.shop.command(command)
-            return await method(*arguments)
+            return await method(*arguments, **options)
 
         monkeypatch.setattr(world.database("n1"), name, late)
 
@@ -85,7 +85,7 @@ async def test_a_write_takes_a_database_that_is_created_with_parts_meanwhile(
 ) -> None:
     create: Callable[..., Awaitable[object]] = world.database("n1").create_database
 
-    async def late(*arguments: object) -> object:
+    async def late(*arguments: object, **options: object) -> object:
         await create(world.request(), "new", {"parts": 2})
         return await create(*arguments)
 
@@ -192,3 +192,11 @@ async def test_rules_that_were_set_are_not_denied_if_their_collection_is_renamed
     monkeypatch.setattr(reads, "collection", rename_and_read)
     await client.shop.command("collMod", "orders", validator=WITH_RULES["validator"])
     assert (await client.shop.old.options())["validator"] == WITH_RULES["validator"]
+
+
+async def test_a_pipeline_does_not_miss_a_collection_that_it_does_not_name(client: Any, overtake: Overtake) -> None:
+    for name in ("drafts", "orders"):
+        await client.shop[name].insert_one({"_id": name})
+    overtake("run_query", {"drop": "drafts"})
+    found = await client.shop.aggregate([{"$documents": []}, {"$unionWith": "orders"}])
+    assert await found.to_list() == [{"_id": "orders"}]
