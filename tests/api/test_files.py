@@ -135,6 +135,18 @@ async def test_a_date_does_not_prove_that_a_part_is_of_this_version(shop: Api) -
     assert (await shop("GET", f"{PATH}/film", Range="bytes=0-5", If_Range=modified)).status == 200
 
 
+async def test_a_tag_decides_alone_whether_a_download_goes_on(shop: Api) -> None:
+    """Firefox sends both the tag and the date when it resumes."""
+    await shop("PUT", f"{PATH}/film", PICTURE)
+    first = await shop("GET", f"{PATH}/film")
+    tag, date = first["ETag"], first["Last-Modified"]
+    rest = await shop("GET", f"{PATH}/film", Range="bytes=5-", If_Match=tag, If_Unmodified_Since=date)
+    assert (rest.status, rest.body) == (206, PICTURE[5:])
+    await shop("PUT", f"{PATH}/film", b"another film")
+    assert (await shop("GET", f"{PATH}/film", Range="bytes=5-", If_Match=tag, If_Unmodified_Since=date)).status == 412
+    assert (await shop("PUT", f"{PATH}/film", b"", If_Match="*", If_Unmodified_Since=date)).code == "unknown_option"
+
+
 async def test_who_has_a_part_of_a_longer_earlier_version_gets_the_whole(shop: Api) -> None:
     tag = (await shop("PUT", f"{PATH}/film", LARGE))["ETag"]
     await shop("PUT", f"{PATH}/film", PICTURE)

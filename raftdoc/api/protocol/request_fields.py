@@ -91,6 +91,9 @@ def read_fields(header: Header) -> Fields:
         if len(fields[name]) > HTTP_HEADER_BYTES_MAX:
             what = f"the header {_shown_name(name)}"
             raise HeadersTooLarge(what, limit=HTTP_HEADER_BYTES_MAX, came=len(fields[name]))
+    if b"if-unmodified-since" in fields and fields.get(b"if-match", b"*") != b"*":
+        # A tag is more exact than the date (RFC 9110, 13.1.4). Firefox sends both when it resumes a download.
+        del fields[b"if-unmodified-since"]
     return fields
 
 
