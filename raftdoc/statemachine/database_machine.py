@@ -528,6 +528,13 @@ class DatabaseMachine:
         """Return the running builds. A closed database has none."""
         return builds(self._driven_collections()) if self._driven else []
 
+    def index_build(self, ref: IndexRef) -> Build | None:
+        """Return how far one build has come. None: it is not among `index_builds`."""
+        collection = self._collections.get(ref.collection)
+        if collection is None or self.is_closed:
+            return None
+        return next((build for build in builds([collection]) if build.ref == ref), None)
+
     def build_counts(self, ref: IndexRef) -> tuple[int, int]:
         """Return how many documents a build has read, and how many its collection has. Zeros: the index is gone."""
         collection = self._collections.get(ref.collection)

@@ -21,7 +21,7 @@ from raftdoc.limits import INDEX_STEPS_IN_FLIGHT_MAX, NS_PER_S
 from raftdoc.node.proposals import Proposal
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
-from raftdoc.statemachine.index_reads import IndexRef
+from raftdoc.statemachine.index_reads import Build, IndexRef
 
 DB, C = "shop", "orders"
 
@@ -323,3 +323,24 @@ async def test_a_drop_finds_no_index_only_when_no_part_has_it() -> None:
             await world.start(id)
         with pytest.raises(NotFound):
             await database.drop_index(world.request(timeout_ms=60_000), DB, C, "i")
+
+
+async def test_a_build_does_not_go_through_all_builds_that_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A restore creates the indexes of thousands of collections faster than they are built."""
+    names, listed = [f"c{number}" for number in range(20)], list[Build]()
+    index_builds = DatabaseMachine.index_builds
+
+    def counted(machine: DatabaseMachine) -> list[Build]:
+        listed.extend(found := index_builds(machine))
+        return found
+
+    async with World() as world:
+        await world.create()
+        database = world.database("n1")
+        monkeypatch.setattr(DatabaseMachine, "index_builds", lambda _: [])
+        for name in names:
+            await database.create_documents(world.request(), DB, name, [(1, b'{"_id":1}')], atomic=False)
+            await database.create_index(world.request(), DB, name, {"fields": {"n": 1}})
+        monkeypatch.setattr(DatabaseMachine, "index_builds", counted)
+        await world.until("all are built", lambda: not any(map(index_builds, machines(world))))
+    assert len(names) <= len(listed) <= 2 * len(names)

@@ -79,10 +79,12 @@ class IndexDriver:
         self._busy.discard(replica.group)
 
     async def _build_and_expire(self, replica: Replica, machine: DatabaseMachine) -> None:
-        done: Build | None = None
-        while replica.is_leader and (builds := machine.index_builds()) and builds[0] != done:
-            done = builds[0]
-            await self._build(replica, machine, done)
+        # Thousands of builds may wait after a restore, so they are listed only once. The next round finds later ones.
+        for listed in machine.index_builds():
+            done: Build | None = None
+            while replica.is_leader and (build := machine.index_build(listed.ref)) is not None and build != done:
+                done = build
+                await self._build(replica, machine, build)
         try:
             for ref in self._expired(replica, machine):
                 if await self._readiness.is_ready_everywhere(replica.group, replica.core.term, machine, ref):
@@ -119,7 +121,7 @@ class IndexDriver:
                 if outcome.data != "building" or not replica.is_leader:
                     return
                 # A step of the former leader may have come first. Then these begin at other ids, and all do nothing.
-                if not any(now.ref == build.ref and now.built_to in stops for now in machine.index_builds()):
+                if (now := machine.index_build(build.ref)) is None or now.built_to not in stops:
                     return
                 stops.popleft()
         finally:
