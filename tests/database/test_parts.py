@@ -1138,3 +1138,11 @@ async def test_a_retry_of_a_bulk_gets_its_answer_if_the_first_attempt_creates_th
     monkeypatch.setattr(Home, "_remembered", be_overtaken)
     second = await world.database("n2").create_documents(requests[1], "shop", "orders", items, atomic=False)
     assert [(each.revision, each.replayed) for each in second] == [(each.revision, True) for each in first]
+
+
+async def test_a_drop_does_not_list_all_collections(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    await put(world, "n1", "a")
+    listed: list[DatabaseMachine] = []
+    monkeypatch.setattr(DatabaseMachine, "collections", lambda machine: listed.append(machine) or [])
+    assert (await world.database("n1").drop_collection(world.request(), "shop", "orders")).is_ok
+    assert not listed

@@ -347,7 +347,7 @@ class Home:
         Raises:
             NoLeader, DeadlineExceeded: a part cannot be reached. Nothing was dropped.
         """
-        await self._reach_parts(request, record.name)
+        await self._reach_parts(request, record.name, collection)
         attempt = 0
         while True:
             try:
@@ -382,7 +382,7 @@ class Home:
         except (*NOT_NOW, NotFound) as error:
             log.debug("a collection is closed: the leader of home opens it later reason=%s", error)
 
-    async def _reach_parts(self, request: Request, database: str) -> None:
+    async def _reach_parts(self, request: Request, database: str, collection: str) -> None:
         """Make sure that every part has a leader, before a collection is closed.
 
         But if the request was done before, this must not say that it was not.
@@ -393,7 +393,7 @@ class Home:
         if await self._remembered(request, database) is None:
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
             own = self._road.own_request(request.deadline_ns)
-            await self._road.do_in_each(record.parts, COLLECTIONS, own, database)
+            await self._road.do_in_each(record.parts, COLLECTIONS, own, database, collection)
 
     async def settle(self, record: DatabaseRecord, deadline_ns: int) -> None:
         """Make the collections alike in every part, as they are in home now.
