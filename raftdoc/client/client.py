@@ -452,12 +452,15 @@ class AsyncClient(NamesElsewhere):
         deadline_s = asyncio.get_running_loop().time() + options.timeout_s
         retrier = await self._ready(deadline_s)
         call = self._make(method, path, options, is_write=is_write, **details)
+        assert self._topology is not None
         async for piece in retrier.stream(
             call, deadline_s, silence_s=silence_s, is_endless=is_endless, on_head=on_head
         ):
             if self._is_closed:
                 # `aclose` leaves a connection to its call, and a stream may keep it for long.
                 raise InvalidUse("the client is closed")
+            # A program that only watches makes no call for months. All nodes that it knows may be replaced meanwhile.
+            self._topology.refresh()
             yield piece
 
     def _make(self, method: str, path: str, options: CallOptions, *, is_write: bool, **details: Any) -> Call:

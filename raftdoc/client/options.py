@@ -34,6 +34,7 @@ class ClientOptions:
     discover: bool = True
     """Learn of further nodes from the cluster; False: only those given are asked."""
     topology_interval_s: float = 30.0
+    """How often the client asks which nodes there are, while it makes calls or reads a watch."""
     idempotency: bool = True
     """Send a key with every write, so that a retry never does it twice."""
     retry_rate_max: float = 0.1

@@ -104,6 +104,11 @@ class Topology:
             raise copy(self._refusal)
         self._raise_fault()
 
+    def refresh(self) -> None:
+        """Begin to learn the topology if its interval has passed. Do not wait for it."""
+        if self._loop.time() >= self._due_s:
+            self._start()
+
     async def check(self, node: NodeState, deadline_s: float) -> None:
         """Make sure that a node is one of this cluster, before the first request that it gets.
 

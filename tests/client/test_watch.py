@@ -77,6 +77,27 @@ async def test_a_broken_stream_goes_on_behind_the_last_whole_change() -> None:
     assert script.asked == ["", "?since=t1", "?since=t1", "?since=t2", "?since=t9"]
 
 
+async def test_a_watch_goes_on_at_a_node_that_has_joined_during_its_stream() -> None:
+    async def serve_until_replaced(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(HEAD + chunk(insert(1)))
+        old.members = [{"id": "n2", "http": new.url}]
+        for _ in range(3):
+            await asyncio.sleep(0.02)
+            writer.write(chunk({"op": "token", "token": "t1"}))
+        old.refuse = lambda _: problem(503, "not_ready", retryable=True)
+        writer.write(END)
+
+    script = Script([HEAD, chunk(insert(2))])
+    old, new = ScriptedServer(serve_until_replaced), ScriptedServer(script, node="n2")
+    async with (
+        running(old, new),
+        AsyncClient([old.url], ClientOptions(topology_interval_s=0.01)) as client,
+        aclosing(aiter(client.database("d").watch())) as changes,
+    ):
+        assert [(await asyncio.wait_for(anext(changes), 10)).id for _ in range(2)] == ["1", "2"]
+    assert script.asked == ["?since=t1"]
+
+
 @pytest.mark.parametrize(("outage_s", "count"), [(0, 2), (3600, 0)])
 async def test_each_long_outage_of_a_watch_is_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, outage_s: int, count: int
