@@ -112,6 +112,32 @@ def test_a_request_cannot_compare_with_a_pattern_which_would_be_true_for_all(ope
     assert (refused.value.pointer, refused.value.mongo_code) == (f"/q/$or/0/a/{operator}", 2)
 
 
+@pytest.mark.parametrize(
+    ("operator", "value", "hint"),
+    [
+        ("$ne", {"$regex": "^a"}, '{"$not": {"$regex"'),
+        ("$gt", {"$options": "i", "$regex": "^a"}, '{"$not": {"$regex"'),
+        ("$ne", {"$numberLong": "5"}, "plain number"),
+        ("$gte", {"$numberInt": "5"}, "plain number"),
+        ("$lt", {"$numberDouble": "5.5"}, "plain number"),
+        ("$eq", {"$uuid": "00000000-0000-0000-0000-000000000001"}, "$binary"),
+    ],
+)
+def test_a_request_cannot_compare_with_extended_json_that_no_document_has(operator: str, value: Any, hint: str) -> None:
+    filter = parse_filter({"a": {operator: value}}, "/q")
+    assert filter.matches({"a": 5}) == (operator == "$ne"), "an older log must be applied as before"
+    with pytest.raises(InvalidQuery) as refused:
+        filter.checked()
+    assert (refused.value.pointer, refused.value.mongo_code) == (f"/q/a/{operator}", 2)
+    assert hint in refused.value.detail
+
+
+@pytest.mark.parametrize(("own", "options"), [("i", "m"), ("im", ""), ("imu", "i")])
+def test_a_pattern_keeps_its_flags_beside_options(own: str, options: str) -> None:
+    pattern: Any = {"$regularExpression": {"pattern": "^b", "options": own}}
+    assert parse_filter({"a": {"$regex": pattern, "$options": options}}).matches({"a": "A\nB"})
+
+
 @pytest.mark.parametrize(("filter", "document"), FAILS)
 def test_filter_does_not_match(filter: Any, document: Any) -> None:
     assert not parse_filter(filter).matches(document)

@@ -55,7 +55,7 @@ class Filter:
         """Return this filter of a request. What is applied from the log is not checked: older releases took it.
 
         Raises:
-            InvalidQuery: it compares a field with a regular expression, by an operator that cannot do that.
+            InvalidQuery: it compares a field with a value that no document has, such as a regular expression.
         """
         if self._fault is not None:
             raise self._fault

@@ -194,19 +194,36 @@ def _pattern(path: Path, value: dict[str, JsonValue], pointer: str) -> Node:
 
 
 def _regex(path: Path, spec: dict[str, JsonValue], pointer: str) -> Node:
-    source, options = spec["$regex"], spec.get("$options", "")
+    source, own, options = spec["$regex"], "", spec.get("$options", "")
     if is_pattern(source):
         source, own = pattern_of(source, child_pointer(pointer, "$regex"))
-        options = spec.get("$options", own)
     if not isinstance(source, str):
         fail(f"$regex needs a string, not {type_name(source)}", child_pointer(pointer, "$regex"))
     if not isinstance(options, str):
         fail(f"$options needs a string, not {type_name(options)}", child_pointer(pointer, "$options"))
-    return Regex(path, compile_pattern(source, options, child_pointer(pointer, "$regex"), finds_spans=False))
+    return Regex(path, compile_pattern(source, own + options, child_pointer(pointer, "$regex"), finds_spans=False))
 
 
 WITHOUT_PATTERNS: Final = frozenset({"$ne", "$gt", "$gte", "$lt", "$lte"})
 """Operators that cannot compare with a regular expression: no document has one, so `$ne` would be true for all."""
+
+_SPELLINGS: Final = {
+    **dict.fromkeys(("$numberInt", "$numberLong", "$numberDouble"), "a plain number"),
+    "$uuid": '{"$binary": {"base64": ..., "subType": "04"}}',
+}
+"""How documents have the values that MongoDB's tools write with these names."""
+
+
+def _why_incomparable(name: str, value: JsonValue) -> str | None:
+    """Return why a request must not compare with a value: as a plain object, it would match all documents or none."""
+    if not isinstance(value, dict):
+        return None
+    if name in WITHOUT_PATTERNS and (is_pattern(value) or "$regex" in value):
+        return f'{name} cannot have a regular expression: use {{"$regex": ...}}, or {{"$not": {{"$regex": ...}}}}'
+    if (name in WITHOUT_PATTERNS or name == "$eq") and (tag := next(iter(value), "")) in _SPELLINGS:
+        return f"{name} cannot compare with {tag}, which no document has: write {_SPELLINGS[tag]}"
+    return None
+
 
 READERS: Final[dict[str, Read]] = {
     "$eq": _compare("$eq"),
@@ -259,10 +276,7 @@ class FieldReader:
     def _operator(self, path: Path, name: str, spec: dict[str, JsonValue], pointer: str, depth: int) -> Node:
         value = spec[name]
         if (reader := READERS.get(name)) is not None:
-            if name in WITHOUT_PATTERNS and is_pattern(value):
-                detail = (
-                    f'{name} cannot have a regular expression: use {{"$regex": ...}}, or {{"$not": {{"$regex": ...}}}}'
-                )
+            if (detail := _why_incomparable(name, value)) is not None:
                 self.fault = InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
             return reader(path, value, pointer)
         if name == "$regex":
