@@ -19,7 +19,7 @@ from typing import Any, Final, TypeGuard
 EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 UUID_SUBTYPE: Final = "04"
 PATTERN_FLAGS: Final = {re.IGNORECASE: "i", re.MULTILINE: "m", re.DOTALL: "s", re.VERBOSE: "x"}
-LISTING: Final = frozenset({"$in", "$nin", "$all"})
+LISTING: Final = frozenset({"$in", "$nin", "$all", "$regex"})
 
 
 def tagged(value: object) -> dict[str, Any] | str:

@@ -180,3 +180,12 @@ def test_a_compiled_pattern_may_stand_among_values(raftdoc_database: Database, o
     filter = {"$and": [{"name": {operator: (re.compile("^ad", re.IGNORECASE), "adam")}}, {"name": re.compile(".")}]}
     assert [found["_id"] for found in docs.find(filter)] == ids
     assert docs.delete_many(filter).deleted_count == len(ids)
+
+
+@pytest.mark.processes
+def test_a_compiled_pattern_may_follow_regex_but_not_ne(raftdoc_database: Database) -> None:
+    docs, pattern = raftdoc_database["people"], re.compile("^ad", re.IGNORECASE)
+    docs.insert_many([{"name": "Ada"}, {"name": "Bob"}])
+    with pytest.raises(errors.InvalidRequest, match="regular expression"):
+        docs.delete_many({"name": {"$ne": pattern}})
+    assert docs.distinct("name", {"name": {"$regex": pattern}}) == ["Ada"]
