@@ -128,6 +128,15 @@ async def test_a_pattern_is_not_compared_which_would_delete_everything(orders: A
     assert (await orders.delete_many({"name": {"$not": re.compile("^a")}})).deleted_count == 1
 
 
+async def test_a_list_of_names_does_not_compare_a_pattern(orders: Any) -> None:
+    await orders.insert_one({})
+    others = {"name": {"$ne": re.compile(".")}}
+    with pytest.raises(OperationFailure, match="regular expression"):
+        await orders.database.list_collection_names(filter=others)
+    with pytest.raises(OperationFailure, match="regular expression"):
+        await orders.database.client.list_databases(filter=others)
+
+
 async def test_a_schema_that_is_taken_away_is_gone_whatever_comes_with_it(client: Any) -> None:
     rules = {"validator": {"$jsonSchema": {"required": ["name"]}}, "validationAction": "error"}
     people = await client.shop.create_collection("people", **rules)

@@ -716,5 +716,5 @@ def _filter(command: Command) -> Any:
         wanted = {**wanted, "name": {"$not": {"$regex": r"^system\."}}}
     if not wanted:
         return lambda _: True
-    parsed = parse_filter(wanted, "/filter")
+    parsed = parse_filter(wanted, "/filter").checked()
     return lambda shown: parsed.matches(json_of(shown))
