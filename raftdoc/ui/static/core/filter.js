@@ -36,7 +36,7 @@ const NUMBER = /^-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?$/;
 /** Numbers that JSON does not have: +5, 007, .5 and 5. */
 const LOOSE_NUMBER = /^(?:\+|(-))?(?=\.?\d)0*(\d*)(?:(\.\d+)|\.)?$/;
 const BARE = /^[^\s=<>!(),"']+$/;
-const WORD = /^(?:null|true|false)$/;
+const WORD = /^(?:null|true|false)$/i;
 
 /** @typedef {{text: string, begin: number, end: number, kind: "quoted" | "sign" | "word"}} Token */
 
@@ -169,7 +169,7 @@ class Reader {
 
 /** Return a bare value as JSON spells it, if it can have this type. @param {ReturnType<TypeAt>} type @param {string} text */
 function spelledAs(type, text) {
-  if (type === "boolean" && /^(?:true|false)$/i.test(text)) return text.toLowerCase();
+  if (type !== "string" && WORD.test(text)) return text.toLowerCase();
   return isNumeric(type) ? text.replace(LOOSE_NUMBER, (_, sign = "", whole, fraction = "") => `${sign}${whole || "0"}${fraction}`) : text;
 }
 
