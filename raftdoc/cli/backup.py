@@ -286,6 +286,7 @@ def _put_back(arguments: argparse.Namespace, archive: Archive) -> int:
     missing = [name for name, record in found.items() if record is None]
     if missing:
         complain(f"the backup does not have {', '.join(missing)} at this moment: nothing was written")
+        complain("""an id that is not text, such as an ObjectId, must be JSON: --only 'orders/{"$oid": "65f0..."}'""")
         return EXIT_BAD_NEWS
 
     written: list[str] = []

@@ -247,6 +247,7 @@ def test_single_documents_come_back_into_the_living_database(run: Run, shop: Dat
     assert shop["orders"].get(8) is None
     code, _, faults = run("restore", shop.name, str(tmp_path), "--only", "orders/none")
     assert (code, "orders/none" in faults) == (1, True)
+    assert '{"$oid": ' in faults, "the backup may have the document under an id that is not text"
 
 
 def test_documents_that_came_back_before_a_refused_one_are_named(run: Run, shop: Database, tmp_path: Path) -> None:
