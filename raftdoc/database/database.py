@@ -329,8 +329,9 @@ class Database:
         with applied():
             return outcome, await self.collection_info(request, database, to)
 
-    async def collections(self, request: Request, database: str) -> list[CollectionInfo]:
-        caller, collections = request.caller, await self._road.do(calls.COLLECTIONS, request, database)
+    async def collections(self, request: Request, database: str, only: str | None = None) -> list[CollectionInfo]:
+        """Return the collections that the caller may know of; `only` names a single one."""
+        caller, collections = request.caller, await self._road.do(calls.COLLECTIONS, request, database, only)
         return collections if caller is None else [i for i in collections if caller.rights.sees(database, i.name)]
 
     async def collection_info(self, request: Request, database: str, name: str) -> CollectionInfo:

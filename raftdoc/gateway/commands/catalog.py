@@ -183,9 +183,9 @@ class Catalog:
 
     # Collections ----------------------------------------------------------------------------------
 
-    async def _collections(self, command: Command) -> list[Any]:
+    async def _collections(self, command: Command, only: str | None = None) -> list[Any]:
         try:
-            return await self._database.collections(command.request, command.database)
+            return await self._database.collections(command.request, command.database, only)
         except NotFound:
             return []
 
@@ -193,8 +193,11 @@ class Catalog:
         checked_namespace(command.database)
         _check_listing(command)
         matches = _filter(command)
+        # Drivers ask for a name before they create it, and a database can have thousands of others.
+        wanted = command.json("filter")
+        name = wanted.get("name") if isinstance(wanted, dict) else None
         documents = []
-        for info in await self._collections(command):
+        for info in await self._collections(command, name if isinstance(name, str) else None):
             shown: Body = {"name": info.name, "type": "collection"}
             options = bson_of(_shown_options(info.options))
             whole = {**shown, "options": options, "info": {"readOnly": False}, "idIndex": ID_INDEX}
@@ -205,7 +208,7 @@ class Catalog:
     async def create(self, command: Command) -> Body:
         collection = command.collection()
         options = _rules(command)
-        found = next((info for info in await self._collections(command) if info.name == collection), None)
+        found = next(iter(await self._collections(command, collection)), None)
         if (transaction := self._transactions.around(command)) is not None:
             # Safety: another client may drop a collection that exists now, and no check would notice.
             self._transactions.make_later(transaction, self.create, command)

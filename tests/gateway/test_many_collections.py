@@ -1,0 +1,34 @@
+"""A command about one collection does not list all: `mongorestore` and drivers send one for each of thousands."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from world import World
+
+from raftdoc.statemachine.collection import Collection
+from raftdoc.statemachine.outcome import CollectionInfo
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_collection_is_created_found_and_dropped_without_a_look_at_others(
+    world: World, client: Any, monkeypatch: pytest.MonkeyPatch, parts: int
+) -> None:
+    await world.database("n1").create_database(world.request(), "many", {"parts": parts})
+    await client.many.create_collection("other")
+    seen, info = set[str](), Collection.info
+
+    def noted(collection: Collection) -> CollectionInfo:
+        seen.add(collection.name)
+        return info(collection)
+
+    monkeypatch.setattr(Collection, "info", noted)
+    await client.many.create_collection("orders")
+    assert await client.many.list_collection_names(filter={"name": "orders"}) == ["orders"]
+    assert await client.many.list_collection_names(filter={"name": "orders", "type": "view"}) == []
+    await client.many.drop_collection("orders")
+    for name in ("orders", "", "not valid"):
+        assert await client.many.list_collection_names(filter={"name": name}) == []
+    assert seen == {"orders"}
+    assert await client.many.list_collection_names(filter={"name": {"$regex": "^o"}}) == ["other"]
