@@ -81,7 +81,7 @@ async def test_a_watch_goes_on_at_a_node_that_has_joined_during_its_stream() -> 
     async def serve_until_replaced(request: Received, writer: asyncio.StreamWriter) -> None:
         writer.write(HEAD + chunk(insert(1)))
         old.members = [{"id": "n2", "http": new.url}]
-        for _ in range(3):
+        while not writer.is_closing() and all(node.url != new.url for node in client._topology._nodes):
             await asyncio.sleep(0.02)
             writer.write(chunk({"op": "token", "token": "t1"}))
         old.refuse = lambda _: problem(503, "not_ready", retryable=True)
