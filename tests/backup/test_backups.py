@@ -27,7 +27,7 @@ from raftdoc.cli.new_database import NewDatabase
 from raftdoc.cli.progress import Progress
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.client import AsyncClient
-from raftdoc.client.errors import OutcomeUnknown
+from raftdoc.client.errors import InvalidRequest, OutcomeUnknown
 from raftdoc.client.operations import ReplaceOne
 from raftdoc.limits import DOCUMENT_BYTES_MAX, NAME_LENGTH_MAX
 from raftdoc.testing.cluster import LocalCluster
@@ -66,6 +66,22 @@ def contents(database: Any) -> dict[str, list[Any]]:
 def copies(raftdoc_cluster: LocalCluster) -> Iterator[Client]:
     with Client(raftdoc_cluster.urls) as client:
         yield client
+
+
+def test_a_stored_index_comes_back_though_a_new_one_like_it_is_refused(
+    run: Run, shop: Database, copies: Client, tmp_path: Path
+) -> None:
+    name, partial = f"{shop.name}-again", {"qty": {"$gt": {"$numberLong": "0"}}}
+    with pytest.raises(InvalidRequest, match="plain number"):
+        shop["orders"].create_index({"a": 1}, unique=True, partial=partial)
+    with pytest.MonkeyPatch.context() as patch:
+        # Only an older release can store such an index.
+        patch.setattr(
+            "raftdoc.cli.backup_taking.definition_of", lambda index: definition_of(index) | {"partial": partial}
+        )
+        assert run("create", shop.name, str(tmp_path))[0] == 0
+    assert run("restore", shop.name, str(tmp_path), "--as", name)[0] == 0
+    assert [index["partial"] for index in copies[name]["orders"].indexes()] == [partial]
 
 
 def test_each_moment_comes_back(run: Run, shop: Database, copies: Client, tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from tests.long import examples
 
 DATE: JsonValue = {"$date": "2024-05-01T12:00:00Z"}
 SAME_DATE: JsonValue = {"$date": {"$numberLong": "1714564800000"}}
+WITH_LONG: JsonValue = {"n": {"$numberLong": "5"}}
 
 HOLDS: list[tuple[Any, Any]] = [
     ({}, {"a": 1}),
@@ -121,6 +122,12 @@ def test_a_request_cannot_compare_with_a_pattern_which_would_be_true_for_all(ope
         ("$gte", {"$numberInt": "5"}, "plain number"),
         ("$lt", {"$numberDouble": "5.5"}, "plain number"),
         ("$eq", {"$uuid": "00000000-0000-0000-0000-000000000001"}, "$binary"),
+        ("$ne", {"day": [{"$numberLong": "5"}]}, "plain number"),
+        ("$in", [1, {"day": {"$numberInt": "5"}}], "plain number"),
+        ("$ne", {"$in": [5]}, "$not"),
+        ("$ne", {"$gt": 1, "$lt": 9}, "$not"),
+        ("$lt", {"$subtract": [9, 1]}, "$expr"),
+        ("$gt", {"$minKey": 1}, "no document has"),
     ],
 )
 def test_a_request_cannot_compare_with_extended_json_that_no_document_has(operator: str, value: Any, hint: str) -> None:
@@ -130,6 +137,20 @@ def test_a_request_cannot_compare_with_extended_json_that_no_document_has(operat
         filter.checked()
     assert (refused.value.pointer, refused.value.mongo_code) == (f"/q/a/{operator}", 2)
     assert hint in refused.value.detail
+
+
+@pytest.mark.parametrize("condition", [WITH_LONG, {"$nin": [WITH_LONG]}, {"$all": [WITH_LONG]}], ids=str)
+def test_a_compound_id_with_extended_json_is_refused(condition: Any) -> None:
+    with pytest.raises(InvalidQuery, match="plain number"):
+        parse_filter({"_id": condition}).checked()
+
+
+def test_the_number_within_a_date_is_not_refused() -> None:
+    assert parse_filter({"a": {"$in": [{"at": SAME_DATE}]}}).checked().matches({"a": {"at": DATE}})
+
+
+def test_eq_takes_operators_from_untrusted_input_as_a_value() -> None:
+    assert not parse_filter({"password": {"$eq": {"$ne": None}}}).checked().matches({"password": "secret"})
 
 
 @pytest.mark.parametrize(("own", "options"), [("i", "m"), ("im", ""), ("imu", "i")])

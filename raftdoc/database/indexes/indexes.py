@@ -53,6 +53,9 @@ class Indexes:
             LimitReached: the collection has as many as it may.
         """
         definition = parse_index_definition(specification)
+        # A restore must bring back every index that was stored.
+        if request.attempt is None:
+            definition.checked()
         command = commands.create_index(collection, definition, idempotency=request.idempotency)
         outcome = await self._writes.write(request, database, command, collection=collection)
         request.min_index = request.indexes

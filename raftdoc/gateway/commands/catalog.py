@@ -312,7 +312,7 @@ class Catalog:
         if not specifications:
             raise CommandRefused("Must specify at least one index to create", BAD_VALUE)
         # An index that is not valid must not create the collection: it would decide for good how that is spread.
-        wanted = [(each, parse_index_definition(each)) for each in specifications if each is not None]
+        wanted = [(each, parse_index_definition(each).checked()) for each in specifications if each is not None]
         listing = command.step()
         try:
             found, is_new = await self._database.list_indexes(listing, command.database, collection), False

@@ -204,8 +204,8 @@ def _regex(path: Path, spec: dict[str, JsonValue], pointer: str) -> Node:
     return Regex(path, compile_pattern(source, own + options, child_pointer(pointer, "$regex"), finds_spans=False))
 
 
-WITHOUT_PATTERNS: Final = frozenset({"$ne", "$gt", "$gte", "$lt", "$lte"})
-"""Operators that cannot compare with a regular expression: no document has one, so `$ne` would be true for all."""
+_INEQUALITIES: Final = frozenset({"$ne", "$gt", "$gte", "$lt", "$lte"})
+"""They cannot have operators or a pattern as their value. `$eq` can: programs wrap untrusted input in it."""
 
 _SPELLINGS: Final = {
     **dict.fromkeys(("$numberInt", "$numberLong", "$numberDouble"), "a plain number"),
@@ -216,12 +216,34 @@ _SPELLINGS: Final = {
 
 def _why_incomparable(name: str, value: JsonValue) -> str | None:
     """Return why a request must not compare with a value: as a plain object, it would match all documents or none."""
-    if not isinstance(value, dict):
-        return None
-    if name in WITHOUT_PATTERNS and (is_pattern(value) or "$regex" in value):
-        return f'{name} cannot have a regular expression: use {{"$regex": ...}}, or {{"$not": {{"$regex": ...}}}}'
-    if (name in WITHOUT_PATTERNS or name == "$eq") and (tag := next(iter(value), "")) in _SPELLINGS:
+    if (tag := _spelling_within(value)) is not None:
         return f"{name} cannot compare with {tag}, which no document has: write {_SPELLINGS[tag]}"
+    if name not in _INEQUALITIES or not isinstance(value, dict):
+        return None
+    if is_pattern(value) or "$regex" in value:
+        return f'{name} cannot have a regular expression: use {{"$regex": ...}}, or {{"$not": {{"$regex": ...}}}}'
+    # An expression has one name. Several unknown ones, as in a DBRef, are meant as a value.
+    if is_operators(value) and (len(value) == 1 or not READERS.keys().isdisjoint(value)):
+        return (
+            f"{name} needs a value, and no document has {shown(next(iter(value)))}: "
+            "use $not to negate an operator, and $expr to compute a value"
+        )
+    return None
+
+
+def _spelling_within(value: JsonValue) -> str | None:
+    """Return the first name of `_SPELLINGS` at any depth. The `$numberLong` of a `$date` is part of that tag."""
+    if isinstance(value, list):
+        members = value
+    elif isinstance(value, dict) and tag_of(value) is None:
+        if (first := next(iter(value), "")) in _SPELLINGS:
+            return first
+        members = [*value.values()]
+    else:
+        return None
+    for member in members:
+        if isinstance(member, list | dict) and (tag := _spelling_within(member)) is not None:
+            return tag
     return None
 
 
@@ -273,11 +295,20 @@ class FieldReader:
             fail("$options can only be used with $regex", child_pointer(pointer, "$options"))
         return children[0] if len(children) == 1 else And(tuple(children))
 
+    def equal_to(self, path: Path, value: JsonValue, pointer: str) -> Node:
+        """Return the condition of a value that stands without an operator."""
+        check_literal(value, pointer)
+        self._note_incomparable("a filter", value, pointer)
+        return Compare(path, "$eq", value)
+
+    def _note_incomparable(self, name: str, value: JsonValue, pointer: str) -> None:
+        if isinstance(value, list | dict) and (detail := _why_incomparable(name, value)) is not None:
+            self.fault = InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
+
     def _operator(self, path: Path, name: str, spec: dict[str, JsonValue], pointer: str, depth: int) -> Node:
         value = spec[name]
         if (reader := READERS.get(name)) is not None:
-            if (detail := _why_incomparable(name, value)) is not None:
-                self.fault = InvalidQuery(detail, pointer=pointer, mongo_code=BAD_VALUE)
+            self._note_incomparable(name, value, pointer)
             return reader(path, value, pointer)
         if name == "$regex":
             return _regex(path, spec, pointer.removesuffix("/$regex"))
@@ -325,5 +356,4 @@ class FieldReader:
             return _pattern(path, member, pointer)
         if is_operators(member):
             fail(f"an array of $all cannot contain operators other than $elemMatch; {PATTERN_HINT}", pointer)
-        check_literal(member, pointer)
-        return Compare(path, "$eq", member)
+        return self.equal_to(path, member, pointer)

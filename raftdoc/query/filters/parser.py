@@ -13,11 +13,11 @@ from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.limits import FILTER_DEPTH_MAX
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.allowance import value_count
-from raftdoc.query.filters.ast import Always, And, Compare, ExprMatch, In, Node, Nor, Or, SchemaMatch
+from raftdoc.query.filters.ast import Always, And, ExprMatch, In, Node, Nor, Or, SchemaMatch
 from raftdoc.query.filters.equalities import equalities
 from raftdoc.query.filters.operators import FieldReader, fail, is_operators
 from raftdoc.query.filters.schema import parse_schema
-from raftdoc.query.values.literals import check_literal, child_pointer
+from raftdoc.query.values.literals import child_pointer
 from raftdoc.query.values.type_names import type_name
 
 _LISTS: Final[dict[str, Callable[[tuple[Node, ...]], Node]]] = {"$and": And, "$or": Or, "$nor": Nor}
@@ -65,8 +65,7 @@ class FilterParser:
             if list(value) == ["$comment"]:
                 fail("$comment cannot be the only operator of a field", pointer)
             return self._field.read(path, value, pointer, depth)
-        check_literal(value, pointer)
-        return Compare(path, "$eq", value)
+        return self._field.equal_to(path, value, pointer)
 
     def _top_level(self, name: str, value: JsonValue, pointer: str, depth: int, *, is_root: bool) -> Node | None:
         if (make := _LISTS.get(name)) is not None:

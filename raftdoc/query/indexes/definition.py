@@ -65,6 +65,16 @@ class IndexDefinition(NamedTuple):
                 shown[member] = getattr(self, member)
         return shown
 
+    def checked(self) -> IndexDefinition:
+        """Return this definition of a new index. Stored ones are not checked: older releases took them.
+
+        Raises:
+            InvalidQuery: its partial filter compares with a value that no document has.
+        """
+        if self.partial is not None:
+            parse_filter(self.partial, "/partial").checked()
+        return self
+
     def is_same_index(self, other: IndexDefinition) -> bool:
         """Return whether the two have the same fields and options, whatever their names and states."""
         return _unnamed(self) == _unnamed(other)
