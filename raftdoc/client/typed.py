@@ -20,6 +20,7 @@ EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 UUID_SUBTYPE: Final = "04"
 PATTERN_FLAGS: Final = {re.IGNORECASE: "i", re.MULTILINE: "m", re.DOTALL: "s", re.VERBOSE: "x"}
 LISTING: Final = frozenset({"$in", "$nin", "$all", "$regex"})
+SEARCHING: Final = frozenset({"$regexMatch", "$regexFind", "$regexFindAll"})
 
 
 def tagged(value: object) -> dict[str, Any] | str:
@@ -66,12 +67,15 @@ def _pattern(pattern: re.Pattern[Any]) -> dict[str, Any]:
     return {"$regex": pattern.pattern, "$options": options} if options else {"$regex": pattern.pattern}
 
 
-def with_listed_patterns(value: Any, *, is_listed: bool = False) -> Any:
+def with_listed_patterns(value: Any, *, parent: str = "", is_listed: bool = False) -> Any:
     """Return a value in which each pattern among the values of an operator is a value: `$regex` is not valid there."""
     if isinstance(value, re.Pattern) and is_listed:
         return {"$regularExpression": {"pattern": value.pattern, "options": _pattern(value).get("$options", "")}}
     if isinstance(value, dict):
-        return {name: with_listed_patterns(member, is_listed=name in LISTING) for name, member in value.items()}
+        return {
+            name: with_listed_patterns(member, parent=name, is_listed=name in LISTING or parent in SEARCHING)
+            for name, member in value.items()
+        }
     if isinstance(value, list | tuple):
         return [with_listed_patterns(element, is_listed=is_listed) for element in value]
     return value

@@ -19,6 +19,7 @@ from raftdoc.client.blocking import Client
 from raftdoc.client.operations import request_of
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import encode
+from raftdoc.query.filters.filter import parse_filter
 from raftdoc.testing import LocalCluster
 
 DATES = st.datetimes(timezones=st.just(datetime.UTC)).map(
@@ -88,6 +89,17 @@ def test_a_compiled_pattern_is_a_regex() -> None:
     for pattern in (re.compile(b"a"), re.compile("a", re.ASCII)):
         with pytest.raises(errors.InvalidUse, match="this cannot be sent"):
             encode(pattern)
+
+
+@pytest.mark.parametrize("operator", ["$regexMatch", "$regexFind", "$regexFindAll"])
+def test_an_expression_takes_a_compiled_pattern(operator: str) -> None:
+    search = {operator: {"input": "$name", "regex": re.compile("^ad", re.IGNORECASE)}}
+    sent = orjson.loads(encode({"$expr": {"$not": {"$in": [search, [False, None, []]]}}}))
+    assert [parse_filter(sent).matches({"name": name}) for name in ("Ada", "Bob")] == [True, False]
+
+
+def test_a_field_with_the_name_regex_is_like_any_other() -> None:
+    assert encode({"regex": re.compile("a")}) == b'{"regex":{"$regex":"a"}}'
 
 
 class Field(enum.StrEnum):
