@@ -171,6 +171,23 @@ def test_elements_are_not_compared_with_a_pattern_from_level_2_on() -> None:
         parse_update(update, filters, level=1)
 
 
+@pytest.mark.parametrize(
+    "update",
+    [
+        {"$min": {"n": {"$numberInt": "0"}}},
+        {"$max": {"a": {"$numberLong": "9"}}},
+        {"$pullAll": {"a": [{"$numberLong": "5"}]}},
+        {"$pullAll": {"a": [{"x": {"$numberLong": "5"}}]}},
+        {"$pull": {"a": [{"$numberLong": "5"}]}},
+    ],
+)
+def test_an_update_does_not_compare_with_what_no_document_has_from_level_2_on(update: Any) -> None:
+    with pytest.raises(InvalidQuery, match=r"\$number"):
+        parse_update(update)
+    # It may be in a log.
+    parse_update(update, level=1)
+
+
 def test_two_identifiers_that_meet_at_one_element_conflict() -> None:
     with pytest.raises(UpdateRefused) as refused:
         applied({"a": [5]}, {"$set": {"a.$[x]": 1, "a.$[y]": 2}}, array_filters=[{"x": 5}, {"y": {"$gt": 0}}])

@@ -42,7 +42,7 @@ from raftdoc.query.updates.pipeline import parse_update_pipeline, run_update_pip
 from raftdoc.query.updates.tree import DOLLAR_NAME, Act, Effect, Leaf, ObjectNode, add_leaf, apply_node, value_at_source
 
 CHECKED_LEVEL: Final = 2
-"""From this level on, a condition on elements cannot compare them with a regular expression."""
+"""From this level on, an update cannot compare with a value that no document has, such as a regular expression."""
 _EFFECTS: Final = {
     "$pop": Effect.EXPECTS,
     "$pull": Effect.EXPECTS,
@@ -173,7 +173,11 @@ def _parse_operators(
             detail = f"{operator} needs an object of paths, not {shown(arguments)}"
             raise InvalidQuery(detail, pointer=place, mongo_code=FAILED_TO_PARSE)
         for text, argument in arguments.items():
-            parser.add(operator, text, argument, f"{place}/{escaped(text)}")
+            at = f"{place}/{escaped(text)}"
+            parser.add(operator, text, argument, at)
+            if level >= CHECKED_LEVEL and (operator in _EXTREMES or (operator in _READ and isinstance(argument, list))):
+                # A value such as `{"$numberLong": "5"}` would be compared as an object, and silently change nothing.
+                check_storable(argument, at)
     check_all_used(filters, parser.used, filters_pointer)
     conditions = [*filters.values(), *parser.conditions]
     if level >= CHECKED_LEVEL:
