@@ -19,6 +19,7 @@ import orjson
 
 from raftdoc.document import JsonValue
 from raftdoc.errors import Moved, NotFound, OnePartOnly
+from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import IndexEntry
@@ -134,12 +135,14 @@ class DatabaseReader:
         """Yield None at pauses, then the checksum of each collection."""
         found = {}
         for name, collection in self._collections.items():
-            checksum, prefix = Checksum(), collection.prefix
+            checksum, prefix, pause_at_bytes = Checksum(), collection.prefix, SCAN_SLICE_BYTES
             for _, value in self._snapshot.scan(prefix, prefix_stop(prefix)):
                 checksum.add(value[_BODY:])
-                if checksum.count % PAUSE_DOCUMENTS == 0:
+                if checksum.count % PAUSE_DOCUMENTS == 0 or checksum.byte_count >= pause_at_bytes:
+                    pause_at_bytes = checksum.byte_count + SCAN_SLICE_BYTES
                     yield None
             found[name] = str(checksum)
+            yield None
         yield found
 
     def close(self) -> None:

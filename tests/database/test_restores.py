@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from dataclasses import replace
 from inspect import isawaitable
 
@@ -20,6 +21,7 @@ from raftdoc.database.requests import Request
 from raftdoc.document import parse_document
 from raftdoc.errors import Conflict, DeadlineExceeded, KeyExpired, NoLeader, NotFound, Unfinished
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
+from raftdoc.limits import SCAN_SLICE_BYTES
 from raftdoc.statemachine.checksum import Checksum, added
 
 ABOVE = Index(1 << 32)
@@ -329,3 +331,17 @@ def _checksum(document: bytes) -> Checksum:
     checksum = Checksum()
     checksum.add(document)
     return checksum
+
+
+@pytest.mark.parametrize(("collections", "byte_count"), [("abcdefgh", 1), ("aaaaaaaa", SCAN_SLICE_BYTES)])
+async def test_checksums_pause_among_small_collections_and_large_documents(collections: str, byte_count: int) -> None:
+    """Only at a pause does the node look at the deadline, and give the thread to another query."""
+    async with World(1) as world:
+        await world.create("shop")
+        for number, collection in enumerate(collections):
+            document = b'{"_id":%d,"pad":"%b"}' % (number, b"x" * byte_count)
+            await world.database("n1").create_document(world.request(), "shop", collection, number, document)
+        replica = world.processes[NodeId("n1")].directory.replica("shop")
+        assert replica is not None
+        with closing(database_machine(replica).reader()) as reader:
+            assert list(reader.checksums()).count(None) >= len(collections)
