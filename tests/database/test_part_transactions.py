@@ -866,3 +866,14 @@ async def test_a_read_sees_what_is_committed_although_its_group_has_not_heard_of
     assert (await world.router("n1").write(home, decide, request.deadline_ns, has_key=True)).is_ok
     assert (await get(world, node, "accounts", NAMES[0]))["sum"] == START + 50
     await world.until("nothing is locked any more", lambda: is_at_rest(world))
+
+
+async def test_the_parts_get_the_new_collections_of_a_transaction_together(world: World) -> None:
+    replicas = world.node("n1").replicas
+    last_part = replicas[max(replicas)]
+    before = last_part.applied_entries
+    names = [f"new-{number}" for number in range(40)]
+    writes = [insert(name, name) for name in names]
+    await world.database("n1").commit_transaction(world.request(), "bank", [], writes, bytes_max=MIB)
+    assert [await get(world, "n1", name, name) for name in names] == [{"_id": name} for name in names]
+    assert last_part.applied_entries - before < len(names)
