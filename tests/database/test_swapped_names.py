@@ -19,6 +19,7 @@ from raftdoc.database.files.upload import SENT_MAX, _Upload
 from raftdoc.database.members.steward import Steward
 from raftdoc.database.outputs.asked import split_output
 from raftdoc.database.outputs.progress import Progress
+from raftdoc.database.outputs.replacing import Replacing
 from raftdoc.database.parts.home import Home
 from raftdoc.database.store import find, find_texts, get
 from raftdoc.database.transactions import settler
@@ -151,12 +152,12 @@ async def test_a_request_that_is_bound_reads_no_other_database_of_the_name(world
         await get(database, request, "shop", "c", 1)
 
 
-async def write_output(world: World, stage: dict[str, str], then: Any = None) -> None:
-    database, (_, output), runs = world.database("n1"), split_output([stage], "shop", "c"), count()
+async def write_output(world: World, stage: dict[str, str], then: Any = None, source: str = "c") -> None:
+    database, (_, output), runs = world.database("n1"), split_output([stage], "shop", source), count()
     assert output is not None
 
     async def pipeline() -> list[bytes]:
-        texts, _ = await find_texts(database, world.request(), "shop", "c", {})
+        texts, _ = await find_texts(database, world.request(), "shop", source, {})
         if then is not None and not next(runs):
             await then(world)
         return texts
@@ -181,6 +182,17 @@ async def test_a_merge_does_not_go_on_in_another_database(
         await write_output(world, {"$merge": "report"})
     assert "2 writes were already done" in ended.value.detail
     assert not await numbers(world, collection="report")
+
+
+@with_and_without_parts
+async def test_an_out_spares_the_saved_result_in_a_copy_that_gets_the_name(world: World, after: Any) -> None:
+    saved = "c.out-1-000000009c61be27"
+    for name in ("shop", "twin"):
+        await world.database("n1").create_document(world.request(), name, saved, 1, b'{"_id":1,"n":7}')
+    after(Replacing, "run", 1, partial(swap_databases, world))
+    await write_output(world, {"$out": "c"}, source=saved)
+    assert (await numbers(world, "twin"), await numbers(world)) == ([7], NEW)
+    assert await numbers(world, collection=saved) == [7]
 
 
 async def test_a_merge_that_begins_between_two_renames_writes_to_no_database(
