@@ -105,22 +105,21 @@ class Places:
         """Return the database that a group serves; None: there is none, or not any more, as far as this node knows."""
         return self._directory.database_of(group)
 
-    async def find(
-        self, database: str, collection: str = "", id: DocumentId = "", *, deadline_ns: int, is_doubted: bool = False
-    ) -> Place:
+    async def find(self, database: str, collection: str = "", id: DocumentId = "", *, deadline_ns: int) -> Place:
         """Return the place of a document. If this node does not know the database, it asks the catalog.
-
-        `is_doubted`: so is one that is known here, because the node that it led to does not have it.
 
         Raises:
             NotFound: there is no such database.
             OnePartOnly: without an id, if several groups have the documents.
         """
-        await self.record(database, deadline_ns=deadline_ns, is_doubted=is_doubted)
+        await self.record(database, deadline_ns=deadline_ns)
         return self.of_document(database, collection, id)
 
     async def record(self, database: str, *, deadline_ns: int, is_doubted: bool = False) -> DatabaseRecord:
-        """Return what the catalog has of an open database. Raises NotFound as `find` does."""
+        """Return what the catalog has of an open database. Raises NotFound as `find` does.
+
+        `is_doubted`: ask the catalog even if this node knows the name.
+        """
         record = None if is_doubted else self._directory.database(database)
         if record is None:
             await self._router.read_barrier(CATALOG_GROUP, deadline_ns)

@@ -283,6 +283,7 @@ class Reads:
             return replica
         record = await self._places.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
         request.check_bound(database, record.group)
+        # Safety: this refuses a database with parts, whose home group lacks most documents.
         place = await self._places.find(database, deadline_ns=request.deadline_ns)
         return await self._router.hosted(place.group, request.deadline_ns)
 

@@ -409,8 +409,8 @@ class Turns:
             attempt += 1
 
     def step(self, request: Request) -> Request:
-        """Return the request for one operation of several."""
-        return Request(request.deadline_ns, caller=request.caller, bound_to=request.bound_to)
+        """Return the request for one operation of several. A cancellation ends an upload only while its body comes."""
+        return replace(request.step(), cancellation=None)
 
     async def _rest(self, request: Request, attempt: int, cause: RaftdocError) -> None:
         """Wait a little before the next attempt.

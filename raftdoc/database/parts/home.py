@@ -347,7 +347,7 @@ class Home:
         Raises:
             NoLeader, DeadlineExceeded: a part cannot be reached. Nothing was dropped.
         """
-        await self._reach_parts(request, record.name, collection)
+        await self._reach_parts(request, record, collection)
         attempt = 0
         while True:
             try:
@@ -382,7 +382,7 @@ class Home:
         except (*NOT_NOW, NotFound) as error:
             log.debug("a collection is closed: the leader of home opens it later reason=%s", error)
 
-    async def _reach_parts(self, request: Request, database: str, collection: str) -> None:
+    async def _reach_parts(self, request: Request, record: DatabaseRecord, collection: str) -> None:
         """Make sure that every part has a leader, before a collection is closed.
 
         But if the request was done before, this must not say that it was not.
@@ -390,10 +390,9 @@ class Home:
         Raises:
             NoLeader, DeadlineExceeded: a part cannot be reached.
         """
-        if await self._remembered(request, database) is None:
-            record = await self._places.record(database, deadline_ns=request.deadline_ns)
+        if await self._remembered(request, record.name) is None:
             own = self._road.own_request(request.deadline_ns)
-            await self._road.do_in_each(record.parts, COLLECTIONS, own, database, collection)
+            await self._road.do_in_each(record.parts, COLLECTIONS, own, record.name, collection)
 
     async def settle(self, record: DatabaseRecord, deadline_ns: int) -> None:
         """Make the collections alike in every part, as they are in home now.
@@ -411,27 +410,26 @@ class Home:
         except TimeoutError:
             raise DeadlineExceeded(f"the deadline passed before all parts of {record.name} could follow") from None
         try:
-            while await self._settle_some(record.name, record.group, record.parts, deadline_ns):
+            while await self._settle_some(record, deadline_ns):
                 pass
         finally:
             turn.release()
 
-    async def _settle_some(self, database: str, home: GroupId, parts: tuple[GroupId, ...], deadline_ns: int) -> bool:
+    async def _settle_some(self, record: DatabaseRecord, deadline_ns: int) -> bool:
         """Make some collections alike; return whether there may be more."""
-        as_of, collections, life = await self._road.do_in(
-            home, UNSETTLED, self._road.own_request(deadline_ns), database
-        )
+        own = self._road.own_request(deadline_ns)
+        as_of, collections, life = await self._road.do_in(record.group, UNSETTLED, own, record.name)
         if not collections:
             return False
         command = commands.align(as_of, collections, life)
-        outcomes = await together(self._router.write(part, command, deadline_ns, has_key=True) for part in parts)
+        outcomes = await together(self._router.write(part, command, deadline_ns, has_key=True) for part in record.parts)
         for outcome in outcomes:
             if outcome.code != "outdated":
-                result_of(outcome, {"database": database})
+                result_of(outcome, {"database": record.name})
         if all(outcome.is_ok for outcome in outcomes):
             # Else another node has done it with a later state of home.
             settled = commands.settle(as_of, [name for name, _ in collections])
-            await self._router.write(home, settled, deadline_ns, has_key=True)
+            await self._router.write(record.group, settled, deadline_ns, has_key=True)
         return True
 
     async def _unsettled_here(self, request: Request, database: str) -> Unsettled:
