@@ -121,7 +121,7 @@ class Catalog:
     # Databases ------------------------------------------------------------------------------------
 
     async def list_databases(self, command: Command) -> Body:
-        matches = _filter(command)
+        matches = _filter(command.json("filter"))
         names = sorted(info.name for info in await self._database.databases(command.request))
         if command.flag("nameOnly"):
             return {"databases": [{"name": name} for name in names if matches({"name": name})], "ok": 1.0}
@@ -192,9 +192,9 @@ class Catalog:
     async def list_collections(self, command: Command) -> Body:
         checked_namespace(command.database)
         _check_listing(command)
-        matches = _filter(command)
-        # Drivers ask for a name before they create it, and a database can have thousands of others.
         wanted = command.json("filter")
+        matches = _filter(wanted)
+        # Drivers ask for a name before they create it, and a database can have thousands of others.
         name = wanted.get("name") if isinstance(wanted, dict) else None
         documents = []
         for info in await self._collections(command, name if isinstance(name, str) else None):
@@ -712,9 +712,8 @@ def _check_listing(command: Command) -> None:
         raise caller.rights.refusal(f"has no right in {place}")
 
 
-def _filter(command: Command) -> Any:
+def _filter(wanted: JsonValue) -> Any:
     """Return the function that tells whether a description matches the filter of a command."""
-    wanted: JsonValue = command.json("filter")
     if isinstance(wanted, dict) and wanted.get("name") == NO_SYSTEM:
         wanted = {**wanted, "name": {"$not": {"$regex": r"^system\."}}}
     if not wanted:
