@@ -188,7 +188,7 @@ def _sorted(rest: tuple[Stage, ...], documents: Items, passing: Passing, _: Cont
     """Yield the documents in their order, which is their place."""
     stage = rest[0]
     assert isinstance(stage, SortStage), stage
-    sorter, key_of = Sorter(needed(rest[1:]), stage.pointer), stage.sort.key
+    sorter, key_of = Sorter(stage.limit, stage.pointer), stage.sort.key
     for document in documents:
         if document is None:
             yield None
