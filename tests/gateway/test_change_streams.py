@@ -55,6 +55,16 @@ async def test_every_kind_of_change_is_told(orders: Any) -> None:
     assert events[0]["ns"] == {"db": "shop", "coll": "orders"}
 
 
+async def test_a_comparison_with_the_old_document_finds_each_change_of_an_object(orders: Any) -> None:
+    await orders.insert_one({"_id": 1, "address": {"city": "Ulm"}})
+    pipeline = [{"$match": {"$expr": {"$ne": ["$fullDocument.address", "$fullDocumentBeforeChange.address"]}}}]
+    async with await orders.watch(pipeline, full_document="required", full_document_before_change="required") as stream:
+        for fields in ({"address": {"city": "Bonn"}}, {"qty": 1}, {"address.city": "Kiel"}):
+            await orders.update_one({"_id": 1}, {"$set": fields})
+        events = await take(stream, 2)
+    assert [event["fullDocument"]["address"]["city"] for event in events] == ["Bonn", "Kiel"]
+
+
 async def test_a_stream_that_is_resumed_does_not_bring_a_dropped_database_back(client: Any, orders: Any) -> None:
     async with await orders.watch() as stream:
         token = stream.resume_token
