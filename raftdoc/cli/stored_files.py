@@ -360,7 +360,7 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
         CannotRun: another command is fetching it; or other bytes have come than those that were stored.
     """
     from raftdoc.cli.files.bad_file import BadFile
-    from raftdoc.cli.files.outputs import beside, keep_permissions, open_alone
+    from raftdoc.cli.files.outputs import beside, keep_owner, keep_permissions, open_alone
 
     part = beside(path, f".{info.revision.strip(chr(34))}.raftdoc.part")
     try:
@@ -379,6 +379,7 @@ def _fetch(database: Database, info: FileInfo, path: Path, on_progress: Callable
         if info.sha256 is not None and not _is_same(part, info):
             part.unlink()
             raise CannotRun(f"the bytes of {info.name} that arrived are not those that were stored: try again")
+        keep_owner(path, file.fileno())
         os.fsync(file.fileno())
         # Before it is closed: another command would go on writing to the file that has its name by then.
         part.replace(path)

@@ -46,14 +46,29 @@ def keep_permissions(target: Path, part: IO[bytes]) -> None:
         _copy_permissions(target.stat(), part.fileno(), stat.S_IWUSR)
 
 
-def _keep_folder_permissions(target: Path, part: Path) -> None:
-    """Do the same for a folder. Its files get its group if those of the old one would."""
+def keep_owner(target: Path, descriptor: int) -> None:
+    """Give a complete file or folder to the owner of the one that it will replace. Only root can do that.
+
+    Safety: if the owner got it earlier, he could put links where root still writes.
+    """
     with suppress(OSError):
-        old, descriptor = target.stat(), os.open(part, os.O_RDONLY)
-        try:
-            _copy_permissions(old, descriptor, stat.S_IRWXU | old.st_mode & (stat.S_ISGID | stat.S_ISVTX))
-        finally:
-            os.close(descriptor)
+        os.fchown(descriptor, target.stat().st_uid, -1)
+
+
+@contextmanager
+def _opened(folder: Path) -> Iterator[int]:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_NOFOLLOW)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _keep_folder_permissions(target: Path, part: Path) -> None:
+    """Do `keep_permissions` for a folder. Its files get its group if those of the old one would."""
+    with suppress(OSError), _opened(part) as descriptor:
+        old = target.stat()
+        _copy_permissions(old, descriptor, stat.S_IRWXU | old.st_mode & (stat.S_ISGID | stat.S_ISVTX))
 
 
 def _copy_permissions(old: os.stat_result, descriptor: int, added: int) -> None:
@@ -94,6 +109,7 @@ def open_output(name: str) -> Iterator[IO[bytes]]:
             with _compressed(stored, name.lower()) as file:
                 yield file
             stored.flush()
+            keep_owner(target, stored.fileno())
             os.fsync(stored.fileno())
             part.rename(target)
         except BaseException:
@@ -110,7 +126,8 @@ def open_alone(path: Path) -> IO[bytes]:
         BadFile: another command is writing it: both would end up in one file.
     """
     while True:
-        raw = cast("IO[bytes]", os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb"))
+        # Safety: the file behind a link would be overwritten, and get another owner.
+        raw = cast("IO[bytes]", os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666), "wb"))
         try:
             _lock(raw)
             if os.path.samestat(os.fstat(raw.fileno()), path.stat()):
@@ -162,6 +179,8 @@ def open_folder(name: str) -> Iterator[Path]:
         for path in part.iterdir():
             with path.open("rb") as file:
                 os.fsync(file.fileno())
+        with _opened(part) as descriptor:
+            keep_owner(target, descriptor)
         sync_folder(part)
         part.rename(target)
     except BaseException:

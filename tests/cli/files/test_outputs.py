@@ -359,6 +359,27 @@ def test_the_rights_of_a_group_go_to_no_other(tmp_path: Path, monkeypatch: pytes
     assert (found.st_gid, found.st_mode & 0o777) == ((1234, 0o640) if is_member else (os.getegid(), 0o600))
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_a_file_that_root_replaces_keeps_its_owner(tmp_path: Path) -> None:
+    """Otherwise the owner of a private file cannot read it any more."""
+    file, folder = tmp_path / "orders.json", tmp_path / "orders"
+    file.touch(0o600)
+    folder.mkdir(0o700)
+    for path in (file, folder):
+        os.chown(path, 1234, -1)
+    with open_output(str(file)), open_folder(str(folder)) as part:
+        assert part.stat().st_uid == 0
+    assert (file.stat().st_uid, folder.stat().st_uid) == (1234, 1234)
+
+
+def test_a_link_is_not_taken_for_an_unfinished_file(tmp_path: Path) -> None:
+    (tmp_path / "other").write_text("kept")
+    (tmp_path / "orders.json.part").symlink_to("other")
+    with pytest.raises(OSError, match="link"), open_output(str(tmp_path / "orders.json")):
+        pass
+    assert (tmp_path / "other").read_text() == "kept"
+
+
 def test_the_current_folder_is_not_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(BadFile, match=r"is the current folder.*such as \./export/"), open_folder("./"):
