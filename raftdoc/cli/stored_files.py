@@ -33,7 +33,7 @@ from raftdoc.cli.commands import (
     table,
 )
 from raftdoc.cli.connection import add_connection, client_of
-from raftdoc.cli.files.names import is_device, is_standard_input, output_name
+from raftdoc.cli.files.names import behind_links, is_device, is_standard_input, output_name
 from raftdoc.cli.progress import Progress
 from raftdoc.limits import FILE_NAME_BYTES_MAX
 from raftdoc.storage.folders import make_folder, sync_folder
@@ -278,7 +278,7 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
     if arguments.target is not None and arguments.target.endswith(("/", "/.")):
         make_folder(target)
     with Progress("MiB") as shown:
-        path = (target / own_name if target.is_dir() else target).resolve()
+        path = behind_links(target / own_name if target.is_dir() else target)
         _fetch(database, info, path, lambda at: shown.show(at // MIB, at / info.length if info.length else None))
     _delete_old_parts({path})
     print(f"{path}: {info.length} bytes written")
@@ -298,7 +298,7 @@ def _get_folder(database: Database, name: str, target: Path) -> int:
     infos = [info for info in infos if info.name not in folders]
     paths = {info.name: target / info.name[len(name) :].lstrip("/") for info in listed}
     for stored, path in paths.items():
-        if "\0" not in stored and not path.resolve().is_relative_to(target.resolve()):
+        if "\0" not in stored and not behind_links(path).is_relative_to(target.resolve()):
             raise CannotRun(f"{stored} would be written outside of {target}: fetch it by itself, or with a driver")
     make_folder(target)
     too_long = {info.name for info in infos if _is_too_long(paths[info.name], target)}

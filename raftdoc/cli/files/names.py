@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from pathlib import Path
 from typing import Final
 
@@ -48,6 +49,20 @@ def output_name(name: str) -> str:
 def is_standard_input(name: str) -> bool:
     """Return whether a name from the command line leads to the standard input."""
     return name in (STANDARD, "/dev/stdin")
+
+
+def behind_links(path: Path) -> Path:
+    """Return where a path leads. Nothing needs to be there.
+
+    Raises:
+        OSError: its links are a loop. `resolve` alone raises RuntimeError for that, or nothing from Python 3.13 on.
+    """
+    try:
+        path.stat()
+    except OSError as error:
+        if error.errno == errno.ELOOP:
+            raise
+    return path.resolve()
 
 
 def is_device(path: Path) -> bool:

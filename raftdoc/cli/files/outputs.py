@@ -22,7 +22,7 @@ import zstandard
 from raftdoc.cli.commands import give_up_output, require_output
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.columnar import write_parquet
-from raftdoc.cli.files.names import SEPARATORS, STANDARD, is_device
+from raftdoc.cli.files.names import SEPARATORS, STANDARD, behind_links, is_device
 from raftdoc.cli.files.table_output import write_table
 from raftdoc.storage.folders import sync_folder
 
@@ -99,7 +99,7 @@ def open_output(name: str) -> Iterator[IO[bytes]]:
             yield file
         return
     # Behind a link, the file is replaced, and not the link.
-    target = Path(name).resolve()
+    target = behind_links(Path(name))
     part = beside(target, ".part")
     with open_alone(part) as stored:
         try:
@@ -162,7 +162,7 @@ def open_folder(name: str) -> Iterator[Path]:
         BadFile: there is something already that would be lost, or that cannot be replaced.
         OSError: the folder cannot be made.
     """
-    target = Path(name).resolve()
+    target = behind_links(Path(name))
     if target.exists() and (not target.is_dir() or any(target.iterdir())):
         raise BadFile(f"{name} is there already: choose another name, or delete it")
     if kind := _irreplaceable(target):

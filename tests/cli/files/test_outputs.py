@@ -380,6 +380,15 @@ def test_a_link_is_not_taken_for_an_unfinished_file(tmp_path: Path) -> None:
     assert (tmp_path / "other").read_text() == "kept"
 
 
+def test_a_loop_of_links_is_a_fault_of_the_file(tmp_path: Path) -> None:
+    loop = tmp_path / "loop"
+    loop.symlink_to("loop")
+    for opened in (open_output(str(loop)), open_folder(str(loop))):
+        with pytest.raises(OSError, match="symbolic links"), opened:
+            pass
+    assert loop.is_symlink()
+
+
 def test_the_current_folder_is_not_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(BadFile, match=r"is the current folder.*such as \./export/"), open_folder("./"):
