@@ -177,6 +177,16 @@ def test_completion_offers_the_fields_and_values_that_are_there(look: Look, raft
     expect(page).to_have_url(re.compile(re.escape("filter=name+%3D+Ink")))
 
 
+def test_a_refused_filter_has_no_count(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    expect(page.get_by_text("2 found")).to_be_visible()
+    field = page.get_by_role("combobox", name="Filter")
+    field.fill('{"stock": {"$in": 1}}')
+    field.press("Enter")
+    expect(page.get_by_text("need an array")).to_be_visible()
+    assert page.locator(".found").text_content() == ""
+
+
 def test_files_are_imported_and_exported(look: Look, raftdoc_database: Any, goods: Any, tmp_path: Path) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     expect(page.get_by_role("button", name="ink")).to_be_visible()

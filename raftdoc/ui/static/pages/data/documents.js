@@ -173,6 +173,7 @@ class DocumentList {
   async reload() {
     this.trouble.replaceChildren();
     this.total = null;
+    this.found.replaceChildren();
     this.drawSwitch();
     await this.grid.open(this.isJson ? { load: this.loadLines, draw: this.drawLine, isText: true } : { load: this.loadDocuments, draw: this.drawRow });
     if (this.signal.aborted) return;
