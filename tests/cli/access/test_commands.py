@@ -9,6 +9,7 @@ import pytest
 
 from raftdoc import Client
 from raftdoc.cli.main import main
+from raftdoc.client.errors import Unreachable
 from raftdoc.testing import LocalCluster
 from tests.cli.access.terminal import Terminal
 
@@ -150,6 +151,19 @@ def test_an_export_says_if_its_user_may_read_only_some_documents(
             assert ("viewer may read only" in errors) == (count == 1)
         client.drop_user("viewer")
         client.drop_role("half")
+
+
+def test_an_export_says_if_it_cannot_ask_for_its_grants(
+    cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def fail(_: Client) -> None:
+        raise Unreachable("the node has stopped")
+
+    with Client(cluster.urls, user="ada", password=PASSWORD) as client:
+        monkeypatch.setenv("RAFTDOC_TOKEN", client.create_token("unasked", roles=["read"]).token)
+        monkeypatch.setattr(Client, "whoami", fail)
+        assert main(["export", "shop", "orders", str(tmp_path / "out.json"), "--url", cluster.urls[0]]) == 0
+    assert "did not say whether a grant hides documents" in capsys.readouterr().err
 
 
 def test_a_user_is_asked_for_his_password_and_it_is_no_argument(terminal: Terminal) -> None:
