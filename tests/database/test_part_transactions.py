@@ -877,3 +877,16 @@ async def test_the_parts_get_the_new_collections_of_a_transaction_together(world
     await world.database("n1").commit_transaction(world.request(), "bank", [], writes, bytes_max=MIB)
     assert [await get(world, "n1", name, name) for name in names] == [{"_id": name} for name in names]
     assert last_part.applied_entries - before < len(names)
+
+
+async def test_new_collections_do_not_multiply_the_calls_that_a_transaction_has_under_way(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with World(5) as world:
+        database, request = world.database("n1"), world.request(key="k", timeout_ms=60_000)
+        await database.create_database(world.request(), "bank", {"parts": 4})
+        monkeypatch.setattr("raftdoc.database.calls.caller.CALLS_MAX", 20)
+        request.is_key_fresh = True
+        names = [f"new-{number}" for number in range(16)]
+        await database.commit_transaction(request, "bank", [], [insert(name, name) for name in names], bytes_max=MIB)
+        assert len(await database.collections(world.request(), "bank")) == len(names)

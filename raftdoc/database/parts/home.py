@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
@@ -40,6 +40,8 @@ T = TypeVar("T")
 
 OPENING_MS: Final = 1000
 """How long a request that could not drop a collection tries to have it opened again."""
+CREATED_AT_ONCE: Final = 16
+"""New collections of one transaction. They share an entry in each part."""
 
 
 class Home:
@@ -228,6 +230,22 @@ class Home:
         moved = Moved(info.options.get("near"), is_whole=info.options.get("whole", False))
         self._places.learn(database, collection, moved)
         return info
+
+    async def learn_all(
+        self, request: Request, database: str, ids: Mapping[str, Sequence[DocumentId]], created: Container[str]
+    ) -> None:
+        """Do what `learn` does for each collection in `ids`, but create the missing ones of `created` together."""
+        names = list(ids)
+        for start in range(0, len(names), CREATED_AT_ONCE):
+            new = []
+            # Each one may ask all parts for the key. At the same time, they would use up the calls of this node.
+            for name in names[start : start + CREATED_AT_ONCE]:
+                if await self.learn(request, database, name, creates=False) is not None or not ids[name]:
+                    continue
+                if not await self._is_done_at_home(request, database, name, ids[name]) and name in created:
+                    new.append(name)
+            await together(self._create(request, database, name) for name in new)
+            await together(self.learn(request, database, name, creates=True, ids=ids[name]) for name in new)
 
     async def prepare_bulk(
         self, request: Request, database: str, collection: str, ids: Sequence[DocumentId], *, creates: bool

@@ -30,7 +30,6 @@ from raftdoc.database.places import Place, Places
 from raftdoc.database.queries import Queries
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
-from raftdoc.database.together import together
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.coordinator import Ask, Coordinator, Decided, Work
 from raftdoc.database.transactions.keeper import TransactionKeeper
@@ -50,8 +49,6 @@ from raftdoc.statemachine.update_steps import StepResult, creates_document, enco
 
 KEPT: Final = "kept"
 """The code for a transaction that was not tried, because a part may have done it under the same key."""
-LEARNED_AT_ONCE: Final = 16
-"""Collections of one transaction. The new ones share an entry in each part, but each may ask all parts for the key."""
 
 
 class GroupTransactions:
@@ -276,12 +273,7 @@ class GroupTransactions:
         ids: dict[str, list[DocumentId]] = {name: [] for name in collections}
         for write in writes:
             ids[write.collection].append(write.item.id)
-        names = list(ids)
-        for start in range(0, len(names), LEARNED_AT_ONCE):
-            await together(
-                self._home.learn(request, database, name, creates=name in created, ids=ids[name])
-                for name in names[start : start + LEARNED_AT_ONCE]
-            )
+        await self._home.learn_all(request, database, ids, created)
 
 
 class _Read(NamedTuple):
