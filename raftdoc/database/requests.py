@@ -86,7 +86,7 @@ class Request:
     attempt: str | None = None
     """The attempt at a restore that must have the database, or nothing is written: see `statemachine.fences`."""
     lease: tuple[str, int] | None = None
-    """A collection, and the epoch that its lease must have for each write: see `statemachine.output_leases`."""
+    """A collection, and the epoch that its lease must have to write documents: see `statemachine.output_leases`."""
     cut: Cut | None = None
     """The moment as of which this is read. None: the state as it is now."""
     asks_once: bool = False

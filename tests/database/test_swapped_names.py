@@ -17,9 +17,11 @@ from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, UPKEEP
 from raftdoc.database.files.turns import note_of
 from raftdoc.database.files.upload import SENT_MAX, _Upload
 from raftdoc.database.members.steward import Steward
+from raftdoc.database.outputs import outputs
 from raftdoc.database.outputs.asked import split_output
 from raftdoc.database.outputs.progress import Progress
 from raftdoc.database.outputs.replacing import Replacing
+from raftdoc.database.outputs.staging import Staging
 from raftdoc.database.parts.home import Home
 from raftdoc.database.store import find, find_texts, get
 from raftdoc.database.transactions import settler
@@ -55,8 +57,8 @@ def after(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     def plan(owner: Any, name: str, number: int, happen: Callable[[], Awaitable[None]]) -> None:
         method, calls = getattr(owner, name), count(1)
 
-        async def call(*arguments: Any) -> Any:
-            result = await method(*arguments)
+        async def call(*arguments: Any, **options: Any) -> Any:
+            result = await method(*arguments, **options)
             if next(calls) == number:
                 await happen()
             return result
@@ -275,3 +277,25 @@ async def test_a_drop_reaches_the_parts_of_its_own_database_before_it_succeeds(
     after(Home, "drop", 1, partial(swap_databases, world))
     await world.database("n1").drop_collection(world.request(), "shop", "c")
     assert (await numbers(world, "twin"), await numbers(world)) == ([], NEW)
+
+
+@with_and_without_parts
+async def test_an_out_looks_for_a_saved_result_in_its_own_database(world: World, after: Any) -> None:
+    await world.database("n1").create_document(world.request(), "shop", "c.out-1-000000009c61be27", 1, b'{"_id":1}')
+    after(outputs, "_made", 1, partial(swap_databases, world))
+    after(Staging, "check_source", 1, partial(swap_databases, world))
+    # A success would have taken the half-written collection for whole.
+    with pytest.raises(NotFound):
+        await write_output(world, {"$out": "c"})
+
+
+@with_and_without_parts
+async def test_an_out_is_not_judged_by_the_schema_of_another_database(
+    world: World, after: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_STEPS_MAX", 1)
+    schema = {"properties": {"n": {"minimum": NEW[0]}}}
+    await world.database("n1").create_collection(world.request(), "twin", "twin", {"schema": schema})
+    after(Replacing, "_ids", 1, partial(swap_databases, world))
+    with pytest.raises(NotFound):
+        await write_output(world, {"$out": "twin"})

@@ -134,6 +134,12 @@ class Progress:
         step = self._request.step()
         return step if self._lease is None else self._lease.fenced(step)
 
+    def own_step(self) -> Request:
+        """Return the request of a step that needs no rights of the caller. It stays in the same database."""
+        step = self.step()
+        step.caller = self._store.own_request(step.deadline_ns).caller
+        return step
+
     @contextmanager
     def writing(self) -> Iterator[Request]:
         """Yield the request of a step that writes without a key. The answer tells the state after it."""

@@ -112,7 +112,6 @@ class Replacing:
             NotFound: the database was deleted on the way, with what was written until then.
             Conflict: the collection was dropped or renamed on the way.
         """
-        home = self._store.home_of(self._output.database)
         taken, collection_id = list[BulkItem](), await self._collection_id()
         if collection_id is None:
             # The first document creates the collection.
@@ -132,9 +131,6 @@ class Replacing:
         if not _fits_one_step(steps):
             await self._steps(taken, "")
             steps = []
-        # The next read is not bound to the database, and may reach another one with its name.
-        if self._store.home_of(self._output.database) != home:
-            raise NotFound("database", self._output.database)
         if self._progress.may_go_on and await self._collection_id() != collection_id:
             advice = "A second run would read only that part" if self._output.is_fed_back else "Run the pipeline again"
             raise Conflict(
@@ -150,7 +146,7 @@ class Replacing:
         Raises:
             SchemaViolation, NotIndexable, DuplicateKey: it would refuse one.
         """
-        request, indexes = self._store.own_request(self._progress.step().deadline_ns), []
+        request, indexes = self._progress.own_step(), []
         with unless_missing():
             info = await self._store.collection_info(request, self._output.database, self._output.collection)
             await check_schema(self._progress, info.options, made, self._store.now_ns)
@@ -234,7 +230,7 @@ class Replacing:
 
     async def _collection_id(self) -> int | None:
         """Return the id of the collection that has the name now; None: there is no such collection."""
-        request = self._store.own_request(self._progress.step().deadline_ns)
+        request = self._progress.own_step()
         with unless_missing():
             return (await self._store.collection_info(request, self._output.database, self._output.collection)).id
         return None
@@ -301,8 +297,7 @@ class Replacing:
         while True:
             await self._progress.keep_lease()
             # Those that the caller may write, though he may not read them: as in a merge, he is shown nothing.
-            request = self._progress.step()
-            request.caller = self._store.own_request(request.deadline_ns).caller
+            request = self._progress.own_step()
             page = await self._store.run_query(
                 request,
                 self._output.database,

@@ -55,7 +55,7 @@ class Staging:
             self._check_saved(self._output.finishes, document_count)
             return
         target, scope = self._output.collection, self._scope()
-        request = self._store.own_request(self._progress.step().deadline_ns)
+        request = self._progress.own_step()
         for info in await self._store.collections(request, self._output.database):
             staged = parse_staged(info.name)
             if staged is None or staged.target != target:
@@ -138,7 +138,7 @@ class Staging:
         return scope_of(filter_of(self._progress.step(), Verb.WRITE, self._output.database, self._output.collection))
 
     async def _count(self, name: str) -> int:
-        request = self._store.own_request(self._progress.step().deadline_ns)
+        request = self._progress.own_step()
         work = Asked.of(requests.parse_count({}), answers.count_work)
         with unless_missing():
             answer = await self._store.run_query(request, self._output.database, name, work, max_time_ms=None)
