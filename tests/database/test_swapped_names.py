@@ -299,3 +299,29 @@ async def test_an_out_is_not_judged_by_the_schema_of_another_database(
     after(Replacing, "_ids", 1, partial(swap_databases, world))
     with pytest.raises(NotFound):
         await write_output(world, {"$out": "twin"})
+
+
+@pytest.mark.parametrize("world", [{"parts": 3}], indirect=True)
+async def test_an_upsert_is_not_refused_for_an_id_in_a_database_that_it_has_not_searched(
+    world: World, after: Any
+) -> None:
+    after(FoundChanges, "_find", 1, partial(swap_databases, world))
+    assert (await change(world, filter={"n": 101}, update={"$setOnInsert": {"_id": 5}}, upsert=True)).matched == 1
+
+
+@pytest.mark.parametrize("world", [{"parts": 3}], indirect=True)
+@pytest.mark.parametrize("has_collection", [True, False])
+async def test_a_key_is_not_claimed_for_the_collection_of_another_database(
+    world: World, after: Any, has_collection: bool
+) -> None:
+    await world.database("n1").drop_collection(world.request(), "shop", "c")
+    if has_collection:
+        await world.database("n1").create_collection(world.request(), "shop", "c", {})
+    after(Home, "learn", 1, partial(swap_databases, world))
+    if not has_collection:
+        # That is true of the first database, and the second one must not remember it.
+        with pytest.raises(NotFound):
+            await change(world, "k", filter={}, update={"$inc": {"n": 1}}, multi=True)
+    for _ in range(2):
+        assert (await change(world, "k", filter={}, update={"$inc": {"n": 1}}, multi=True)).modified == len(NEW)
+    assert await numbers(world) == [n + 1 for n in NEW]

@@ -138,11 +138,12 @@ class Home:
         key = request.idempotency
         if key is None or (request.is_key_fresh and whole is None):
             return
+        # Safety: this comes first. The next database of this name must not remember what `learn` finds in this one.
+        record = await self._places.record(database, deadline_ns=request.deadline_ns)
         info = await self.learn(request, database, collection, creates=False)
         if info is not None and info.options.get("whole"):
             # Home does the write itself.
             return
-        record = await self._places.record(database, deadline_ns=request.deadline_ns)
         if not record.parts:
             # The database was made anew, and its one group does the write itself.
             return

@@ -209,6 +209,7 @@ class FoundChanges:
         """
         # Not as the caller: a document that he may not read takes the id too.
         own = self._road.own_request(request.deadline_ns)
+        own.bound_to = request.bound_to
         try:
             stored = await self._road.do(calls.GET, own, database, collection, id)
         except NotFound:
