@@ -387,6 +387,12 @@ class Database:
         """
         request.bound_to = await self._places.record(database, deadline_ns=request.deadline_ns)
 
+    async def in_one_database(self, request: Request, database: str, act: Callable[[], Awaitable[Found]]) -> Found:
+        async def do(_request: Request, _database: str) -> Found:
+            return await act()
+
+        return await self._places.newest(self._places.bound(do))(request, database)
+
     def home_of(self, database: str) -> GroupId | None:
         """Return the home group of a database, as this node knows it. A later database of this name has another one."""
         record = self._directory.database(database)

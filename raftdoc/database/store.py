@@ -147,8 +147,10 @@ class CatalogStore(Protocol):
         """Set `Request.bound_to`. Raises NotFound if no database has the name."""
         ...
 
-    def home_of(self, database: str, /) -> GroupId | None:
-        """Return the home group of a database, as this node knows it. A later database of this name has another one."""
+    def in_one_database(
+        self, request: Request, database: str, act: Callable[[], Awaitable[Found]], /
+    ) -> Awaitable[Found]:
+        """Bind a request during an act. If another database gets the name before it has written, it begins again."""
         ...
 
     def database_info(self, request: Request, name: str, /) -> Awaitable[DatabaseInfo]: ...

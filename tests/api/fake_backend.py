@@ -469,9 +469,8 @@ class FakeBackend:
     async def bind(self, request: Request, database: str) -> None:
         self._database(database)
 
-    def home_of(self, database: str) -> GroupId | None:
-        found = self.written.get(database)
-        return None if found is None else found.info.group
+    async def in_one_database(self, request: Request, database: str, act: Callable[[], Any]) -> Any:
+        return await act()
 
     def refuse_unfinished(self, database: str) -> None:
         if database in self.unfinished:

@@ -14,7 +14,7 @@ from world import World
 
 from raftdoc.database.files import keeper
 from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, UPKEEP
-from raftdoc.database.files.turns import note_of
+from raftdoc.database.files.turns import Turns, note_of
 from raftdoc.database.files.upload import SENT_MAX, _Upload
 from raftdoc.database.members.steward import Steward
 from raftdoc.database.outputs import outputs
@@ -30,7 +30,7 @@ from raftdoc.database.transactions.found import FoundChanges
 from raftdoc.database.updates import search, task
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.search import Search
-from raftdoc.errors import NotFound
+from raftdoc.errors import NotFound, PreconditionFailed
 from raftdoc.limits import MIB
 
 OLD, NEW = [1, 2, 3, 4], [101, 102, 103, 104, 105]
@@ -325,3 +325,26 @@ async def test_a_key_is_not_claimed_for_the_collection_of_another_database(
     for _ in range(2):
         assert (await change(world, "k", filter={}, update={"$inc": {"n": 1}}, multi=True)).modified == len(NEW)
     assert await numbers(world) == [n + 1 for n in NEW]
+
+
+@with_and_without_parts
+@pytest.mark.parametrize("is_by_driver", [True, False])
+async def test_a_small_upload_judges_its_condition_in_the_database_that_it_writes(
+    world: World, after: Any, is_by_driver: bool
+) -> None:
+    async def pieces(data: bytes) -> AsyncIterator[bytes]:
+        yield data
+
+    def refuse_any(present: object) -> None:
+        if present is not None:
+            raise PreconditionFailed("the file exists")
+
+    files = world.database("n1").files
+    kept = await files.write(world.request(), "twin", "note", pieces(b"kept"), media_type="text/plain")
+    if is_by_driver:
+        # A driver takes no turn.
+        await world.database("n1").drop_collection(world.request(), "twin", UPKEEP)
+    after(Turns, "make_collections", 1, partial(swap_databases, world))
+    with pytest.raises(PreconditionFailed):
+        await files.write(world.request(), "shop", "note", pieces(b"new"), media_type="text/csv", condition=refuse_any)
+    assert await files.get(world.request(), "shop", "note") == kept.file

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
@@ -173,6 +174,20 @@ class Turns:
             NotFound: it has no version that could be deleted.
             PreconditionFailed: see `Condition`.
         """
+        # Safety: another database that gets the name can have the same turn, but other versions of the file.
+        act = partial(self._change, request, database, name, file, condition, own, key)
+        return await self._store.in_one_database(request, database, act)
+
+    async def _change(
+        self,
+        request: Request,
+        database: str,
+        name: str,
+        file: StoredFile | None,
+        condition: Condition | None,
+        own: OwnWrites | None,
+        key: Idempotency | None,
+    ) -> Written:
         attempt = 0
         while True:
             keyed, done = await self.earlier(request, database, key)
