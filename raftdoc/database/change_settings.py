@@ -95,7 +95,7 @@ class ChangeSettings:
 
     async def _as_at_home(self, request: Request, database: str, home: GroupId) -> bytes:
         """Return the command that gives a part the settings that home has now."""
-        info = await self._road.do_in(home, CHANGES, self._road.own_request(request.deadline_ns), database)
+        info = await self._road.do_in(home, CHANGES, self._road.own_step(request), database)
         if not info.always:
             return commands.set_changes(ChangesAction.STOP)
         return commands.set_changes(ChangesAction.KEEP, old=info.old, keep_ms=info.keep_ms)

@@ -387,6 +387,9 @@ class Database:
         """
         request.bound_to = await self._places.record(database, deadline_ns=request.deadline_ns)
 
+    def own_step(self, request: Request) -> Request:
+        return self._road.own_step(request)
+
     async def in_one_database(self, request: Request, database: str, act: Callable[[], Awaitable[Found]]) -> Found:
         async def do(_request: Request, _database: str) -> Found:
             return await act()

@@ -66,7 +66,7 @@ class Restores:
 
     async def _require_empty(self, request: Request, database: str, attempt: str) -> None:
         """Refuse a database with collections before the note shuts its users out."""
-        if not await self._road.do(calls.COLLECTIONS, self._road.own_request(request.deadline_ns), database):
+        if not await self._road.do(calls.COLLECTIONS, self._road.own_step(request), database):
             return
         record = await self._places.record(database, deadline_ns=request.deadline_ns, is_doubted=True)
         # If another attempt has the database, the catalog refuses the note, and the sender learns that.

@@ -91,6 +91,10 @@ class Road:
         """Return a request for what no user has asked for, and the node itself needs to know."""
         return Request(deadline_ns, caller=self._callers.own())
 
+    def own_step(self, request: Request) -> Request:
+        """Return a request of the node itself on behalf of another one. It stays in the database of that one."""
+        return Request(request.deadline_ns, caller=self._callers.own(), bound_to=request.bound_to)
+
     async def do(self, kind: Kind[Result], request: Request, database: str, *arguments: Any) -> Result:
         """Return the result of an operation, done by a node that has the data.
 

@@ -215,8 +215,8 @@ class Store(DocumentStore, QueryStore, CatalogStore, IndexStore, Protocol):
     def wall_ms(self) -> int:
         """Return the time of day."""
 
-    def own_request(self, deadline_ns: int, /) -> Request:
-        """Return a request of the node itself, which other nodes accept in a locked cluster too."""
+    def own_step(self, request: Request, /) -> Request:
+        """Return a step of a request that has the rights of the node itself. It stays in the same database."""
 
 
 class unless_missing(AbstractContextManager[None]):  # noqa: N801
@@ -286,7 +286,7 @@ async def fate_of(store: Store, request: Request, database: str, key: str) -> Fa
     Raises:
         KeyExpired: something may have been, and is forgotten.
     """
-    own = store.own_request(request.deadline_ns)
+    own = store.own_step(request)
     try:
         fate = await store.request_outcome(own, database, key)
     except NotFound as error:

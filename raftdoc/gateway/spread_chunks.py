@@ -101,13 +101,13 @@ async def _first_key(database: Database, command: Command, filter: dict[str, Any
     # A leader answers short reads without a pause, and one insert can need thousands of them.
     await asyncio.sleep(0)
     body = {"filter": filter, "projection": {"_id": 0, "files_id": 1, "n": 1}, "limit": 1}
-    found, _ = await find(database, database.own_request(command.request.deadline_ns), command.database, CHUNKS, body)
+    found, _ = await find(database, database.own_step(command.request), command.database, CHUNKS, body)
     return found[0] if found else None
 
 
 async def _plain_index(database: Database, command: Command) -> str | None:
     """Return the name of the index of the chunks. None: it is unique, or without it the check would read all chunks."""
-    request = database.own_request(command.request.deadline_ns)
+    request = database.own_step(command.request)
     try:
         statuses = await database.list_indexes(request, command.database, CHUNKS)
     except NotFound:

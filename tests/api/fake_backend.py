@@ -173,8 +173,8 @@ class FakeBackend:
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
-    def own_request(self, deadline_ns: int) -> Request:
-        return Request(deadline_ns)
+    def own_step(self, request: Request) -> Request:
+        return Request(request.deadline_ns)
 
     # Documents ------------------------------------------------------------------------------------
 

@@ -444,7 +444,7 @@ class CutOff(Delayed):
         self._meanwhile = meanwhile
 
     def __getattr__(self, name: str) -> Any:
-        is_lost = self.is_cut_off and name not in ("now_ns", "own_request")
+        is_lost = self.is_cut_off and name not in ("now_ns", "own_step")
         return (lambda *_, **__: lose()) if is_lost else super().__getattr__(name)
 
     async def commit_transaction(self, *arguments: Any, **options: Any) -> Any:

@@ -348,3 +348,18 @@ async def test_a_small_upload_judges_its_condition_in_the_database_that_it_write
     with pytest.raises(PreconditionFailed):
         await files.write(world.request(), "shop", "note", pieces(b"new"), media_type="text/csv", condition=refuse_any)
     assert await files.get(world.request(), "shop", "note") == kept.file
+
+
+@with_and_without_parts
+async def test_the_deletion_of_a_file_looks_for_its_chunks_only_in_its_own_database(world: World, after: Any) -> None:
+    async def pieces() -> AsyncIterator[bytes]:
+        yield b"kept"
+
+    files = world.database("n1").files
+    kept = await files.write(world.request(), "shop", "note", pieces(), media_type="text/plain")
+    after(Turns, "_revision_of", 1, partial(swap_databases, world))
+    # If it went on now, it would delete the file and leave its chunks for good.
+    after(Turns, "_one_chunk", 1, partial(swap_databases, world))
+    with pytest.raises(NotFound):
+        await files.delete(world.request(), "shop", "note")
+    assert await files.get(world.request(), "twin", "note") == kept.file

@@ -258,7 +258,7 @@ class Turns:
     ) -> Written:
         number = xxh3_64_intdigest(name.encode()) % TURNS
         # A filter of the caller could hide the turn: then every attempt would be refused.
-        turn = await get(self._store, self._store.own_request(request.deadline_ns), database, UPKEEP, number)
+        turn = await get(self._store, self._store.own_step(request), database, UPKEEP, number)
         looking = self.step(request)
         present, is_more = await self._versions(looking, database, name, VERSIONS_MAX + 1)
         # If the change is refused, its token names the state that had these versions.
@@ -350,7 +350,7 @@ class Turns:
         """
         writes = [delete(FILES, old.id, revision=await self._revision_of(request, database, old))]
         # The caller may write chunks, but need not be allowed to read them.
-        for chunk in await self._one_chunk(self._store.own_request(request.deadline_ns), database, old):
+        for chunk in await self._one_chunk(self._store.own_step(request), database, old):
             id = self.new_id()
             writes.append(insert(UPKEEP, id, note_of(id, old.id, self._store.wall_ms() + FILE_KEPT_MS, chunk)))
         return writes

@@ -190,7 +190,7 @@ class _Upload:
         ids = [chunk_id(self.id, n) for n in range(min(self._count, SENT_MAX))]
         body = {"filter": {"_id": {"$in": ids}}, "projection": {"_id": 1}}
         # The caller may write chunks, but need not be allowed to read them.
-        request = self._store.own_request(self._request.deadline_ns)
+        request = self._store.own_step(self._request)
         found, _ = await find(self._store, request, self._database, CHUNKS, body)
         if len(found) < len(ids):
             # If the keeper has deleted them, this tells the reason.
@@ -229,7 +229,7 @@ class _Upload:
             self._revision = (await self._turns.patiently(self._request, put)).revision
         except PreconditionFailed:
             # A filter of the caller could hide the note.
-            request = self._store.own_request(self._request.deadline_ns)
+            request = self._store.own_step(self._request)
             stored = await get(self._store, request, self._database, UPKEEP, self.id)
             if stored is None or stored.body != note:
                 raise DeadlineExceeded("the upload stood still for so long that it was given up") from None

@@ -95,8 +95,7 @@ class Merging:
         self._output = output
         self._bytes_max = bytes_max
         # Who may write a document may merge into it, though he may not read it: he is shown nothing.
-        self._request = store.own_request(request.deadline_ns)
-        self._request.bound_to = request.bound_to
+        self._request = store.own_step(request)
         verbs = verbs_of(output)
         filters = [filter_of(request, verb, output.database, output.collection) for verb in verbs]
         self._sight = [filter_ for filter_ in filters if filter_ is not None]

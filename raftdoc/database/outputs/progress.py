@@ -137,7 +137,7 @@ class Progress:
     def own_step(self) -> Request:
         """Return the request of a step that needs no rights of the caller. It stays in the same database."""
         step = self.step()
-        step.caller = self._store.own_request(step.deadline_ns).caller
+        step.caller = self._store.own_step(step).caller
         return step
 
     @contextmanager

@@ -167,11 +167,9 @@ class Staging:
     async def _drop(self, saved: str | None) -> None:
         if saved is None:
             return
-        step = self._progress.step()
-        # The node drops it, because an $out needs no right to drop collections.
-        request = self._store.own_request(max(step.deadline_ns, self._store.now_ns() + DROP_NS_MIN))
-        # Safety: a copy of the database may have its name by now, and the target of that copy lacks the result.
-        request.bound_to = step.bound_to
+        # The node drops it, because an $out needs no right to drop collections. A cancellation must not prevent that.
+        request = self._store.own_step(self._progress.step())
+        request.deadline_ns = max(request.deadline_ns, self._store.now_ns() + DROP_NS_MIN)
         try:
             with unless_missing():
                 await self._store.drop_collection(request, self._output.database, saved)

@@ -195,7 +195,7 @@ class Home:
         if key is None:
             return None
         record = await self._places.record(database, deadline_ns=request.deadline_ns)
-        own = self._road.own_request(request.deadline_ns)
+        own = self._road.own_step(request)
         try:
             return await self._road.do_in(record.group if part is None else part, REQUEST, own, database, key.key)
         except KeyExpired:
@@ -217,7 +217,7 @@ class Home:
             KeyExpired: see `_is_done_at_home`.
         """
         record = await self._places.record(database, deadline_ns=request.deadline_ns)
-        own = self._road.own_request(request.deadline_ns)
+        own = self._road.own_step(request)
         try:
             info = await self._road.do_in(record.group, COLLECTION, own, database, collection)
         except NotFound as error:
@@ -325,7 +325,7 @@ class Home:
         """Return whether a key was made for one request alone, and a group does not have one of its collections."""
         if not request.is_key_fresh or request.idempotency is None:
             return False
-        own = self._road.own_request(request.deadline_ns)
+        own = self._road.own_step(request)
         try:
             await together(self._road.do_in(group, COLLECTION, own, database, name) for name in collections)
         except NotFound as error:
@@ -410,7 +410,7 @@ class Home:
             NoLeader, DeadlineExceeded: a part cannot be reached.
         """
         if await self._remembered(request, record.name) is None:
-            own = self._road.own_request(request.deadline_ns)
+            own = self._road.own_step(request)
             await self._road.do_in_each(record.parts, COLLECTIONS, own, record.name, collection)
 
     async def settle(self, record: DatabaseRecord, deadline_ns: int) -> None:

@@ -208,8 +208,7 @@ class FoundChanges:
             DuplicateKey: a document has its id, and the filter does not mean it.
         """
         # Not as the caller: a document that he may not read takes the id too.
-        own = self._road.own_request(request.deadline_ns)
-        own.bound_to = request.bound_to
+        own = self._road.own_step(request)
         try:
             stored = await self._road.do(calls.GET, own, database, collection, id)
         except NotFound:

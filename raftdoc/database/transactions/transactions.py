@@ -38,7 +38,7 @@ class Transactions:
     def __init__(
         self, road: Road, reads: Reads, writes: Writes, places: Places, over_groups: GroupTransactions
     ) -> None:
-        self._own_request = road.own_request
+        self._own_step = road.own_step
         self._reads = reads
         self._writes = writes
         self._places = places
@@ -111,7 +111,7 @@ class Transactions:
         if sight is None or kind != CheckKind.REVISION or revision:
             return check
         assert check.id is not None, check.collection
-        own = self._own_request(request.deadline_ns)
+        own = self._own_step(request)
         try:
             found = await self._reads.get_later(own, database, check.collection, check.id)
         except NotFound:
