@@ -41,7 +41,8 @@ class Pulse:
         if self._loop.time() - told_s < FRESH_S:
             return _can_answer(health, database)
         question = self._questions.get(pool)
-        if question is None:
+        # An eager task may have ended before it was noted here.
+        if question is None or question.done():
             question = self._questions[pool] = self._loop.create_task(self._ask(pool))
         done, _ = await asyncio.wait([question], timeout=patience_s)
         health = question.result() if done and not question.cancelled() else False
@@ -58,7 +59,7 @@ class Pulse:
         except RaftdocError:
             health = False  # whatever the reason, it does not say that it can answer
         finally:
-            del self._questions[pool]
+            self._questions.pop(pool, None)
         self._told[pool] = self._loop.time(), health
         return health
 

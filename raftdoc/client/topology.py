@@ -177,7 +177,8 @@ class Topology:
     async def _inquire(self, node: NodeState, timeout_s: float) -> RaftdocError | None:
         """Have a node say which cluster this is; return why it does not."""
         question = self._questions.get(node)
-        if question is None:
+        # An eager task may have ended before it was noted here.
+        if question is None or question.done():
             question = self._questions[node] = self._loop.create_task(self._question(node))
         done, _ = await asyncio.wait([question], timeout=timeout_s)
         if not done:
@@ -196,7 +197,7 @@ class Topology:
                 node.is_absent = True
             return error
         finally:
-            del self._questions[node]
+            self._questions.pop(node, None)
         return None
 
     async def _follow_if_replaced(self, node: NodeState, view: ClusterView) -> None:

@@ -1,0 +1,45 @@
+"""A program may let its loop start tasks at once. Such a task can end before `create_task` returns."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+
+import pytest
+
+from raftdoc.client.client import AsyncClient
+from raftdoc.client.errors import Unreachable
+from raftdoc.client.nodes import NodeState
+from raftdoc.client.options import ClientOptions
+from raftdoc.client.pool import Pool
+from raftdoc.client.pulse import Pulse
+from tests.client.scripted import Received, ScriptedServer, answer, running
+from tests.descriptors import no_descriptors_left
+
+
+@pytest.fixture(autouse=True)
+async def eager_tasks() -> None:
+    if sys.version_info >= (3, 12):
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    else:
+        pytest.skip("eager tasks need Python 3.12")
+
+
+async def found(request: Received, writer: asyncio.StreamWriter) -> None:
+    writer.write(answer(200, b'{"_id":"a"}'))
+
+
+async def test_a_client_goes_on_after_a_connection_that_failed_at_once() -> None:
+    async with running(ScriptedServer(found)) as urls, AsyncClient(urls) as client:
+        docs = client["d"]["c"]
+        with no_descriptors_left(), pytest.raises(Unreachable):
+            await docs.with_options(timeout_s=0.2).get("a")
+        assert await docs.get("a") == {"_id": "a"}
+
+
+async def test_a_node_whose_connection_fails_at_once_has_no_pulse() -> None:
+    loop = asyncio.get_running_loop()
+    async with running(ScriptedServer(found)) as (url,):
+        pool = Pool(NodeState("127.0.0.1", int(url.rpartition(":")[2]), is_tls=False), ClientOptions(), loop)
+        with no_descriptors_left():
+            assert not await Pulse(loop).is_felt(pool, None, 10)
