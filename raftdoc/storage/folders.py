@@ -27,9 +27,23 @@ def sync_folder(folder: Path) -> None:
         os.close(file)
 
 
+def mode_of(path: Path) -> int:
+    """Return the mode of what a path leads to; 0: it leads nowhere.
+
+    Raises:
+        OSError: a right is missing, or the disk fails. From Python 3.14 on, `exists` and `is_file` return False then.
+    """
+    try:
+        return path.stat().st_mode
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            raise
+        return 0
+
+
 def link_fault(path: Path) -> str | None:
     """Return what to say if a path is a link that leads nowhere, as when its disk is not mounted."""
-    if path.is_symlink() and not path.exists():
+    if path.is_symlink() and not mode_of(path):
         return f"{path} is a link to {path.readlink()}, which does not exist"
     return None
 

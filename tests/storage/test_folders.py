@@ -1,0 +1,23 @@
+"""What cannot be looked at is not called missing, in any version of Python."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftdoc.storage.folders import link_fault
+
+
+def test_a_link_whose_target_cannot_be_looked_at_is_not_called_dead(tmp_path: Path) -> None:
+    # Unlike a missing right, this stops root too.
+    (tmp_path / "link").symlink_to("x" * 300)
+    with pytest.raises(OSError, match="too long"):
+        link_fault(tmp_path / "link")
+
+
+@pytest.mark.parametrize("target", ["missing", "file/below", "link"])
+def test_a_link_that_leads_nowhere_is_dead(tmp_path: Path, target: str) -> None:
+    (tmp_path / "file").touch()
+    (tmp_path / "link").symlink_to(target)
+    assert link_fault(tmp_path / "link") is not None
