@@ -14,6 +14,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import groupby
 from pathlib import Path
+from stat import S_ISREG
 from tempfile import NamedTemporaryFile
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -36,7 +37,7 @@ from raftdoc.cli.connection import add_connection, client_of
 from raftdoc.cli.files.names import behind_links, is_device, is_standard_input, output_name
 from raftdoc.cli.progress import Progress
 from raftdoc.limits import FILE_NAME_BYTES_MAX
-from raftdoc.storage.folders import make_folder, sync_folder
+from raftdoc.storage.folders import make_folder, mode_of, sync_folder
 
 if TYPE_CHECKING:
     from raftdoc.client.blocking import Database
@@ -221,7 +222,7 @@ def files_in(folder: Path) -> tuple[list[Path], list[Path]]:
     """Return the files in a folder and in those below it, and what is no file.
 
     Raises:
-        OSError: a folder cannot be read. `rglob` would pass it over.
+        OSError: a folder or a file cannot be looked at. `rglob` and `is_file` would pass it over.
     """
 
     def fail(error: OSError) -> None:
@@ -231,7 +232,7 @@ def files_in(folder: Path) -> tuple[list[Path], list[Path]]:
     others: list[Path] = []
     for place, folders, names in os.walk(folder, onerror=fail):
         for path in [Path(place, name) for name in names]:
-            (found if path.is_file() else others).append(path)
+            (found if S_ISREG(mode_of(path)) else others).append(path)
         others += [path for name in folders if (path := Path(place, name)).is_symlink()]
     return sorted(found), sorted(others)
 

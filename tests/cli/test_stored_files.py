@@ -191,6 +191,13 @@ def test_a_folder_that_cannot_be_read_is_an_error(tmp_path: Path, monkeypatch: p
         files_in(tmp_path)
 
 
+def test_a_file_that_cannot_be_looked_at_is_not_passed_over(tmp_path: Path) -> None:
+    # Unlike a missing right, this stops root too.
+    (tmp_path / "link").symlink_to("x" * 300)
+    with pytest.raises(OSError, match="too long"):
+        files_in(tmp_path)
+
+
 def test_a_private_file_that_is_fetched_again_stays_private(tmp_path: Path) -> None:
     (tmp_path / "a").touch(0o600)
     assert _get_folder(fake("a"), "", tmp_path) == 0
