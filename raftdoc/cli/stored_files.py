@@ -8,6 +8,7 @@ import hashlib
 import os
 import re
 import sys
+import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -334,14 +335,14 @@ def _is_too_long(path: Path, folder: Path) -> bool:
 
 
 def _check_letters(infos: Sequence[FileInfo], target: Path) -> None:
-    """Refuse files of which one would take the place of another, as their names differ in capital letters only.
+    """Refuse files of which one would take the place of another, as their names differ only in case or Unicode form.
 
     Raises:
         CannotRun: so it is on this file system, as on most of macOS.
     """
     known: dict[str, str] = {}
     for info in infos:
-        other = known.setdefault(info.name.lower(), info.name)
+        other = known.setdefault(unicodedata.normalize("NFD", info.name).casefold(), info.name)
         if other != info.name:
             make_folder(target)
             if not _tells_letters_apart(target):

@@ -165,6 +165,8 @@ def test_no_file_takes_the_place_of_another_where_capital_letters_do_not_count(
     monkeypatch.setattr(stored_files, "_tells_letters_apart", lambda folder: False)
     with pytest.raises(CannotRun, match="takes Ink and ink for one file"):
         _get_folder(both, "", tmp_path / "there")
+    with pytest.raises(CannotRun, match="for one file"):
+        _get_folder(fake("caf\u00e9", "cafe\u0301"), "", tmp_path / "there")
 
 
 def test_a_file_with_the_name_of_a_folder_does_not_keep_the_others_away(
