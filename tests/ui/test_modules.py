@@ -431,6 +431,9 @@ def test_a_file_that_is_no_text_is_refused(run: Any) -> None:
         ("123456789012.12345", '"123456789012.12345"'),
         ("0.12345678901234568", "0.12345678901234568"),
         ("1.5000", "1.5000"),
+        *[(text, text) for text in ("0.003060259274847432", "1e-05", "-1.5E+20", "1.500000000000000000")],
+        *[(str(number), str(number)) for number in (2**63 - 1, -(2**63))],
+        *[(text, f'"{text}"') for text in (str(2**63), "1e+999", "1e-999", "1e5", "12E-3")],
     ],
 )
 def test_a_number_in_a_table_keeps_its_digits(run: Any, text: str, value: str) -> None:

@@ -2,12 +2,14 @@
 
 import { parse } from "./json.js";
 
-export const VALUE = /^(?:true|false|-?(?:0|[1-9]\d{0,17})(?:\.\d{1,17})?)$/;
-/** As numbers, the ids 1.10 and 1.1 would be the same. */
-const PADDED_FRACTION = /\.\d+0$/;
+const INTEGER = /^-?(?:0|[1-9]\d{0,18})$/;
+const INTEGER_BITS = 64;
+/** An exponent counts only as programs print it: 1e5 and 12E-3 may be codes. */
+const DOUBLE = /^-?(?:(?:0|[1-9]\d*)\.\d+|\d(?:\.\d+)?[eE][+-]\d+)$/;
+/** As numbers, the ids 1.10, 1.1e+0 and 1.1 would be the same. */
+const PADDED_FRACTION = /\.\d+0$|\d[eE]/;
 /** So would 1 and 1.0. */
 const WHOLE_NUMBERS = [/^-?\d+$/, /\.0$/];
-const EXACT_CHARACTERS = 16;
 const POINT_OR_THOUSAND = /^-?[1-9]\d{0,2}\.\d{3}$/;
 const COMMA_OR_THOUSAND = /^\D*[1-9]\d{0,2},\d{3}\D*$/;
 const NUMBER_WITH_POINT = /^-?\d+\.\d+$/;
@@ -188,7 +190,7 @@ function checkIsNoData(names, line, below) {
  * @param {number} index
  */
 function isOfValues(rows, index) {
-  return rows.every(({ fields }) => !fields[index] || (VALUE.test(fields[index]) && keepsDigits(fields[index])));
+  return rows.every(({ fields }) => !fields[index] || spellsValue(fields[index]));
 }
 
 /**
@@ -216,9 +218,16 @@ function mayHaveDecimalComma(rows) {
   return has((field) => NUMBER_WITH_COMMA.test(field) && !(hasPoint && COMMA_OR_THOUSAND.test(field)));
 }
 
-/** Return whether a number has every digit of its text. @param {string} text */
-function keepsDigits(text) {
-  return !text.includes(".") || text.length <= EXACT_CHARACTERS || String(Number(text)) === text.replace(/\.?0+$/, "");
+/** Return whether a text is true, false, or a number that a document keeps with every digit. @param {string} text */
+export function spellsValue(text) {
+  if (INTEGER.test(text)) return BigInt.asIntN(INTEGER_BITS, BigInt(text)) === BigInt(text);
+  if (DOUBLE.test(text)) return significantDigits(String(Number(text))) === significantDigits(text);
+  return text === "true" || text === "false";
+}
+
+/** @param {string} number */
+function significantDigits(number) {
+  return number.replace(/e.*|\D/gi, "").replace(/^0+|0+$/g, "");
 }
 
 /** @param {Map<string, any>} object @param {string[]} path @param {any} value */

@@ -2,10 +2,12 @@
 
 import * as api from "../../core/api.js";
 import { Exact, JsonFault, parse, tagOf, write } from "../../core/json.js";
-import { VALUE } from "../../core/tables.js";
+import { spellsValue } from "../../core/tables.js";
 
 /** This many of the longest ids fit into the body of a query. */
 const IDS_OF_REQUEST = 1_000;
+/** As `raftdoc export --plain` writes a date. */
+const PLAIN_DATE = /^(?!0000)(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.\d{1,9})?(?:Z|[+-][01]\d:[0-5]\d)$/;
 
 /**
  * Refuse a table with an id that the collection does not have, if it has one that differs only by its type.
@@ -20,9 +22,9 @@ export async function checkIdTypes(place, lines, signal) {
     const ids = lines.slice(begin, begin + IDS_OF_REQUEST).map((line) => parse(line).get("_id"));
     const pairs = ids.map((id) => ({ id, other: lookalike(id) })).filter(({ other }) => other !== null);
     const others = await existing(place, pairs.map(({ other }) => other), signal);
-    const doubtful = pairs.filter(({ other }) => others.has(write(other)));
+    const doubtful = pairs.filter(({ other }) => others.has(keyOf(other)));
     const replaced = await existing(place, doubtful.map(({ id }) => id), signal);
-    const twice = doubtful.find(({ id }) => !replaced.has(write(id)));
+    const twice = doubtful.find(({ id }) => !replaced.has(keyOf(id)));
     if (!twice) continue;
     const remedy = typeof twice.other === "string" ? "read numbers as texts" : "use raftdoc import";
     throw new Error(`Nothing was imported: ${place.name} has the _id ${write(twice.other)}, which the file has with another type. Such documents would be there twice. Import NDJSON, which keeps all types, or ${remedy}.`);
@@ -33,7 +35,8 @@ export async function checkIdTypes(place, lines, signal) {
 function lookalike(id) {
   if (id === undefined || id instanceof Map) return null;
   if (typeof id !== "string") return write(id);
-  if (VALUE.test(id)) return parse(id);
+  if (spellsValue(id)) return parse(id);
+  if (spellsDate(id)) return new Map([["$date", id]]);
   if (/^[0-9a-f]{24}$/.test(id)) return new Map([["$oid", id]]);
   try {
     return id.startsWith("{") && tagOf(parse(id)) ? parse(id) : null;
@@ -43,8 +46,14 @@ function lookalike(id) {
   }
 }
 
+/** A node refuses to look for a date such as the 30th of February. @param {string} text */
+function spellsDate(text) {
+  const time = PLAIN_DATE.exec(text)?.[1];
+  return time !== undefined && new Date(`${time}Z`).toJSON() === `${time}.000Z`;
+}
+
 /**
- * Return those of the ids that the collection has, as JSON. A user who may only write finds none.
+ * Return the keys of those ids that the collection has. A user who may only write finds none.
  *
  * @param {import("./collection.js").Place} place
  * @param {any[]} ids
@@ -55,7 +64,7 @@ async function existing(place, ids, signal) {
   if (!ids.length) return new Set();
   try {
     const answer = await api.callExact("POST", api.collectionPath(place.database, place.name, "get-many"), { ids, projection: { _id: 1 } }, { signal });
-    return new Set(answer.get("documents").map((/** @type {Map<string, any>} */ document) => write(document.get("_id"))));
+    return new Set(answer.get("documents").map((/** @type {Map<string, any>} */ document) => keyOf(document.get("_id"))));
   } catch (error) {
     if (error instanceof api.Problem && [403, 404].includes(error.status)) return new Set();
     throw error;
