@@ -187,6 +187,17 @@ def test_a_refused_filter_has_no_count(look: Look, raftdoc_database: Any, goods:
     assert page.locator(".found").text_content() == ""
 
 
+def test_an_unreadable_filter_is_not_said_to_match_nothing(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods?filter=cap")
+    expect(page.get_by_text("0 found")).to_be_visible()
+    field = page.get_by_role("combobox", name="Filter")
+    field.fill("stock is not null")
+    field.press("Enter")
+    expect(page.get_by_text("After stock must come")).to_be_visible()
+    assert not page.get_by_text("0 found").is_visible()
+    assert not page.get_by_text("No document fits").is_visible()
+
+
 def test_files_are_imported_and_exported(look: Look, raftdoc_database: Any, goods: Any, tmp_path: Path) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     expect(page.get_by_role("button", name="ink")).to_be_visible()
