@@ -9,10 +9,11 @@ not have (`Moved`); a collection of which it has learned nothing is an ordinary 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 
 from raftdoc.cluster.directory import Directory
+from raftdoc.database.pacing import paced
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.document import DocumentId, id_key
@@ -49,7 +50,7 @@ class Places:
             OnePartOnly: without an id, if several groups have the documents.
         """
         record = self._directory.database(database)
-        return None if record is None else self.of(self._group(record, collection, id))
+        return None if record is None else self.of(self._group(record, self._spread(record, collection), id))
 
     def of_document(self, database: str, collection: str, id: DocumentId) -> Place:
         """Return the place of a document in a database that this node has known.
@@ -62,6 +63,18 @@ class Places:
             raise NotFound("database", database)
         return place
 
+    async def divide(self, database: str, collection: str, ids: Sequence[DocumentId]) -> dict[GroupId, list[int]]:
+        """Return the positions of the documents that each group has. Raises NotFound as `of_document` does."""
+        record = self._directory.database(database)
+        if record is None:
+            raise NotFound("database", database)
+        # Safety: both names can get another meaning in a pause, and a retry has to find the same pieces.
+        spread = self._spread(record, collection)
+        pieces: dict[GroupId, list[int]] = {}
+        async for position, id in paced(enumerate(ids)):
+            pieces.setdefault(self._group(record, spread, id), []).append(position)
+        return pieces
+
     def replica(self, request: Request, database: str, collection: str, id: DocumentId) -> Replica | None:
         """Return this node's replica of the group that has a document, in a database with parts.
 
@@ -72,7 +85,7 @@ class Places:
         record = self._directory.database(database)
         if record is None or not record.parts or (request.bound_to or record).group != record.group:
             return None
-        return self._directory.replica_of(self._group(record, collection, id))
+        return self._directory.replica_of(self._group(record, self._spread(record, collection), id))
 
     def all(self, database: str, collection: str) -> tuple[Place, ...]:
         """Return the places of all documents of a collection, in a database that this node has known.
@@ -198,11 +211,8 @@ class Places:
             if len(self._spreads) > LEARNED_MAX:
                 del self._spreads[next(iter(self._spreads))]
 
-    def _group(self, record: DatabaseRecord, collection: str, id: DocumentId) -> GroupId:
-        if not record.parts:
-            return record.group
-        spread = self._spread(record, collection)
-        if spread.is_whole:
+    def _group(self, record: DatabaseRecord, spread: Spread, id: DocumentId) -> GroupId:
+        if not record.parts or spread.is_whole:
             return record.group
         if id == "":
             raise OnePartOnly(f"{record.name} has {len(record.parts)} parts, and this does not work over several yet")

@@ -20,7 +20,6 @@ from raftdoc.database.writes.bulk import Bulk, Items, error_of_all, failed_outco
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, BulkWrites, failed_results, permitted_items
 from raftdoc.document import DocumentId
 from raftdoc.errors import Moved, RaftdocError
-from raftdoc.ids import GroupId
 from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.statemachine.outcome import OK, Outcome, Whole
 from raftdoc.statemachine.update_steps import Mode, StepResult, creates_document, insert
@@ -153,7 +152,7 @@ class PartBulks:
                 return await self._home.follow(request, database, collection, again, moved, ids=ids)
 
         async def in_groups() -> list[tuple[Sequence[int], T | RaftdocError]]:
-            pieces = self._pieces(database, collection, ids)
+            pieces = await self._places.divide(database, collection, ids)
             if are_joined and len(pieces) > 1:
                 # Perhaps only since the last attempt: the collection may have been made anew.
                 raise _Divided
@@ -167,13 +166,6 @@ class PartBulks:
             return list(zip(pieces.values(), _settled(answers), strict=True))
 
         return await self._home.follow(request, database, collection, in_groups, ids=ids)
-
-    def _pieces(self, database: str, collection: str, ids: Sequence[DocumentId]) -> dict[GroupId, list[int]]:
-        """Return the positions of the documents that each group has."""
-        pieces: dict[GroupId, list[int]] = {}
-        for position, id in enumerate(ids):
-            pieces.setdefault(self._places.of_document(database, collection, id).group, []).append(position)
-        return pieces
 
 
 def _settled(answers: Sequence[T | BaseException]) -> list[T | RaftdocError]:

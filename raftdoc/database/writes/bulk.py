@@ -97,11 +97,12 @@ class Bulk:
 
         async def send(position: int, chunk: Items) -> list[Outcome] | RaftdocError:
             key = chunk_key(request.idempotency, position, whole)
-            command = commands.create_many(collection, chunk, atomic=False, idempotency=key)
-            command = guarded(request, database, command)
             async with gate:
                 try:
                     request.check_wanted()
+                    # All tasks begin in one turn of the loop, so each encodes its chunk only behind the gate.
+                    command = commands.create_many(collection, chunk, atomic=False, idempotency=key)
+                    command = guarded(request, database, command)
                     outcome = await self._router.write(
                         group, command, request.deadline_ns, has_key=key is not None, request=request, database=database
                     )

@@ -1,0 +1,56 @@
+"""A bulk can have 100,000 lines. Other requests run while a node divides and encodes them."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import groupby
+from typing import Any
+
+import pytest
+from world import World
+
+from raftdoc.database import pacing, places
+from raftdoc.database.writes import bulk
+from raftdoc.errors import Moved
+from raftdoc.statemachine import commands
+
+IDS = list(range(100))
+
+
+@pytest.fixture(autouse=True)
+def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pacing, "SLICE_COUNT", 10)
+    monkeypatch.setattr(bulk, "CHUNK_DOCUMENTS", 1)
+
+
+@pytest.mark.parametrize(("owner", "name"), [(places, "place_of"), (commands, "create_many")])
+async def test_other_requests_run_between_the_lines_of_a_bulk(
+    monkeypatch: pytest.MonkeyPatch, owner: object, name: str
+) -> None:
+    function, events = getattr(owner, name), list[str]()
+
+    def noting(*arguments: Any, **options: Any) -> Any:
+        events.append("call")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+        return function(*arguments, **options)
+
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 2})
+        monkeypatch.setattr(owner, name, noting)
+        items = [(id, b'{"_id":%d}' % id) for id in IDS]
+        outcomes = await database.create_documents(world.request(), "shop", "orders", items, atomic=False)
+    assert [outcome.code for outcome in outcomes] == ["ok"] * len(IDS)
+    assert events.count("call") >= len(IDS)
+    assert max(len([*run]) for _, run in groupby(events)) <= 2 * bulk.CHUNKS_IN_FLIGHT
+
+
+async def test_a_bulk_is_divided_in_one_way_whatever_the_node_learns_meanwhile() -> None:
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 2})
+        known = database._places
+        before = await known.divide("shop", "orders", IDS)
+        asyncio.get_running_loop().call_soon(known.learn, "shop", "orders", Moved(is_whole=True))
+        assert await known.divide("shop", "orders", IDS) == before
+        assert list((await known.divide("shop", "orders", IDS)).values()) == [IDS]
