@@ -36,6 +36,8 @@ from raftdoc.wire.http_requests import RequestHead, RequestParser
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 NO_REQUEST: Final = RequestHead("?", "", "1.1", read_header(b""), True)
 """Takes the place of a request if the bytes were not one."""
+LONG_PIECE_BYTES: Final = 16 * 1024
+"""After a piece of a stream with this many bytes, other requests have their turn."""
 WRITE_BUFFER_BYTES_MAX: Final = 64 * 1024
 """Of a connection with TLS; without, it is that by itself."""
 PROBE_S: Final = 0.5
@@ -352,10 +354,10 @@ class Connection(asyncio.Protocol):
                     head += b"%x\r\n%b\r\n" % (len(piece), piece) if is_chunked else piece
                     self._write(head, is_last=is_last)
                     head = b""
+                is_long = len(piece) >= LONG_PIECE_BYTES
                 # The transport has what the client has not taken yet.
                 del piece
-                if self._drained is not None:
-                    await self._drained
+                await self._pause_after_piece(is_long=is_long)
             if is_chunked:
                 head += b"0\r\n\r\n"
         if self._transport is not None:
@@ -364,6 +366,13 @@ class Connection(asyncio.Protocol):
                 end_with_reset(self._transport, is_wanted=False)
             # Since the answer began, the server may have begun to close, or the connection to take no more requests.
             self._answered(is_last or self._is_last(call))
+
+    async def _pause_after_piece(self, *, is_long: bool) -> None:
+        if self._drained is not None:
+            await self._drained
+        elif is_long:
+            # A fast reader never makes the stream wait, and the next piece may be ready at once.
+            await asyncio.sleep(0)
 
     def write_continue(self) -> None:
         self.flush()

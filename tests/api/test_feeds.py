@@ -12,6 +12,7 @@ from urllib.parse import quote
 import orjson
 import pytest
 
+from raftdoc.api.connection import LONG_PIECE_BYTES
 from raftdoc.api.server import HttpServer
 from raftdoc.database.feeds.batches import Event, Told
 from raftdoc.database.feeds.feeds import SILENT_MS_MAX
@@ -332,3 +333,21 @@ async def test_tokens_of_other_databases_and_lives_and_changed_ones_are_refused(
     backend.feeds.life = b"next life"
     answer = await shop("GET", f"{CHANGES}?since={token}", Accept=JSON)
     assert (answer.status, answer.code) == (410, "database_replaced")
+
+
+async def test_other_requests_run_between_the_batches_of_a_feed_that_catches_up(
+    stream: Any, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    follow, events = backend.feeds.follow, list[str]()
+
+    async def with_backlog(*arguments: Any, **options: Any) -> Told:
+        if events.count("batch") < 3:
+            events.append("batch")
+            asyncio.get_running_loop().call_soon(events.append, "other")
+            backend.feeds.tell("insert", "a", b'{"text":"%b"}' % (b"x" * LONG_PIECE_BYTES))
+        return await follow(*arguments, **options)
+
+    monkeypatch.setattr(backend, "follow", with_backlog)
+    feed = await stream(CHANGES + "?since=start", Accept=NDJSON)
+    assert [line["at"] for _ in range(3) for line in await feed.lines()] == ["0:1", "0:2", "0:3"]
+    assert events == ["batch", "other"] * 3
