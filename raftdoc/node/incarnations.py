@@ -49,9 +49,10 @@ class Incarnations:
 
         Safety: `above` is the last one that the log knows. If the state opens at an earlier flush, that one is back.
         """
-        stored = next(iter(self._engine.scan(*group_range(group), reverse=True)), None)
-        newest = max(above, 0 if stored is None else parse_head(stored[0]).incarnation)
-        incarnation = Incarnation(max(newest, self._given.get(group, 0)) + 1)
+        known = GroupKeys(group, Incarnation(max(above, self._given.get(group, 0))))
+        # A reverse scan would go over all deleted keys in front of the group, such as those of a dropped database.
+        newest = [known, *self._stored(known.range()[1], group_range(group)[1])][-1].incarnation
+        incarnation = Incarnation(newest + 1)
         self._given[group] = incarnation
         return incarnation
 
@@ -78,10 +79,9 @@ class Incarnations:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _stored(self) -> list[GroupKeys]:
-        """Return every incarnation that is stored; one seek each."""
+    def _stored(self, start: bytes = b"", stop: bytes = b"\xff" * 9) -> list[GroupKeys]:
+        """Return every incarnation that is stored in a range of keys; one seek each."""
         found: list[GroupKeys] = []
-        start, stop = b"", b"\xff" * 9
         while (first := next(iter(self._engine.scan(start, stop)), None)) is not None:
             head = parse_head(first[0])
             found.append(GroupKeys(head.group, head.incarnation))

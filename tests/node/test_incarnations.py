@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterator
 
 from raftdoc.ids import GroupId, Incarnation
 from raftdoc.limits import INCARNATION_DROP_KEYS
@@ -107,3 +108,18 @@ async def test_applied_index_goes_with_the_first_slice_however_many_keys_are_bef
     assert engine.get(copy.meta(STATE_NAME)) is None
     await done(incarnations)
     assert not is_stored(engine, copy)
+
+
+async def test_a_fresh_number_is_found_without_a_walk_over_deleted_copies() -> None:
+    """In RocksDB, a reverse scan has no lower bound: it goes over all that a dropped database has left in front."""
+
+    class Engine(MemoryEngine):
+        def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+            assert not reverse
+            assert start >= keys(B, 3).range()[1]
+            return super().scan(start, stop)
+
+    engine = Engine()
+    for incarnation in (3, 4, 7):
+        fill(engine, keys(B, incarnation))
+    assert Incarnations(engine).fresh(B, above=3) == 8

@@ -429,7 +429,7 @@ SERVING = (
     Fault(
         "an incarnation given again",
         "raftdoc.node.incarnations",
-        "Incarnation(max(newest, self._given.get(group, 0)) + 1)",
+        "Incarnation(newest + 1)",
         "Incarnation(self._given.get(group, 0) + 1)",
         "nodes",
         test="node/test_incarnations.py::test_fresh_incarnation_is_above_everything_stored",
