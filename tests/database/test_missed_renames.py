@@ -94,3 +94,10 @@ async def test_a_pipeline_writes_to_a_database_that_has_its_name_back(world: Wor
     await world.database("n1").rename_database(world.request(), "old", "shop")
     answer = await send_before_n3_knows(world, Ask("POST", f"{ORDERS}/aggregate", {"pipeline": [stage]}))
     assert answer.status == 200, answer.body
+
+
+async def test_a_key_is_looked_up_in_the_database_that_has_the_name(world: World) -> None:
+    await world.database("n1").rename_database(world.request(), "twin", "shop")
+    await Client(world, "n1").send(WRITES["put"], Idempotency_Key="k")
+    answer = await send_before_n3_knows(world, Ask("GET", f"{SHOP}/requests/k"))
+    assert (answer.status, answer.json()["outcome"]) == (200, "applied"), answer.body

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -281,7 +280,8 @@ class PartOperations:
                 raise answer
             elif isinstance(answer, KeyExpired):
                 missing = answer
-            elif not isinstance(answer, NotFound):
+            elif not isinstance(answer, NotFound) or answer.what != "request":
+                # Safety: a group whose database has lost the name says nothing about the key.
                 silence = answer
         done = [fate for fate in fates if not is_claim(fate.outcome.data)]
         if not done:
@@ -291,8 +291,11 @@ class PartOperations:
         at_home = answers[0]
         if not isinstance(at_home, Fate) and found.done is not None:
             # Only home knows whether this is one share of several. It may have answered before the request began.
-            with suppress(NotFound):
+            try:
                 at_home = await self._road.do_in(home, calls.REQUEST, request, database, key)
+            except NotFound as error:
+                if error.what != "request":
+                    raise
         if isinstance(at_home, Fate) and at_home.groups is not None:
             found = fate_of_parts(at_home, done)
         if silence is not None and not has_succeeded(found):
