@@ -30,7 +30,7 @@ from raftdoc.database.transactions.found import FoundChanges
 from raftdoc.database.updates import search, task
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.search import Search
-from raftdoc.errors import NotFound, PreconditionFailed
+from raftdoc.errors import DeadlineExceeded, NoLeader, NotFound, PreconditionFailed, RaftdocError
 from raftdoc.limits import MIB
 
 OLD, NEW = [1, 2, 3, 4], [101, 102, 103, 104, 105]
@@ -363,3 +363,42 @@ async def test_the_deletion_of_a_file_looks_for_its_chunks_only_in_its_own_datab
     with pytest.raises(NotFound):
         await files.delete(world.request(), "shop", "note")
     assert await files.get(world.request(), "twin", "note") == kept.file
+
+
+def swap_after_a_repeated_commit(world: World, patch: pytest.MonkeyPatch, failure: type[RaftdocError] | None) -> None:
+    """Send the next commit twice, as the router does after a lost answer. Then a lookup of a key raises `failure`."""
+
+    async def fail(*_: Any) -> None:
+        assert failure is not None
+        raise failure("planted")
+
+    async def commit_twice(*arguments: Any, **options: Any) -> Any:
+        patch.setattr(database, "commit_transaction", commit)
+        await commit(*arguments, **options)
+        replayed = await commit(*arguments, **options)
+        await swap_databases(world)
+        if failure is not None:
+            patch.setattr(database, "request_outcome", fail)
+        return replayed
+
+    database = world.database("n1")
+    commit = database.commit_transaction
+    patch.setattr(database, "commit_transaction", commit_twice)
+
+
+@with_and_without_parts
+@pytest.mark.parametrize("failure", [None, DeadlineExceeded, NoLeader])
+async def test_the_deletion_of_a_file_stays_applied_if_its_commit_was_sent_twice(
+    world: World, monkeypatch: pytest.MonkeyPatch, failure: type[RaftdocError] | None
+) -> None:
+    async def pieces() -> AsyncIterator[bytes]:
+        yield b"text"
+
+    files = world.database("n1").files
+    await files.write(world.request(), "shop", "note", pieces(), media_type="text/plain")
+    kept = await files.write(world.request(), "twin", "note", pieces(), media_type="text/plain")
+    swap_after_a_repeated_commit(world, monkeypatch, failure)
+    with pytest.raises(RaftdocError) as ended:
+        await files.delete(world.request(), "shop", "note", key=world.request(key="k").idempotency)
+    assert ended.value.outcome == "applied"
+    assert await files.get(world.request(), "shop", "note") == kept.file

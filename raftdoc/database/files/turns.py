@@ -20,7 +20,7 @@ from xxhash import xxh3_64_intdigest
 from raftdoc.access.grants import Verb
 from raftdoc.database.access.permits import filter_of
 from raftdoc.database.files.layout import CHUNKS, FILES, OWN_INDEXES, UPKEEP, StoredFile, chunk_id, file_of
-from raftdoc.database.outcomes import error_of, result_of
+from raftdoc.database.outcomes import applied, error_of, result_of
 from raftdoc.database.request_fates import OWN_ANSWER, attempt_key
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, fate_of, find, find_texts, get
@@ -196,6 +196,9 @@ class Turns:
             try:
                 return await self._attempt(request, database, name, file, condition, own, keyed)
             except (PreconditionFailed, NotFound) as error:
+                if error.outcome != "not_applied":
+                    # Safety: the next look could fail as `not_applied`, and all would begin again in another database.
+                    raise
                 # The same request may have been done since it was looked for: then that is the reason.
                 keyed, done = await self.earlier(request, database, key)
                 if done is not None:
@@ -302,8 +305,9 @@ class Turns:
         request.indexes = request.oldest = ()
         request.take_in(asked)
         if done.replayed and key is not None:
-            # The same request was here at the same time, and was quicker.
-            _, earlier = await self.earlier(request, database, key)
+            # The commit was sent again after a lost answer, or the same request was here at the same time.
+            with applied():
+                _, earlier = await self.patiently(request, partial(self.earlier, request, database, key))
             if earlier is None:
                 raise _Overtaken(OutcomeUnknown("the idempotency key has expired, and is not forgotten yet"))
             return earlier
