@@ -154,7 +154,9 @@ async def test_a_request_that_is_bound_reads_no_other_database_of_the_name(world
         await get(database, request, "shop", "c", 1)
 
 
-async def write_output(world: World, stage: dict[str, str], then: Any = None, source: str = "c") -> None:
+async def write_output(
+    world: World, stage: dict[str, str], then: Any = None, source: str = "c", key: str | None = None
+) -> None:
     database, (_, output), runs = world.database("n1"), split_output([stage], "shop", source), count()
     assert output is not None
 
@@ -164,7 +166,7 @@ async def write_output(world: World, stage: dict[str, str], then: Any = None, so
             await then(world)
         return texts
 
-    await database.outputs.write(world.request(), output, pipeline, new_id=str, bytes_max=MIB)
+    await database.outputs.write(world.request(key=key), output, pipeline, new_id=str, bytes_max=MIB)
 
 
 @with_and_without_parts
@@ -402,3 +404,17 @@ async def test_the_deletion_of_a_file_stays_applied_if_its_commit_was_sent_twice
         await files.delete(world.request(), "shop", "note", key=world.request(key="k").idempotency)
     assert ended.value.outcome == "applied"
     assert await files.get(world.request(), "shop", "note") == kept.file
+
+
+@with_and_without_parts
+@pytest.mark.parametrize("failure", [None, DeadlineExceeded])
+@pytest.mark.parametrize("stage", ["$merge", "$out"])
+async def test_a_pipeline_does_not_deny_a_step_that_was_sent_twice(
+    world: World, monkeypatch: pytest.MonkeyPatch, stage: str, failure: type[RaftdocError] | None
+) -> None:
+    swap_after_a_repeated_commit(world, monkeypatch, failure)
+    with pytest.raises(RaftdocError) as ended:
+        await write_output(world, {stage: "twin"}, key="k")
+    assert (await numbers(world, "twin", "twin"))[: len(OLD)] == OLD
+    assert ended.value.outcome == "unknown"
+    assert await numbers(world, "shop", "twin") == []

@@ -275,13 +275,20 @@ class Progress:
                     self._number -= 1
                 raise
             # It may be the refusal of other writes.
-        else:
-            self._request.take_in(asked)
-            if not done.replayed:
-                self.place, self.written = place, written
-                return True
-        # The same request was here at the same time, and was quicker.
-        await self.find_again()
+            await self.find_again()
+            return False
+        self._request.take_in(asked)
+        if not done.replayed:
+            self.place, self.written = place, written
+            return True
+        try:
+            # The step was sent again after a lost answer, or the same request was here at the same time.
+            await self.find_again()
+        except RaftdocError as error:
+            if writes and not self.written:
+                # Safety: these may be done, and `written` does not count them yet.
+                error.outcome = "unknown"
+            raise
         return False
 
     async def find_again(self) -> None:
