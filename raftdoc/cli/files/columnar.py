@@ -153,7 +153,8 @@ def read_parquet(file: io.BufferedReader, notes: Notes, *, ignore_blanks: bool) 
         data = file if file.seekable() else io.BytesIO(file.read())
         # Older programs write times of 96 bits. In nanoseconds, those after 2262 would become others.
         table = pyarrow.parquet.ParquetFile(data, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
-        twice = [name for name, count in Counter(table.schema_arrow.names).items() if count > 1]
+        names = table.schema_arrow.names
+        twice = [name for name, count in Counter(names).items() if count > 1]
         if twice:
             raise BadFile(f"the Parquet file has several columns with the name {twice[0]!r}, and a document has one")
         schema = pyarrow.schema([field.with_type(_for_python(field.type)) for field in table.schema_arrow])
@@ -163,19 +164,34 @@ def read_parquet(file: io.BufferedReader, notes: Notes, *, ignore_blanks: bool) 
         # No batch goes beyond its group, which has few rows if they are large.
         groups = (_batches(table, group) for group in range(table.num_row_groups))
         for batch in chain.from_iterable(groups):
-            columns = [
-                batch[field.name].cast(field.type, safe=False) if field.name in changed else batch[field.name]
-                for field in schema
-            ]
-            for row in pyarrow.Table.from_arrays(columns, schema.names).to_pylist():
+            columns = [_values(batch[field.name], field, changed.get(field.name)) for field in schema]
+            for values in zip(*columns, strict=True):
+                row = dict(zip(names, values, strict=True))
                 row.update({name: each[number] for name, each in ranges.items()})
-                row.update({name: _with_dates(row[name], kind) for name, kind in changed.items()})
                 number += 1
                 yield record_of(_encoded(row, number, ignore_blanks=ignore_blanks), number)
     except BadFile:
         raise
     except (pyarrow.ArrowException, OSError, ValueError, OverflowError) as error:
         raise BadFile(f"the Parquet file cannot be read after row {number}: {error}") from None
+
+
+def _values(column: pyarrow.Array, field: pyarrow.Field, stored: pyarrow.DataType | None) -> Iterator[Any]:
+    """Yield the values of a column. `stored` is its type in the file, if `field` has another one.
+
+    Raises:
+        ValueError: Python cannot hold one of them.
+    """
+    try:
+        if stored is None:
+            yield from column.to_pylist()
+        else:
+            for value in column.cast(field.type, safe=False).to_pylist():
+                yield _with_dates(value, stored)
+    except OverflowError:
+        raise ValueError(
+            f"the column {field.name!r} has a date or a duration that is out of range: the years must be from 1 to 9999"
+        ) from None
 
 
 def _check_groups(metadata: pyarrow.parquet.FileMetaData) -> None:

@@ -39,3 +39,19 @@ def test_no_changed_bit_loses_rows_without_a_message() -> None:
         data[bit // 8] ^= 1 << bit % 8
         with suppress(BadFile):
             assert len(list(read_parquet(io.BufferedReader(io.BytesIO(data)), Notes(), ignore_blanks=False))) == 3
+
+
+@pytest.mark.parametrize(
+    ("value", "kind"),
+    [
+        (2**31 - 1, pyarrow.date32()),
+        ([3_000_000], pyarrow.list_(pyarrow.date32())),
+        (2**63 - 1, pyarrow.timestamp("us")),
+        (2**62, pyarrow.duration("s")),
+    ],
+)
+def test_a_time_out_of_range_names_its_column(tmp_path: Path, value: object, kind: object) -> None:
+    path = tmp_path / "a.parquet"
+    parquet.write_table(pyarrow.table({"_id": [1], "until": pyarrow.array([value], kind)}), path)
+    with path.open("rb") as file, pytest.raises(BadFile, match="the column 'until' has a date or a duration"):
+        list(read_parquet(file, Notes(), ignore_blanks=False))
