@@ -247,7 +247,7 @@ def describe_indexes(indexes: Sequence[Mapping[str, Any]]) -> str:
             each["bytes"],
             each["use_count"],
             "never" if each["last_used_ms"] is None else _moment(each["last_used_ms"]),
-            _rule(each),
+            rules_of(each),
         )
         for each in indexes
     ]
@@ -255,10 +255,14 @@ def describe_indexes(indexes: Sequence[Mapping[str, Any]]) -> str:
     return table(head, rows) if rows else "there are no indexes that you may see"
 
 
-def _rule(index: Mapping[str, Any]) -> str:
-    """Return what an index does beside serving queries."""
+def rules_of(index: Mapping[str, Any]) -> str:
+    """Return what an index does beside serving queries, and for which documents."""
     seconds = index.get("expire_after_s")
     rules = ["unique"] * index["unique"] + [f"expires after {seconds} s"] * (seconds is not None)
+    if index.get("sparse"):
+        rules.append("sparse")
+    if index.get("partial"):
+        rules.append(f"only for {json.dumps(index['partial'], ensure_ascii=False, separators=(',', ':'))}")
     return ", ".join(rules) or "-"
 
 

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.cli.commands import table
+from raftdoc.cli.diagnostics import rules_of
 from raftdoc.cli.shell_elsewhere import OF_SQL
 from raftdoc.cli.shell_words import BadLine, Json, Word
 from raftdoc.cli.status import describe
@@ -191,10 +192,10 @@ def update(session: ShellSession, collection: str, filter: object, change: objec
 
 def indexes(session: ShellSession, collection: str) -> str:
     rows = [
-        (index["name"], orjson.dumps(index["fields"]).decode(), index["state"], index["entry_count"])
+        (index["name"], orjson.dumps(index["fields"]).decode(), index["state"], index["entry_count"], rules_of(index))
         for index in session.collection(collection).indexes()
     ]
-    return table(("INDEX", "FIELDS", "STATE", "ENTRIES"), rows)
+    return table(("INDEX", "FIELDS", "STATE", "ENTRIES", "RULE"), rows)
 
 
 def index(session: ShellSession, collection: str, fields: object) -> str:

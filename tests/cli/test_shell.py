@@ -330,3 +330,14 @@ def test_delete_from_is_sql_unless_a_collection_has_that_name(
             run_line(session, cut("delete from t"))
         raftdoc_database["from"].put("t", {})
         assert [run_line(session, cut("delete from t")) for _ in range(2)] == ["deleted", "no such document"]
+
+
+@pytest.mark.processes
+def test_indexes_shows_the_rules_of_each_index(raftdoc_cluster: LocalCluster) -> None:
+    with Client(raftdoc_cluster.urls) as client:
+        client.create_database("ruled")
+        client["ruled"]["users"].create_index({"mail": 1}, unique=True, partial={"active": True})
+        client["ruled"]["users"].create_index({"seen": 1}, sparse=True, expire_after_s=0)
+    lines = shell(raftdoc_cluster, "use ruled", "indexes users", "drop-database ruled").stdout.splitlines()
+    assert lines[-3].endswith('unique, only for {"active":true}')
+    assert lines[-2].endswith("expires after 0 s, sparse")
