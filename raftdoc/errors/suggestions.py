@@ -29,6 +29,11 @@ _OTHER_WORDS: Final = {
     "u": "update",
 }
 """What other databases call it."""
+_OPTIONS: Final = frozenset({
+    "allowdiskuse", "batchsize", "bypassdocumentvalidation", "collation", "comment", "hint", "let", "limit", "multi",
+    "projection", "readconcern", "readpreference", "session", "skip", "sort", "upsert", "writeconcern",
+})  # fmt: skip
+"""Of other requests, or of MongoDB's drivers. A filter with one of these would quietly match nothing."""
 
 
 def unknown_member(name: str, known: Collection[str]) -> UnknownOption:
@@ -42,7 +47,7 @@ def _advice(name: str, known: Collection[str]) -> str:
     meant = _meant(_plain(name), known)
     if meant is not None:
         return f"use {meant!r}"
-    if "filter" in known:
+    if "filter" in known and _plain(name) not in _OPTIONS:
         return f'put the conditions into \'filter\': {{"filter": {{"{name[:SHOWN_MAX]}": ...}}}}'
     return f"there is: {', '.join(sorted(known)) or 'none'}"
 
