@@ -54,7 +54,7 @@ def _values_like(value: Any) -> list[Any]:
     if not isinstance(value, dict):
         return [id_text(value), value]
     tag = tag_of(value)
-    if tag == "$binary":
+    if tag == "$binary" and isinstance(value[tag], dict):
         # Parquet has only the bytes.
         return [*({tag: value[tag] | {"subType": subtype}} for subtype in UUID_SUBTYPES), value]
     if tag is not None:
@@ -129,6 +129,8 @@ async def stored_documents(collection: AsyncCollection[Any], ids: Sequence[Docum
 
 def _remedy(record: Record, other: DocumentId) -> str:
     """Return the advice of the option that reads the cell of an id as the other id, if there is one."""
+    if not isinstance(record.id_cell, str):
+        return ""
     if record.id_cell == other:
         return ", or use --type _id:text"
     if record.id_cell == record.id and type(other) in (int, float):

@@ -33,8 +33,9 @@ UUID = {"$binary": {"base64": "A" * 22 + "==", "subType": "04"}}
         [UUID],
         [{"shop": "7", "number": 7, "user": OBJECT_ID, "key": UUID}],
         [{"a": 1}, {"b": {"c": ""}}, {"a": None}],
+        [{"day": "17.03.2024", "paid": "TRUE", "shop": 7}],
     ],
-    ids=["texts", "mixed", "uuid", "object", "objects with other members"],
+    ids=["texts", "mixed", "uuid", "object", "objects with other members", "object with texts"],
 )
 def test_an_exported_id_is_read_as_itself_or_as_its_lookalike(
     tmp_path: Path, ids: list[Any], kind: str, infer: bool, plain: bool

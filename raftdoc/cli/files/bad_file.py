@@ -45,8 +45,8 @@ class Record(NamedTuple):
     """Where it begins, counted from 1."""
     file: str = ""
     """Of a folder; empty where one file is read."""
-    id_cell: str | None = None
-    """The text in the column `_id` of a table, before it was read as a value."""
+    id_cell: DocumentId | None = None
+    """The text in the column `_id` of a table, before it was read as a value. `_id.a` gives an object of texts."""
 
     @property
     def byte_count(self) -> int:

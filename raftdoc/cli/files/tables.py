@@ -71,7 +71,7 @@ class TableSurvey:
 
     def __init__(self, options: TableOptions, notes: Notes, id_name: str = ID) -> None:
         self._options = options
-        self._id_marks = {} if id_name in options.types else {id_name: options.decimal or ".,"}
+        self._id_name = id_name
         self._notes = notes
         self._columns: dict[str, Column] = {}
         self._readers: dict[str, Reader | None] = {}
@@ -90,9 +90,7 @@ class TableSurvey:
         check_paths(header, self._notes)
         if unknown := self._options.types.keys() - set(names):
             raise BadFile(f"{header.where} has no column {', '.join(sorted(unknown))}; it has {', '.join(names)}")
-        columns = [
-            self._columns.setdefault(name, Column(name, id_marks=self._id_marks.get(name, ""))) for name in names
-        ]
+        columns = [self._columns.setdefault(name, Column(name, id_marks=self._id_marks(name))) for name in names]
         id_at = names.index(ID) if ID in names else None
         last, is_after_gap = header.line, False
         strays: list[_Stray] = []
@@ -124,6 +122,11 @@ class TableSurvey:
             if count % ROWS_BETWEEN_LOOKS == 0:
                 look(count)
         return Layout(header, self._aside(strays, names, last))
+
+    def _id_marks(self, name: str) -> str:
+        """Return the decimal marks that a column may have, if it has the ids or a member of them, and no named type."""
+        is_of_ids = name == self._id_name or path_of(name)[0] == self._id_name
+        return (self._options.decimal or ".,") if is_of_ids and name not in self._options.types else ""
 
     def _header(self, first: Sequence[Row]) -> Header | None:
         if not first and (self._options.header or 1) > 1:
@@ -174,7 +177,8 @@ class TableSurvey:
         """
         names = layout.header.names
         table = _Documents(names, [self._readers[name] for name in names], self._options)
-        id_at = names.index(ID) if ID in names else None
+        id_columns = [column for column, name in enumerate(names) if path_of(name)[0] == ID]
+        id_table = _Documents([names[column] for column in id_columns], [None] * len(id_columns), TableOptions())
         for row in rows:
             cells = row.cells
             if row.line <= layout.header.line:
@@ -190,7 +194,9 @@ class TableSurvey:
                 if len(cells) != len(names):
                     raise BadFile(_misfit(row, names))
             record = record_of(orjson.dumps(table.document(cells, row.line)), row.line)
-            yield record if id_at is None else record._replace(id_cell=cell_text(cells[id_at]))
+            if texts := [cell_text(cells[column]) for column in id_columns]:
+                record = record._replace(id_cell=id_table.document(texts, row.line)[ID])
+            yield record
 
 
 def fitted(cells: Sequence[object], count: int) -> Sequence[object]:

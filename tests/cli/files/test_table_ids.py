@@ -31,6 +31,16 @@ def test_a_last_zero_keeps_ids_as_text_only_behind_a_decimal_mark(
     assert [each["_id"] for each in read(path, infer=True, decimal=decimal)] == ids
 
 
+def test_a_last_zero_keeps_the_members_of_ids_as_text_too(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.csv", "_id.app,_id.version,_idle\n7,1.1,1.1\n7,1.10,1.10\n")
+    assert read(path, infer=True) == [{"_id": {"app": 7, "version": each}, "_idle": 1.1} for each in ("1.1", "1.10")]
+
+
+def test_the_advice_names_no_column_id_if_the_table_has_only_its_members() -> None:
+    record = record_of(b'{"_id":{"a":7}}', 2)._replace(id_cell={"a": "7"})
+    assert _remedy(record, {"a": "7"}) == ""
+
+
 def test_the_advice_for_an_id_that_is_stored_as_a_number_also_helps_if_infer_keeps_it_as_text() -> None:
     record = record_of(b'{"_id":"1.50"}', 2)._replace(id_cell="1.50")
     assert "--type _id:number" in _remedy(record, 1.5)
