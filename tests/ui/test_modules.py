@@ -273,6 +273,8 @@ def test_the_ids_1_1_and_1_10_stay_two_ids(run: Any) -> None:
     found = run("core/tables.js", read, "_id,price\n1.1,2\n1.10,3.10\n")
     assert found == ['{"_id":"1.1","price":2}', '{"_id":"1.10","price":3.10}']
     assert run("core/tables.js", read, "_id\n1\n1.0\n") == ['{"_id":"1"}', '{"_id":"1.0"}']
+    found = run("core/tables.js", read, "_id.a,_id.b\n7,1.1\n7,1.10\n")
+    assert found == ['{"_id":{"a":7,"b":"1.1"}}', '{"_id":{"a":7,"b":"1.10"}}']
 
 
 @pytest.mark.parametrize(
@@ -417,6 +419,37 @@ def test_an_encoding_must_fit_all_lines(run: Any, data: bytes, encoding: str, to
 def test_a_file_in_unicode_is_read_as_it_is(run: Any, encoding: str) -> None:
     read = "(m, bytes) => m.unicodeText(new Uint8Array(bytes).buffer)"
     assert run("core/file-text.js", read, list("Köln,東京".encode(encoding))) == "Köln,東京"
+
+
+@pytest.mark.parametrize(
+    ("id", "table", "is_refused"),
+    [
+        *[({"$numberDecimal": text}, f"_id\n{text}", True) for text in ("19.99", "19.90", "1" * 23)],
+        *[({"$date": text}, f"_id\n{text}", True) for text in ("2024-03-05T10:00Z", "2024-03-05T10:00:00+0100")],
+        ({"$oid": "A" * 24}, "_id\n" + "A" * 24, True),
+        ({"shop": "7", "n": 1}, "_id.shop,_id.n\n7,1", True),
+        ({"day": {"$date": "2024-03-05T00:00:00Z"}, "n": 1}, "_id.day,_id.n\n2024-03-05T00:00:00Z,1", True),
+        ({"a": None, "n": "1"}, "_id.a,_id.b.c,_id.n\n,,1", True),
+        ({"a": None}, "_id.a,n\n,1", True),
+        ({"a": 1}, '_id\n"{""$a"": 1}"\n[1]\n{\n"{""a"": 1}"', True),
+        ({"a": 7, "n": 1}, "_id.a,_id.b,_id.n\n7,,1\n8,,1", False),
+        (19.99, "_id\n19.99", False),
+        (7, "_id,n\n007,1\n7E0,1\n,1", False),
+    ],
+)
+def test_a_table_is_refused_if_it_shows_a_stored_id_but_gives_another(
+    run: Any, raftdoc_database: Any, id: Any, table: str, is_refused: bool
+) -> None:
+    raftdoc_database.collection("goods").insert_one({"_id": id})
+    check = """async (m, database, text) => {
+        const [{write}, tables] = [await import("/ui/core/json.js"), await import("/ui/core/tables.js")];
+        const rows = tables.readRows(text);
+        const lines = tables.documentsOf(rows, true).map(write);
+        const checked = m.checkIdTypes({database, name: "goods"}, lines, tables.idCellsOf(rows));
+        return checked.then(() => "", (error) => error.message);
+    }"""
+    told = run("pages/data/import-ids.js", check, raftdoc_database.name, table)
+    assert f"has the _id {json.dumps(id, separators=(',', ':'))}," in told if is_refused else told == ""
 
 
 def test_a_file_that_is_no_text_is_refused(run: Any) -> None:

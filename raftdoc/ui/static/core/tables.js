@@ -132,15 +132,33 @@ export function documentsOf([head, ...rows], isTyped) {
     if (missing) throw new Error(`Line ${line} ends before the column ${missing}. Correct it. If it is a comment, delete it or use raftdoc import.`);
   }
   const paths = names.map(pathOf);
-  const idAt = names.indexOf("_id");
-  const hasId = (/** @type {RegExp} */ form) => rows.some(({ fields }) => form.test(fields[idAt] ?? ""));
-  const areIdsPadded = hasId(PADDED_FRACTION) || WHOLE_NUMBERS.every(hasId);
-  const isValue = names.map((_, index) => isTyped && !(index === idAt && areIdsPadded) && isOfValues(rows, index));
+  const isValue = paths.map((path, index) => isTyped && !(path[0] === "_id" && mayMerge(rows, index)) && isOfValues(rows, index));
   checkThousands(rows, names, isValue);
   return rows.map(({ fields }) => {
     const document = new Map();
     for (const [index, field] of fields.entries()) if (field !== "") put(document, paths[index], isValue[index] ? parse(field) : field);
     return document;
+  });
+}
+
+/** Return whether two texts of a column may be the same number. @param {Row[]} rows @param {number} index */
+function mayMerge(rows, index) {
+  const has = (/** @type {RegExp} */ form) => rows.some(({ fields }) => form.test(fields[index]));
+  return has(PADDED_FRACTION) || WHOLE_NUMBERS.every(has);
+}
+
+/**
+ * Return the `_id` of each document as the table has it: a text, or an object of texts. These may be empty.
+ *
+ * @param {Row[]} rows which `documentsOf` has accepted
+ * @returns {any[]}
+ */
+export function idCellsOf([head, ...rows]) {
+  const paths = head?.fields.map((name) => pathOf(name.trim()));
+  return rows.map(({ fields }) => {
+    const document = new Map();
+    for (const [index, path] of paths.entries()) if (path[0] === "_id") put(document, path, fields[index]);
+    return document.get("_id") ?? "";
   });
 }
 

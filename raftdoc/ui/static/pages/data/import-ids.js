@@ -1,13 +1,19 @@
 /** The ids of an imported file: which ones are the same, and which ones only look so. */
 
 import * as api from "../../core/api.js";
-import { Exact, JsonFault, parse, tagOf, write } from "../../core/json.js";
+import { Exact, JsonFault, parse, same, tagOf, write } from "../../core/json.js";
 import { spellsValue } from "../../core/tables.js";
 
 /** This many of the longest ids fit into the body of a query. */
 const IDS_OF_REQUEST = 1_000;
-/** As `raftdoc export --plain` writes a date. */
-const PLAIN_DATE = /^(?!0000)(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.\d{1,9})?(?:Z|[+-][01]\d:[0-5]\d)$/;
+/** Of one id: those of an object multiply with its members. */
+const LOOKALIKES_MAX = 64;
+/** What `raftdoc export --plain` writes without its tag. A decimal with up to 18 digits and no fraction equals an integer. */
+const PLAIN_FORMS = Object.entries({
+  $date: /^\d{4}-\d\d-\d\dT\d\d:\d\d(?::\d\d(?:\.\d{1,9})?)?(?:Z|[+-]\d\d:?(?:\d\d)?)$/,
+  $oid: /^[0-9a-f]{24}$/i,
+  $numberDecimal: /^-?(?!\d{1,18}$|0\d|[0.]*[1-9](?:\.?\d){34})\d+(?:\.\d+)?(?:e[+-]\d{1,3})?$/i,
+});
 
 /**
  * Refuse a table with an id that the collection does not have, if it has one that differs only by its type.
@@ -15,60 +21,84 @@ const PLAIN_DATE = /^(?!0000)(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.\d{1,9})?(?:Z|
  *
  * @param {import("./collection.js").Place} place
  * @param {string[]} lines the documents of the table
+ * @param {any[]} cells their ids, as `idCellsOf` gives them
  * @param {AbortSignal} signal
  */
-export async function checkIdTypes(place, lines, signal) {
+export async function checkIdTypes(place, lines, cells, signal) {
   for (let begin = 0; begin < lines.length; begin += IDS_OF_REQUEST) {
     const ids = lines.slice(begin, begin + IDS_OF_REQUEST).map((line) => parse(line).get("_id"));
-    const pairs = ids.map((id) => ({ id, other: lookalike(id) })).filter(({ other }) => other !== null);
+    const pairs = ids.flatMap((id, index) => valuesLike(cells[begin + index]).filter((other) => mayBeId(other) && !same(id, other)).map((other) => ({ id, other })));
     const others = await existing(place, pairs.map(({ other }) => other), signal);
     const doubtful = pairs.filter(({ other }) => others.has(keyOf(other)));
-    const replaced = await existing(place, doubtful.map(({ id }) => id), signal);
+    const replaced = await existing(place, doubtful.map(({ id }) => id).filter(mayBeId), signal);
     const twice = doubtful.find(({ id }) => !replaced.has(keyOf(id)));
     if (!twice) continue;
-    const remedy = typeof twice.other === "string" ? "read numbers as texts" : "use raftdoc import";
-    throw new Error(`Nothing was imported: ${place.name} has the _id ${write(twice.other)}, which the file has with another type. Such documents would be there twice. Import NDJSON, which keeps all types, or ${remedy}.`);
+    const stored = others.get(keyOf(twice.other));
+    const remedy = typeof stored === "string" ? "read numbers as texts" : "use raftdoc import";
+    throw new Error(`Nothing was imported: ${place.name} has the _id ${write(stored)}, which the file has with another type. Such documents would be there twice. Import NDJSON, which keeps all types, or ${remedy}.`);
   }
 }
 
-/** Return the other id that a table shows as it shows this one, or null. @param {any} id */
-function lookalike(id) {
-  if (id === undefined || id instanceof Map) return null;
-  if (typeof id !== "string") return write(id);
-  if (spellsValue(id)) return parse(id);
-  if (spellsDate(id)) return new Map([["$date", id]]);
-  if (/^[0-9a-f]{24}$/.test(id)) return new Map([["$oid", id]]);
+/** @param {any} value */
+function mayBeId(value) {
+  return ![undefined, null, ""].includes(value) && !Array.isArray(value);
+}
+
+/**
+ * Return the values that an export writes as this cell, or as this object of cells. `undefined` is a missing member.
+ *
+ * @param {string | Map<string, any>} cell
+ * @returns {any[]}
+ */
+function valuesLike(cell) {
+  if (cell instanceof Map) return objectsLike(cell);
+  if (cell === "") return [undefined, null, ""];
+  const values = [cell, ...PLAIN_FORMS.filter(([, form]) => form.test(cell)).map(([tag]) => new Map([[tag, cell]]))];
   try {
-    return id.startsWith("{") && tagOf(parse(id)) ? parse(id) : null;
+    return spellsValue(cell) || /^[[{]/.test(cell) ? [parse(cell), ...values] : values;
   } catch (error) {
-    if (error instanceof JsonFault) return null;
+    if (error instanceof JsonFault) return values;
     throw error;
   }
 }
 
-/** A node refuses to look for a date such as the 30th of February. @param {string} text */
-function spellsDate(text) {
-  const time = PLAIN_DATE.exec(text)?.[1];
-  return time !== undefined && new Date(`${time}Z`).toJSON() === `${time}.000Z`;
+/** @param {Map<string, any>} cells */
+function objectsLike(cells) {
+  let objects = [new Map()];
+  for (const [name, cell] of cells) {
+    const values = valuesLike(cell);
+    objects = objects.flatMap((object) => values.map((value) => (value === undefined ? object : new Map(object).set(name, value)))).slice(0, LOOKALIKES_MAX);
+  }
+  return objects.flatMap((object) => (object.size ? [object] : [undefined, null]));
 }
 
 /**
- * Return the keys of those ids that the collection has. A user who may only write finds none.
+ * Return those of the ids that the collection has, as it has them, by their keys. A user who may only write finds none.
  *
  * @param {import("./collection.js").Place} place
  * @param {any[]} ids
  * @param {AbortSignal} signal
- * @returns {Promise<Set<string>>}
+ * @returns {Promise<Map<string, any>>}
  */
 async function existing(place, ids, signal) {
-  if (!ids.length) return new Set();
-  try {
-    const answer = await api.callExact("POST", api.collectionPath(place.database, place.name, "get-many"), { ids, projection: { _id: 1 } }, { signal });
-    return new Set(answer.get("documents").map((/** @type {Map<string, any>} */ document) => keyOf(document.get("_id"))));
-  } catch (error) {
-    if (error instanceof api.Problem && [403, 404].includes(error.status)) return new Set();
-    throw error;
+  const found = new Map();
+  const left = [...ids];
+  while (left.length) {
+    try {
+      const body = { ids: left.slice(0, IDS_OF_REQUEST), projection: { _id: 1 } };
+      const answer = await api.callExact("POST", api.collectionPath(place.database, place.name, "get-many"), body, { signal });
+      for (const document of answer.get("documents")) found.set(keyOf(document.get("_id")), document.get("_id"));
+      left.splice(0, IDS_OF_REQUEST);
+    } catch (error) {
+      if (!(error instanceof api.Problem)) throw error;
+      if ([403, 404].includes(error.status)) break;
+      // A node refuses to look for what cannot be an id, such as the 30th of February.
+      const invalid = /^\/ids\/(\d+)/.exec(error.places[0]?.pointer ?? "");
+      if (!invalid) throw error;
+      left.splice(Number(invalid[1]), 1);
+    }
   }
+  return found;
 }
 
 /**

@@ -6,7 +6,7 @@ import { freshId, h } from "../../core/dom.js";
 import { checkEncoding, ENCODINGS, tellingWord, textIn, unicodeText } from "../../core/file-text.js";
 import { bytes, count, things } from "../../core/format.js";
 import { idText, parse, plain, write } from "../../core/json.js";
-import { documentsOf, readRows } from "../../core/tables.js";
+import { documentsOf, idCellsOf, readRows } from "../../core/tables.js";
 import { closeOnLeave, note, noteProblem, openDialog, problemBox } from "../../widgets/dialog.js";
 import { jsonView } from "../../widgets/json-text.js";
 import { checkIdTypes, idKeyOf } from "./import-ids.js";
@@ -87,13 +87,17 @@ async function offerFile(place, file, done) {
   const footer = h("footer", { class: "buttons" }, h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), start);
   /** @type {string[]} */
   let lines = [];
+  /** @type {any[]} */
+  let idCells = [];
   const draw = () => {
     trouble.replaceChildren();
     try {
       const text = textOf();
       word.textContent = tellingWord(text);
       if (inUnicode === null) checkEncoding(data, chosen());
-      lines = isTable ? documentsOf(readRows(text, file.name), isTyped.checked).map(write) : linesOf(text);
+      const rows = isTable ? readRows(text, file.name) : [];
+      lines = isTable ? documentsOf(rows, isTyped.checked).map(write) : linesOf(text);
+      idCells = idCellsOf(rows);
       told.textContent = lines.length ? `${things(lines.length, "document")} for ${place.name}. The first one:` : "There is nothing in this file.";
       example.replaceChildren(...(lines.length ? [jsonView(parse(lines[0]))] : []));
     } catch (error) {
@@ -115,7 +119,7 @@ async function offerFile(place, file, done) {
         for (const control of controls) control.disabled = true;
         trouble.replaceChildren();
         try {
-          if (isTable) await checkIdTypes(place, lines, stopping.signal);
+          if (isTable) await checkIdTypes(place, lines, idCells, stopping.signal);
         } catch (error) {
           trouble.replaceChildren(problemBox(error));
           for (const control of controls) control.disabled = false;
