@@ -461,6 +461,12 @@ def test_a_table_doubles_no_document_by_the_type_of_its_id(
     assert "with another type" in told
 
 
+def test_an_import_names_the_cell_that_keeps_numbers_as_texts(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    table = "title,price,stock\n1984,2.5,1\nEmma,NULL,\nKim,NULL,3\n"
+    told = import_a_table(look.at(f"data/{raftdoc_database.name}/goods"), table)
+    assert 'These columns stay texts, with all their numbers: price ("NULL" in line 3).' in told
+
+
 def test_an_import_that_is_under_way_cannot_be_started_again(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     held = hold_first(page, "**/goods/docs")

@@ -5,7 +5,7 @@ import { parse } from "./json.js";
 const INTEGER = /^-?(?:0|[1-9]\d{0,18})$/;
 const INTEGER_BITS = 64;
 /** An exponent counts only as programs print it: 1e5 and 12E-3 may be codes. */
-const DOUBLE = /^-?(?:(?:0|[1-9]\d*)\.\d+|\d(?:\.\d+)?[eE][+-]\d+)$/;
+const DOUBLE = /^-?(?:(?:0|[1-9]\d*)\.\d+|\d(?:\.\d+[eE][+-]?|[eE][+-])\d+)$/;
 /** As numbers, the ids 1.10, 1.1e+0 and 1.1 would be the same. */
 const PADDED_FRACTION = /\.\d+0$|\d[eE]/;
 /** So would 1 and 1.0. */
@@ -19,6 +19,7 @@ const NUMBER_WITH_COMMA = /^[^\d[{]{0,5}\d[\d.\s]*,\d+\D{0,10}$/;
 const SEPARATORS = { ";": "semicolon", "\t": "tab", ",": "comma", "|": "bar" };
 const SAMPLE_LINES = 30;
 const SAMPLE_CHARACTERS = 1_000_000;
+const SHOWN_CHARACTERS = 40;
 const QUOTED_FIELD = /(?<=(?:^|[;\t,|\r\n]) ?)(?:"[^"]*(?:"|$))+/g;
 /** Old programs of Macintosh write CR only. On Windows, a file in text mode turns CR LF into CR CR LF. */
 export const LINE_END = /\r{0,2}\n|\r/;
@@ -209,6 +210,22 @@ function checkIsNoData(names, line, below) {
  */
 function isOfValues(rows, index) {
   return rows.every(({ fields }) => !fields[index] || spellsValue(fields[index]));
+}
+
+/**
+ * Name the columns of numbers that stay texts, each with the first cell that is the reason.
+ *
+ * @param {Row[]} rows which `documentsOf` has accepted
+ * @returns {string[]}
+ */
+export function textsAmongNumbers([head, ...rows]) {
+  return (head?.fields ?? []).flatMap((name, index) => {
+    const filled = rows.filter(({ fields }) => fields[index]);
+    const texts = filled.filter(({ fields }) => !spellsValue(fields[index]));
+    // NULL may fill most of a column of numbers. But 1984 among many titles is a title.
+    if (!texts.length || new Set(texts.map(({ fields }) => fields[index])).size > filled.length - texts.length) return [];
+    return [`${name.trim()} (${JSON.stringify(texts[0].fields[index].slice(0, SHOWN_CHARACTERS))} in line ${texts[0].line})`];
+  });
 }
 
 /**

@@ -6,7 +6,7 @@ import { freshId, h } from "../../core/dom.js";
 import { checkEncoding, ENCODINGS, tellingWord, textIn, unicodeText } from "../../core/file-text.js";
 import { bytes, count, things } from "../../core/format.js";
 import { idText, parse, plain, write } from "../../core/json.js";
-import { documentsOf, idCellsOf, readRows } from "../../core/tables.js";
+import { documentsOf, idCellsOf, readRows, textsAmongNumbers } from "../../core/tables.js";
 import { closeOnLeave, note, noteProblem, openDialog, problemBox } from "../../widgets/dialog.js";
 import { jsonView } from "../../widgets/json-text.js";
 import { checkIdTypes, idKeyOf } from "./import-ids.js";
@@ -82,6 +82,7 @@ async function offerFile(place, file, done) {
   const replaces = h("input", { type: "checkbox", id: freshId("replaces") });
   const example = h("div", { class: "import-example" });
   const told = h("p");
+  const warning = h("p", { class: "warn" });
   const trouble = h("div", { role: "alert" });
   const start = h("button", { class: "main" }, "Import");
   const footer = h("footer", { class: "buttons" }, h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), start);
@@ -90,6 +91,7 @@ async function offerFile(place, file, done) {
   /** @type {any[]} */
   let idCells = [];
   const draw = () => {
+    warning.hidden = true;
     trouble.replaceChildren();
     try {
       const text = textOf();
@@ -98,6 +100,9 @@ async function offerFile(place, file, done) {
       const rows = isTable ? readRows(text, file.name) : [];
       lines = isTable ? documentsOf(rows, isTyped.checked).map(write) : linesOf(text);
       idCells = idCellsOf(rows);
+      const mixed = isTyped.checked ? textsAmongNumbers(rows) : [];
+      warning.hidden = !mixed.length;
+      warning.textContent = `These columns stay texts, with all their numbers: ${mixed.join(", ")}. If you need numbers, correct such cells, or use raftdoc import with --infer.`;
       told.textContent = lines.length ? `${things(lines.length, "document")} for ${place.name}. The first one:` : "There is nothing in this file.";
       example.replaceChildren(...(lines.length ? [jsonView(parse(lines[0]))] : []));
     } catch (error) {
@@ -140,6 +145,7 @@ async function offerFile(place, file, done) {
     },
     h("div", { role: "status" }, told),
     example,
+    warning,
     inUnicode === null && h("label", { class: "field", for: encoding.id }, h("span", null, "The file is not in UTF-8. Choose the encoding in which this is right: ", word), encoding),
     isTable && h("label", { class: "check", for: isTyped.id }, isTyped, "Numbers, true and false are not texts"),
     h("label", { class: "check", for: replaces.id }, replaces, "Replace documents that have the same _id"),
