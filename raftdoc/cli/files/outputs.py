@@ -56,8 +56,8 @@ def keep_owner(target: Path, descriptor: int) -> None:
 
 
 @contextmanager
-def _opened(folder: Path) -> Iterator[int]:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_NOFOLLOW)
+def _opened(path: Path) -> Iterator[int]:
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
     try:
         yield descriptor
     finally:
@@ -177,8 +177,9 @@ def open_folder(name: str) -> Iterator[Path]:
         _keep_folder_permissions(target, part)
         yield part
         for path in part.iterdir():
-            with path.open("rb") as file:
-                os.fsync(file.fileno())
+            with _opened(path) as descriptor:
+                keep_owner(target, descriptor)
+                os.fsync(descriptor)
         with _opened(part) as descriptor:
             keep_owner(target, descriptor)
         sync_folder(part)

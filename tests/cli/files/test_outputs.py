@@ -369,7 +369,8 @@ def test_a_file_that_root_replaces_keeps_its_owner(tmp_path: Path) -> None:
         os.chown(path, 1234, -1)
     with open_output(str(file)), open_folder(str(folder)) as part:
         assert part.stat().st_uid == 0
-    assert (file.stat().st_uid, folder.stat().st_uid) == (1234, 1234)
+        (part / "inner.json").touch(0o600)
+    assert {path.stat().st_uid for path in (file, folder, folder / "inner.json")} == {1234}
 
 
 def test_a_link_is_not_taken_for_an_unfinished_file(tmp_path: Path) -> None:
