@@ -34,8 +34,19 @@ UUID = {"$binary": {"base64": "A" * 22 + "==", "subType": "04"}}
         [{"shop": "7", "number": 7, "user": OBJECT_ID, "key": UUID}],
         [{"a": 1}, {"b": {"c": ""}}, {"a": None}],
         [{"day": "17.03.2024", "paid": "TRUE", "shop": 7}],
+        [{"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": 3, "b": 4}],
+        [{"key": {"b": 1}}, {"key": {"a": 1, "b": 1}}],
     ],
-    ids=["texts", "mixed", "uuid", "object", "objects with other members", "object with texts"],
+    ids=[
+        "texts",
+        "mixed",
+        "uuid",
+        "object",
+        "objects with other members",
+        "object with texts",
+        "orders",
+        "inner orders",
+    ],
 )
 def test_an_exported_id_is_read_as_itself_or_as_its_lookalike(
     tmp_path: Path, ids: list[Any], kind: str, infer: bool, plain: bool

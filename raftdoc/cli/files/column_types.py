@@ -75,7 +75,7 @@ def _decimal(text: str) -> Kind:
     return Kind("decimal", digits=(max(len(digits) + exponent, 0), max(-exponent, 0)))
 
 
-def merged(one: Kind, other: Kind) -> Kind:
+def merged(one: Kind, other: Kind, *, is_in_id: bool = False) -> Kind:
     """Return the type that holds the values of both without a change."""
     if other in (one, NULL):
         return one
@@ -93,9 +93,12 @@ def merged(one: Kind, other: Kind) -> Kind:
     if one.name == "decimal":
         whole, fraction = (max(pair) for pair in zip(one.digits, other.digits, strict=True))
         return Kind("decimal", digits=(whole, fraction))
-    members = dict(one.members)
-    for name, kind in other.members:
-        members[name] = merged(members.get(name, NULL), kind)
+    members, added = dict(one.members), dict(other.members)
+    for name, kind in added.items():
+        members[name] = merged(members.get(name, NULL), kind, is_in_id=is_in_id or name == "_id")
+    if is_in_id and [name for name in members if name in added] != [*added]:
+        # Columns have one order, and in another order the members make another id.
+        return JSON
     return Kind(one.name, tuple(members.items())) if len(members) <= NAMES_MAX else JSON
 
 
