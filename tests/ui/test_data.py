@@ -467,6 +467,12 @@ def test_an_import_names_the_cell_that_keeps_numbers_as_texts(look: Look, raftdo
     assert 'These columns stay texts, with all their numbers: price ("NULL" in line 3).' in told
 
 
+def test_an_import_says_if_stray_quotes_may_have_joined_rows(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    table = 'number\ttitle\n1\tpen\n2\t"ink\n3\tnail 2"\n'
+    told = import_a_table(look.at(f"data/{raftdoc_database.name}/goods"), table)
+    assert "Line 3 has a quoted cell with line breaks and separators" in told
+
+
 def test_an_import_that_is_under_way_cannot_be_started_again(look: Look, raftdoc_database: Any, goods: Any) -> None:
     page = look.at(f"data/{raftdoc_database.name}/goods")
     held = hold_first(page, "**/goods/docs")

@@ -213,6 +213,15 @@ function isOfValues(rows, index) {
 }
 
 /**
+ * Return the first line that may have taken in the next rows. Programs that write tabs or bars often escape no quotes.
+ *
+ * @param {Row[]} rows
+ */
+export function joinedLineOf(rows) {
+  return rows.find(({ fields, separator }) => "\t|".includes(separator) && fields.some((field) => field.includes(separator) && LINE_END.test(field)))?.line;
+}
+
+/**
  * Name the columns of numbers that stay texts, each with the first cell that is the reason.
  *
  * @param {Row[]} rows which `documentsOf` has accepted

@@ -6,7 +6,7 @@ import { freshId, h } from "../../core/dom.js";
 import { checkEncoding, ENCODINGS, tellingWord, textIn, unicodeText } from "../../core/file-text.js";
 import { bytes, count, things } from "../../core/format.js";
 import { idText, parse, plain, write } from "../../core/json.js";
-import { documentsOf, idCellsOf, readRows, textsAmongNumbers } from "../../core/tables.js";
+import { documentsOf, idCellsOf, joinedLineOf, readRows, textsAmongNumbers } from "../../core/tables.js";
 import { closeOnLeave, note, noteProblem, openDialog, problemBox } from "../../widgets/dialog.js";
 import { jsonView } from "../../widgets/json-text.js";
 import { checkIdTypes, idKeyOf } from "./import-ids.js";
@@ -100,9 +100,8 @@ async function offerFile(place, file, done) {
       const rows = isTable ? readRows(text, file.name) : [];
       lines = isTable ? documentsOf(rows, isTyped.checked).map(write) : linesOf(text);
       idCells = idCellsOf(rows);
-      const mixed = isTyped.checked ? textsAmongNumbers(rows) : [];
-      warning.hidden = !mixed.length;
-      warning.textContent = `These columns stay texts, with all their numbers: ${mixed.join(", ")}. If you need numbers, correct such cells, or use raftdoc import with --infer.`;
+      warning.textContent = warningOf(rows, isTyped.checked);
+      warning.hidden = !warning.textContent;
       told.textContent = lines.length ? `${things(lines.length, "document")} for ${place.name}. The first one:` : "There is nothing in this file.";
       example.replaceChildren(...(lines.length ? [jsonView(parse(lines[0]))] : []));
     } catch (error) {
@@ -284,4 +283,19 @@ function problemText(error, begin) {
   // The lines of a request are not those of the file, which can have empty ones, a head, or a list.
   const where = place?.line ? `Document ${count(begin + place.line)}: ` : "";
   return where + (place?.detail ?? (error instanceof Error ? error.message : String(error)));
+}
+
+/**
+ * Return what a table may mean in another way than the page reads it.
+ *
+ * @param {import("../../core/tables.js").Row[]} rows
+ * @param {boolean} isTyped
+ */
+function warningOf(rows, isTyped) {
+  const joined = joinedLineOf(rows);
+  const mixed = isTyped ? textsAmongNumbers(rows) : [];
+  const warnings = [];
+  if (joined) warnings.push(`Line ${joined} has a quoted cell with line breaks and separators. If those are rows of their own, export the table as CSV or JSON.`);
+  if (mixed.length) warnings.push(`These columns stay texts, with all their numbers: ${mixed.join(", ")}. If you need numbers, correct such cells, or use raftdoc import with --infer.`);
+  return warnings.join(" ");
 }
