@@ -20,6 +20,8 @@ from raftdoc.client import cursor
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.errors import InvalidRequest, NotFound
 from raftdoc.database.parts.queries import PartQueries
+from raftdoc.errors import OutcomeUnknown
+from raftdoc.gateway.transactions import Transactions
 from raftdoc.telemetry.metrics import Registry
 
 AWAY = [("shop", "away")]
@@ -254,3 +256,44 @@ async def test_a_change_of_settings_is_not_answered_with_those_of_another_databa
     with pytest.raises(NotFound) as raised:
         await own["shop"].keep_changes(old=False)
     assert raised.value.outcome == "applied"
+
+
+@pytest.mark.parametrize("method", ["commit_transaction", "request_outcome"])
+async def test_a_commit_is_not_denied_if_its_database_is_renamed_while_a_node_looks_for_it(
+    client: Any, world: World, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    async def rename_and_act(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.setattr(database, method, act)
+        await database.rename_database(world.request(), "shop", "away")
+        return await act(*arguments, **options)
+
+    database = world.database("n1")
+    act = getattr(database, method)
+    async with client.start_session() as session:
+        await session.with_transaction(lambda _: client.shop.stock.insert_one({}, session=session))
+        # The driver asks again, at a node that does not know the transaction.
+        monkeypatch.setattr(Transactions, "find", lambda *_: None)
+        monkeypatch.setattr(database, method, rename_and_act)
+        await session.commit_transaction()
+    assert await client.away.stock.count_documents({}) == 1
+
+
+@pytest.mark.parametrize("is_done", [False, True])
+async def test_a_transaction_is_done_once_if_its_answer_is_lost_and_its_database_renamed(
+    client: Any, world: World, monkeypatch: pytest.MonkeyPatch, is_done: bool
+) -> None:
+    async def lose_and_rename(request: Any, name: str, checks: Any, writes: Any, **options: Any) -> Any:
+        if not writes:
+            return await commit(request, name, checks, writes, **options)
+        monkeypatch.undo()
+        if is_done:
+            await commit(request, name, checks, writes, **options)
+        await database.rename_database(world.request(), "shop", "away")
+        raise OutcomeUnknown("the leader was lost")
+
+    database = world.database("n1")
+    commit = database.commit_transaction
+    monkeypatch.setattr(database, "commit_transaction", lose_and_rename)
+    async with client.start_session() as session:
+        await session.with_transaction(lambda _: client.shop.stock.insert_one({}, session=session))
+    assert [await client[name].stock.count_documents({}) for name in ("away", "shop")] == [is_done, not is_done]

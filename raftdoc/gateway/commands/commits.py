@@ -173,7 +173,7 @@ class Commits:
     async def _commit_own(self, command: Command, transaction: Transaction) -> Body:
         """Commit a transaction that this node has."""
         transaction.check_not_failed()
-        transaction.is_sealed = True
+        is_retry, transaction.is_sealed = transaction.is_sealed, True
         await self._make(command, transaction)
         if transaction.is_over:
             # That took so long that its writes were forgotten.
@@ -195,6 +195,9 @@ class Commits:
             raise
         except (Conflict, InvalidRequest, NotFound) as error:
             self._transactions.end(command)
+            if error.code == "database_not_found" and (is_retry or error.outcome != "not_applied"):
+                # Safety: the database may have done an earlier attempt before it got another name.
+                return await self._recover(command)
             if isinstance(error, InvalidQuery) and (error.pointer or "").startswith(("/checks/", "/filter")):
                 # A check can be larger than the filter of its query. It would be so the next time as well.
                 detail = f"the commit cannot check a filter of the transaction: {error.detail}"
@@ -265,6 +268,7 @@ class Commits:
         """Return the databases in which a transaction may be that this node does not know.
 
         Drivers return the token that names the database to a router only. Of a replica set, all are asked.
+        So are they if no database has that name: it may have been renamed since the commit.
         """
         token = command.body.get(TOKEN)
         named = token.get("database") if isinstance(token, dict) else None
@@ -273,9 +277,9 @@ class Commits:
         if names and caller is not None and not caller.rights.sees(names[0]):
             # He may have lost the right since the commit, and `gone` would say that it was not done.
             raise caller.rights.denied(Verb.WRITE, names[0])
-        if token is None:
+        if token is None or (names and self._database.home_of(names[0]) is None):
             names = [info.name for info in await self._database.databases(self._short_step(command))]
-        return names
+        return [named] if isinstance(named, str) and named in names else names
 
     async def _recover(self, command: Command) -> Body:
         """Tell what became of a commit that another node was given, or this one before it started."""
@@ -287,7 +291,7 @@ class Commits:
 
         async def has_done(name: str) -> bool:
             try:
-                return await self._was_done(command, name, key)
+                return await self._was_done(command, name, key, is_listed=True)
             except RaftdocError as error:
                 if not error.retryable:
                     raise
@@ -300,11 +304,14 @@ class Commits:
                 return {"ok": 1.0}
         raise silences[0] if silences else gone(key)
 
-    async def _was_done(self, command: Command, database: str, key: str) -> bool:
+    async def _was_done(self, command: Command, database: str, key: str, *, is_listed: bool = False) -> bool:
         """Return whether a database has done a commit. If it has not, it never will.
 
         The key is used for a transaction that does nothing. Either it was used before, and the commit is decided; or
-        the commit can never be done any more.
+        the commit can never be done any more. `is_listed`: this command has just found the name in the catalog.
+
+        Raises:
+            OutcomeUnknown: the database has just lost its name. The driver asks again, and may find it under another.
         """
         request = self._short_step(command)
         request.idempotency = _named(key, BURN, request)
@@ -312,11 +319,16 @@ class Commits:
             await self._database.commit_transaction(
                 request, database, [], [], bytes_max=self._settings.document_bytes_max, answer=None
             )
-        except NotFound:
-            return False
+        except NotFound as error:
+            if is_listed:
+                raise OutcomeUnknown(error.detail) from None
         except KeyReused:
-            with suppress(NotFound):  # It was another user's.
+            try:
                 return (await self._database.request_outcome(self._short_step(command), database, key)).outcome.is_ok
+            except NotFound as error:
+                # A missing request was another user's.
+                if error.what != "request":
+                    raise OutcomeUnknown(error.detail) from None
         return False
 
     def _short_step(self, command: Command) -> Request:
