@@ -340,7 +340,9 @@ async def unfinished_fate(look_up: Callable[[str], Awaitable[Fate]], key: str) -
     try:
         while not (step := await look_up(_step_key(key, number))).outcome.is_ok:
             number += 1
-    except NotFound:
+    except NotFound as error:
+        if error.what != "request":
+            raise
         return None
     # Other kinds of requests derive the same keys.
     data = step.outcome.data

@@ -289,7 +289,9 @@ class PartQueries:
         async def is_missing(group: GroupId) -> bool:
             try:
                 await self._road.do_in(group, calls.COLLECTION, request, database, collection)
-            except NotFound:
+            except NotFound as error:
+                if error.what != "collection":
+                    raise
                 return True
             return False
 
