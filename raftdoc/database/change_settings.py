@@ -43,9 +43,11 @@ class ChangeSettings:
         # What the answer says of the state that it is of is the catalog's.
         asked = replace(request, deadline_ns=min(request.deadline_ns, self._reads.now_ns() + PATIENCE_NS))
         try:
-            return await self._road.do(CHANGES, asked, database)
+            info = await self._road.do(CHANGES, asked, database)
         except NOT_NOW:
             return None
+        request.take_in_age(asked)
+        return info
 
     async def _info_here(self, request: Request, database: str) -> ChangesInfo:
         return database_machine(await self._reads.barrier(request, database)).changes_info()

@@ -158,10 +158,14 @@ class Request:
         for group, index in part.oldest or part.indexes:
             oldest[group] = min(index, oldest.get(group, index))
         self.indexes, self.oldest = tuple(sorted(reached.items())), tuple(sorted(oldest.items()))
-        if part.staleness_ms is not None:
-            self.staleness_ms = max(part.staleness_ms, self.staleness_ms or 0)
+        self.take_in_age(part)
         if part.violations is not None:
             self._add_violations(*part.violations)
+
+    def take_in_age(self, part: Request) -> None:
+        """Take in only how old the state of a group may be."""
+        if part.staleness_ms is not None:
+            self.staleness_ms = max(part.staleness_ms, self.staleness_ms or 0)
 
     def take_in_all(self, parts: Sequence[Request]) -> None:
         """Do the same for several groups that have been read."""

@@ -311,11 +311,8 @@ class PartOperations:
     async def sizes(self, request: Request, database: str, parts: Sequence[PartInfo]) -> tuple[PartInfo, ...]:
         """Return the parts with their sizes, of those that answer now."""
         # What the answer says of the state that it is of is the catalog's.
-        patience_ns = min(request.deadline_ns, self._now_ns() + PATIENCE_NS)
-        asked = [
-            self._road.do_in(part.group, calls.COLLECTIONS, replace(request, deadline_ns=patience_ns), database)
-            for part in parts
-        ]
+        reading = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + PATIENCE_NS))
+        asked = [self._road.do_in(part.group, calls.COLLECTIONS, reading, database) for part in parts]
         found = []
         for part, infos in zip(parts, await asyncio.gather(*asked, return_exceptions=True), strict=True):
             if isinstance(infos, BaseException):
@@ -326,6 +323,7 @@ class PartOperations:
             document_count = sum(info.document_count for info in infos)
             document_bytes = sum(info.document_bytes for info in infos)
             found.append(part._replace(document_count=document_count, document_bytes=document_bytes))
+        request.take_in_age(reading)
         return tuple(found)
 
     async def _groups(self, request: Request, database: str) -> tuple[GroupId, tuple[GroupId, ...]]:
