@@ -324,7 +324,12 @@ class Database:
                 detail = f"{each} is part of the files of the database, and cannot be renamed or replaced"
                 raise InvalidRequest(detail, pointer="/to" if each == to else None)
         command = commands.rename_collection(name, to, drop_target=drop_target, idempotency=request.idempotency)
-        outcome = await self._places.newest(self._writes.write)(request, database, command, collection=name)
+        return await self._places.newest(self._places.bound(self._rename))(request, database, name, to, command)
+
+    async def _rename(
+        self, request: Request, database: str, name: str, to: str, command: bytes
+    ) -> tuple[Outcome, CollectionInfo]:
+        outcome = await self._writes.write(request, database, command, collection=name)
         request.min_index = request.indexes
         with applied():
             return outcome, await self.collection_info(request, database, to)
