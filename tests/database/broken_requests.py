@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from itertools import product
+from itertools import count, product
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -24,7 +24,7 @@ from raftdoc.api.server import HttpServer, HttpSettings
 from raftdoc.cluster.group_calls import GroupCalls
 from raftdoc.database.calls.caller import Caller
 from raftdoc.database.router import Router
-from raftdoc.errors import DeadlineExceeded, RaftdocError, Unavailable
+from raftdoc.errors import DeadlineExceeded, OutcomeUnknown, RaftdocError, Unavailable
 from raftdoc.node.node import Node
 from raftdoc.telemetry.metrics import Registry
 from tests.api.wire import Answer, Wire
@@ -65,6 +65,31 @@ class Trial(NamedTuple):
     answer: Answer
     state: dict[str, Any]
     step_count: int
+
+
+class Loss:
+    """Loses the answer to one write, as a broken link does. The node has time left, and may send the write again."""
+
+    def __init__(self, number: int = 0) -> None:
+        self.step_count: int | None = None
+        """The steps that were counted when the answer was lost; None: the request has fewer writes."""
+        self._left = number
+
+    def install(self, patch: pytest.MonkeyPatch, step_count: Callable[[], int]) -> None:
+        attempt = Router._attempt
+
+        def write(router: Router, group: Any, command: bytes, deadline_ns: int, waiter: Any, request: Any) -> None:
+            def lose(done: asyncio.Future[Any]) -> None:
+                self.step_count = step_count()
+                if not waiter.done():
+                    waiter.set_exception(done.exception() or OutcomeUnknown("planted"))
+
+            self._left -= 1
+            deaf = asyncio.get_running_loop().create_future()
+            deaf.add_done_callback(lose)
+            attempt(router, group, command, deadline_ns, waiter if self._left else deaf, request)
+
+        patch.setattr(Router, "_attempt", write)
 
 
 class Breaker:
@@ -203,7 +228,7 @@ class Client:
         return state
 
 
-async def _trial(case: Case, layout: Layout, breaker: Breaker) -> Trial:
+async def _trial(case: Case, layout: Layout, breaker: Breaker, loss: Loss) -> Trial:
     async with World(max(layout.nodes, case.nodes_min), leases=False) as world:
         _, shop = await world.database("n1").create_database(world.request(), "shop", {"parts": layout.parts})
         # A node without a replica has to call its peers.
@@ -214,6 +239,7 @@ async def _trial(case: Case, layout: Layout, breaker: Breaker) -> Trial:
             core = world.node(shop.replicas[0]).replicas[shop.group].core
             term = core.term
             with pytest.MonkeyPatch.context() as patch:
+                loss.install(patch, lambda: breaker.step_count)
                 breaker.install(patch)
                 answer = await client.send(case.ask, **({"Idempotency_Key": "k"} if layout.has_key else {}))
             step_count = breaker.step_count
@@ -224,25 +250,39 @@ async def _trial(case: Case, layout: Layout, breaker: Breaker) -> Trial:
             await client.server.close(drain_s=0)
 
 
-def trial(case: Case, layout: Layout, fault: Fault = "once", step: int = 0) -> Trial:
+def trial(case: Case, layout: Layout, fault: Fault = "once", step: int = 0, loss: Loss | None = None) -> Trial:
     with asyncio.Runner(loop_factory=lambda: SteadyLoop(0)) as runner:
-        return runner.run(_trial(case, layout, Breaker(fault, step)))
+        return runner.run(_trial(case, layout, Breaker(fault, step), loss or Loss()))
 
 
-def untruths(case: Case, layout: Layout, *faults: Fault) -> Iterator[str]:
-    """Yield each answer that the state belies."""
+def steps_of(count_steps: Callable[[Loss], int], after_loss: int) -> Iterator[tuple[int, int]]:
+    """Yield the number of each write whose answer can be lost, with each of the next steps, up to `after_loss`."""
+    for lost in count(1):
+        last = count_steps(loss := Loss(lost))
+        if loss.step_count is None:
+            assert lost > 1, "the request has no write"
+            return
+        # Step 0 leaves the loss as the only fault.
+        yield from product([lost], [0, *range(loss.step_count + 1, last + 1)[:after_loss]])
+
+
+def untruths(case: Case, layout: Layout, *faults: Fault, after_loss: int = 0) -> Iterator[str]:
+    """Yield each answer that the state belies. `after_loss`: the faults meet this many steps behind a `Loss`."""
     before, whole = trial(case._replace(ask=Ask("GET", "/livez")), layout).state, trial(case, layout)
     assert whole.answer.status < 300, whole.answer.body
     assert whole.state != before, "the request changes nothing"
-    for fault, step in product(faults, range(1, whole.step_count + 1)):
-        answer, state, _ = trial(case, layout, fault, step)
+    steps = [(0, step + 1) for step in range(whole.step_count)]
+    if after_loss:
+        steps = [*steps_of(lambda loss: trial(case, layout, loss=loss).step_count, after_loss)]
+    for fault, (lost, step) in product(faults, steps):
+        answer, state, _ = trial(case, layout, fault, step, Loss(lost))
         for outcome, names in claims(case.ask, answer, {*before, *whole.state, *state}):
             wanted = {"applied": whole.state, "not_applied": before, "unknown": state}[outcome]
             wrong = {
                 name: state.get(name, "missing") for name in names if state.get(name, ...) != wanted.get(name, ...)
             }
             if wrong or answer.status == 500:
-                yield f"{fault} at step {step} of {whole.step_count}: {answer.status} {outcome}, but {wrong}"
+                yield f"{lost=}, {fault} at {step=}: {answer.status} {answer.body[:300]!r} is {outcome}, but {wrong}"
 
 
 def claims(ask: Ask, answer: Answer, names: set[str]) -> Iterator[tuple[str, set[str]]]:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Iterator
 from typing import Any, NamedTuple
 
 import pytest
-from broken_requests import ORDERS, SETTLE_S, SHOP, Ask, Case, Client, claims
+from broken_requests import ORDERS, SETTLE_S, SHOP, Ask, Case, Client, Loss, claims, steps_of
 from test_true_outcomes import OF_DATA
 from virtual_time import SteadyLoop, let_pass
 from world import World
@@ -82,7 +82,7 @@ async def states_of(client: Client) -> list[dict[str, Any]]:
     ]
 
 
-async def _trial(case: Case, part_counts: tuple[int, int], headers: dict[str, str], step: int) -> Trial:
+async def _trial(case: Case, part_counts: tuple[int, int], headers: dict[str, str], step: int, loss: Loss) -> Trial:
     async with World(1, leases=False) as world:
         client, swapper = Client(world, "n1"), Swapper(world, step)
         documents = Ask("POST", f"{ORDERS}/docs", [{"_id": id, "n": 1} for id in "abcdef"])
@@ -90,6 +90,7 @@ async def _trial(case: Case, part_counts: tuple[int, int], headers: dict[str, st
             for ask in Ask("PUT", SHOP, {"parts": count}), documents, *case.before:
                 assert (await client.send(ask._replace(path=ask.path.replace(SHOP, path)))).status < 300
         with pytest.MonkeyPatch.context() as patch:
+            loss.install(patch, lambda: swapper.step_count)
             swapper.install(patch)
             answer = await client.send(case.ask, **headers)
         await swapper.finish()
@@ -101,19 +102,28 @@ async def _trial(case: Case, part_counts: tuple[int, int], headers: dict[str, st
         return Trial(answer, [*at_once, settled], swapper.step_count)
 
 
-def untruths(case: Case, part_counts: tuple[int, int], headers: dict[str, str]) -> Iterator[str]:
-    def trial(ask: Ask, step: int = 0) -> Trial:
+def untruths(
+    case: Case, part_counts: tuple[int, int], headers: dict[str, str], *, after_loss: int = 0
+) -> Iterator[str]:
+    def trial(loss: Loss, step: int = 0) -> Trial:
         with asyncio.Runner(loop_factory=lambda: SteadyLoop(0)) as runner:
-            return runner.run(_trial(case._replace(ask=ask), part_counts, headers, step))
+            return runner.run(_trial(case, part_counts, headers, step, loss))
 
-    whole = trial(case.ask)
+    whole = trial(Loss())
     done, before = whole.states[-1]
     assert whole.step_count
     assert done != before, whole.answer.body
-    for step in range(1, whole.step_count + 1):
-        answer, moments, _ = trial(case.ask, step)
-        where = f"step {step} of {whole.step_count}: {answer.status} {answer.body[:300]!r}"
-        if answer.status >= 400 and answer.code != "database_not_found":
+    steps = [(0, step + 1) for step in range(whole.step_count)]
+    if after_loss:
+        steps = [*steps_of(lambda loss: trial(loss).step_count, after_loss)]
+    for lost, step in steps:
+        answer, moments, _ = trial(Loss(lost), step)
+        where = f"{lost=}, {step=}: {answer.status} {answer.body[:300]!r}"
+        if (
+            answer.status >= 400
+            and answer.code != "database_not_found"
+            and not (lost and answer.code == "outcome_unknown")
+        ):
             yield f"{where} names another cause"
         for states in moments:
             if before not in states:
