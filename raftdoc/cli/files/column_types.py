@@ -98,8 +98,22 @@ def merged(one: Kind, other: Kind, *, is_in_id: bool = False) -> Kind:
         members[name] = merged(members.get(name, NULL), kind, is_in_id=is_in_id or name == "_id")
     if is_in_id and [name for name in members if name in added] != [*added]:
         # Columns have one order, and in another order the members make another id.
-        return JSON
+        names = _interleaved([name for name, _ in one.members], [*added])
+        if [name for name in names if name in added] != [*added]:
+            return JSON
+        members = {name: members[name] for name in names}
     return Kind(one.name, tuple(members.items())) if len(members) <= NAMES_MAX else JSON
+
+
+def _interleaved(known: list[str], added: list[str]) -> list[str]:
+    """Return the known names in their order, with each new one before the name that follows it in `added`."""
+    names, place = [*known], len(known)
+    for name in reversed(added):
+        if name in names:
+            place = names.index(name)
+        else:
+            names.insert(place, name)
+    return names
 
 
 def for_parquet(kind: Kind) -> Kind:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from raftdoc.cli.files.column_types import kind_of, merged
 from raftdoc.cli.files.json_documents import record_of
 from raftdoc.cli.import_ids import _remedy
 from tests.cli.files.reading_files import read, written
@@ -44,3 +45,9 @@ def test_the_advice_names_no_column_id_if_the_table_has_only_its_members() -> No
 def test_the_advice_for_an_id_that_is_stored_as_a_number_also_helps_if_infer_keeps_it_as_text() -> None:
     record = record_of(b'{"_id":"1.50"}', 2)._replace(id_cell="1.50")
     assert "--type _id:number" in _remedy(record, 1.5)
+
+
+@pytest.mark.parametrize(("one", "other"), [("ad", "abcd"), ("bcd", "ab"), ("ac", "bcd"), ("abc", "ad")])
+def test_ids_that_only_lack_members_keep_their_columns(one: str, other: str) -> None:
+    first, second, whole = (kind_of({"_id": dict.fromkeys(names, 1)}) for names in (one, other, "abcd"))
+    assert merged(first, second) == whole
