@@ -452,6 +452,36 @@ def test_a_table_is_refused_if_it_shows_a_stored_id_but_gives_another(
     assert f"has the _id {json.dumps(id, separators=(',', ':'))}," in told if is_refused else told == ""
 
 
+@pytest.mark.parametrize(
+    ("stored", "table", "count"),
+    [
+        ([], "_id.a,_id.b\n1,2", 0),
+        ([{"a": 1, "b": 2}], "_id.a,_id.b\n1,2", 1),
+        ([7], "_id.$oid\n" + "1" * 24, 1),
+        ([7], "_id.day.$date,_id.n\n2024-03-05T00:00:00Z,1", 2),
+        ([7], "_id\n0000-00-00T00:00:00Z\n2023-02-30T00:00:00Z", 0),
+        ([7], '_id\n"{""$a"": 1}"\n"{""a"": [99999999999999999999]}"', 0),
+    ],
+)
+def test_the_check_of_a_table_asks_for_no_needless_ids(
+    run: Any, raftdoc_database: Any, stored: list[Any], table: str, count: int
+) -> None:
+    for id in stored:
+        raftdoc_database.collection("goods").insert_one({"_id": id})
+    check = """async (m, database, text) => {
+        const [{write}, tables] = [await import("/ui/core/json.js"), await import("/ui/core/tables.js")];
+        const [rows, send, asked] = [tables.readRows(text), window.fetch, []];
+        const lines = tables.documentsOf(rows, true).map(write);
+        window.fetch = (path, options) => {
+            if (path.endsWith("/get-many")) asked.push(...JSON.parse(options.body).ids);
+            return send(path, options);
+        };
+        const checked = m.checkIdTypes({database, name: "goods"}, lines, tables.idCellsOf(rows));
+        return checked.then(() => asked.length).finally(() => (window.fetch = send));
+    }"""
+    assert run("pages/data/import-ids.js", check, raftdoc_database.name, table) == count
+
+
 def test_a_file_that_is_no_text_is_refused(run: Any) -> None:
     read = "(m, bytes) => { try { return m.unicodeText(new Uint8Array(bytes).buffer) } catch (e) { return e.message } }"
     told = run("core/file-text.js", read, list(b"PK\x03\x04\x14\x00\x06\xff"))

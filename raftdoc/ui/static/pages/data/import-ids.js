@@ -25,9 +25,16 @@ const PLAIN_FORMS = Object.entries({
  * @param {AbortSignal} signal
  */
 export async function checkIdTypes(place, lines, cells, signal) {
+  // An object has many lookalikes. They do not matter in an empty collection, nor if the id itself is there.
+  const areObjects = cells[0] instanceof Map;
+  if (areObjects && !(await hasDocuments(place, signal))) return;
   for (let begin = 0; begin < lines.length; begin += IDS_OF_REQUEST) {
     const ids = lines.slice(begin, begin + IDS_OF_REQUEST).map((line) => parse(line).get("_id"));
-    const pairs = ids.flatMap((id, index) => valuesLike(cells[begin + index]).filter((other) => mayBeId(other) && !same(id, other)).map((other) => ({ id, other })));
+    const known = await existing(place, areObjects ? ids.filter(mayBeId) : [], signal);
+    const pairs = ids.flatMap((id, index) => {
+      if (id !== undefined && known.has(keyOf(id))) return [];
+      return valuesLike(cells[begin + index]).filter((other) => mayBeId(other) && !same(id, other)).map((other) => ({ id, other }));
+    });
     const others = await existing(place, pairs.map(({ other }) => other), signal);
     const doubtful = pairs.filter(({ other }) => others.has(keyOf(other)));
     const replaced = await existing(place, doubtful.map(({ id }) => id).filter(mayBeId), signal);
@@ -41,7 +48,35 @@ export async function checkIdTypes(place, lines, cells, signal) {
 
 /** @param {any} value */
 function mayBeId(value) {
-  return ![undefined, null, ""].includes(value) && !Array.isArray(value);
+  return ![undefined, null, ""].includes(value) && !Array.isArray(value) && mayBeStored(value);
+}
+
+/** Each value that a node refuses costs a request, and every row may have one. @param {any} value @returns {boolean} */
+function mayBeStored(value) {
+  if (value instanceof Exact) return /[.e]/i.test(String(value)) ? Number.isFinite(Number(String(value))) : spellsValue(String(value));
+  if (Array.isArray(value)) return value.every(mayBeStored);
+  if (!(value instanceof Map)) return true;
+  const tag = tagOf(value);
+  if (!tag) return [...value].every(([name, member]) => !name.startsWith("$") && mayBeStored(member));
+  const inner = value.get(tag);
+  if (inner instanceof Map) return !tagOf(inner) && [...inner.values()].every((member) => typeof member === "string");
+  return typeof inner === "string" && inner !== "" && (tag !== "$date" || isDay(inner.split(/[T ]/i)[0]));
+}
+
+/** @param {string} text */
+function isDay(text) {
+  return !text.startsWith("0000") && new Date(text).toJSON() === `${text}T00:00:00.000Z`;
+}
+
+/** A user who may only write finds none. @param {import("./collection.js").Place} place @param {AbortSignal} signal */
+async function hasDocuments(place, signal) {
+  try {
+    const answer = await api.call("POST", api.collectionPath(place.database, place.name, "query"), { limit: 1, projection: { _id: 1 } }, { signal });
+    return answer.documents.length > 0;
+  } catch (error) {
+    if (error instanceof api.Problem && [403, 404].includes(error.status)) return false;
+    throw error;
+  }
 }
 
 /**
@@ -92,7 +127,7 @@ async function existing(place, ids, signal) {
     } catch (error) {
       if (!(error instanceof api.Problem)) throw error;
       if ([403, 404].includes(error.status)) break;
-      // A node refuses to look for what cannot be an id, such as the 30th of February.
+      // A node refuses to look for what cannot be an id, such as an object that is too long.
       const invalid = /^\/ids\/(\d+)/.exec(error.places[0]?.pointer ?? "");
       if (!invalid) throw error;
       left.splice(Number(invalid[1]), 1);
