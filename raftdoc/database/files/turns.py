@@ -174,27 +174,25 @@ class Turns:
             NotFound: it has no version that could be deleted.
             PreconditionFailed: see `Condition`.
         """
+        once = partial(self._attempt, request, database, name, file, condition, own)
         # Safety: another database that gets the name can have the same turn, but other versions of the file.
-        act = partial(self._change, request, database, name, file, condition, own, key)
-        return await self._store.in_one_database(request, database, act)
+        return await self._store.in_one_database(request, database, partial(self._repeat, request, database, key, once))
 
-    async def _change(
+    async def _repeat(
         self,
         request: Request,
         database: str,
-        name: str,
-        file: StoredFile | None,
-        condition: Condition | None,
-        own: OwnWrites | None,
         key: Idempotency | None,
+        once: Callable[[Idempotency | None], Awaitable[Written]],
     ) -> Written:
+        """Try a change until it is done or refused. `once` takes the key of one attempt."""
         attempt = 0
         while True:
             keyed, done = await self.earlier(request, database, key)
             if done is not None:
                 return done
             try:
-                return await self._attempt(request, database, name, file, condition, own, keyed)
+                return await once(keyed)
             except (PreconditionFailed, NotFound) as error:
                 if error.outcome != "not_applied":
                     # Safety: the next look could fail as `not_applied`, and all would begin again in another database.
