@@ -61,7 +61,7 @@ def taking_nothing(pipeline: list[Any]) -> list[Any]:
 
 
 async def _any_collection(database: Database, command: Command, gone: set[str]) -> str | None:
-    """Return a collection that the caller may read, and that is not `gone`. Return None if there is none."""
+    """Return a readable collection other than `gone`, or None if the caller may read no other."""
     caller = command.request.caller
     try:
         infos = await database.collections(command.step(), command.database)
