@@ -126,7 +126,7 @@ class Database:
         self.diagnostics = diagnostics
         self.wall_ms = node.time_ms
         self._road = road
-        self.own_request = road.own_request
+        self.own_step = road.own_step
         self._reads = Reads(node, directory, router, places, keeper.see_committed)
         self._writes = Writes(directory, router, places, home)
         self._indexes = Indexes(directory, self._reads, self._writes)
@@ -391,9 +391,6 @@ class Database:
             NotFound: no database has the name now.
         """
         request.bound_to = await self._places.record(database, deadline_ns=request.deadline_ns)
-
-    def own_step(self, request: Request) -> Request:
-        return self._road.own_step(request)
 
     async def in_one_database(self, request: Request, database: str, act: Callable[[], Awaitable[Found]]) -> Found:
         async def do(_request: Request, _database: str) -> Found:

@@ -79,7 +79,7 @@ async def test_a_new_token_takes_the_room_of_the_one_that_has_expired_first(
     monkeypatch.setattr("raftdoc.statemachine.access_commands.TOKENS_MAX", 3)
     database = world.database("n1")
     for name, expires_ms in (("a", 2), ("b", 1), ("c", None)):
-        request = database.own_request(world.request().deadline_ns)
+        request = database.own_step(world.request())
         await database.accounts.add_token(request, name, "ada", roles=None, expires_ms=expires_ms)
     for name, status, left in (("d", 201, "acd"), ("e", 201, "cde"), ("f", 409, "cde")):
         assert (await locked("PUT", f"/v1/tokens/{name}", {}, by="ada")).status == status

@@ -143,13 +143,13 @@ async def test_what_is_deleted_before_its_creation_is_sent_again_stays_deleted(m
 
     async def drop_first(router: Router, *arguments: Any, **options: Any) -> None:
         monkeypatch.setattr(Router, "back_off", back_off)
-        await drops[0](database, database.own_request(world.request().deadline_ns))
+        await drops[0](database, database.own_step(world.request()))
 
     async with World(1) as world:
         await world.create("shop")
         database = world.database("n1")
         await make_new_user(database, world.request())
-        request = partial(database.own_request, world.request().deadline_ns)
+        request = partial(database.own_step, world.request())
         for make in (make_user, make_token, make_role, schedule):
             lose_next_answer(monkeypatch)
             monkeypatch.setattr(Router, "back_off", drop_first)

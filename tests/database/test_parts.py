@@ -1083,7 +1083,7 @@ async def test_a_write_whose_sender_loses_his_rights_on_the_way_creates_no_colle
     monkeypatch.setattr(Home, "_create", create_later)
     with pytest.raises(LoginRequired):
         await put(world, "n1", "ada")
-    assert not await database.collections(database.own_request(world.request().deadline_ns), "shop")
+    assert not await database.collections(database.own_step(world.request()), "shop")
 
 
 async def test_a_query_waits_for_a_part_that_lags_on_its_node() -> None:

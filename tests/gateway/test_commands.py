@@ -481,7 +481,7 @@ async def test_the_sizes_of_databases_are_told_though_one_is_dropped_meanwhile(
 
     async def drop_first(database: Database, request: Request, name: str) -> Any:
         if name == "bank":
-            await database.drop_database(database.own_request(request.deadline_ns), name)
+            await database.drop_database(database.own_step(request), name)
         return await collections(database, request, name)
 
     monkeypatch.setattr(Database, "collections", drop_first)
