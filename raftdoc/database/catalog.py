@@ -179,10 +179,13 @@ class Catalog:
         forget = commands.forget_database(record.name, record.group)
         await self._router.write(CATALOG_GROUP, forget, deadline_ns, has_key=True)
 
-    async def list(self, request: Request) -> list[DatabaseInfo]:
+    async def records(self, request: Request) -> list[DatabaseRecord]:
         await self._router.catalog_barrier(request)
         records = self._directory.catalog.databases.values()
-        return [self._info(record) for record in sorted(records, key=lambda r: r.name) if record.state == "open"]
+        return [record for record in sorted(records, key=lambda r: r.name) if record.state == "open"]
+
+    async def list(self, request: Request) -> list[DatabaseInfo]:
+        return [self._info(record) for record in await self.records(request)]
 
     async def info(self, request: Request, name: str) -> DatabaseInfo:
         await self._router.catalog_barrier(request)

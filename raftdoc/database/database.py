@@ -422,6 +422,10 @@ class Database:
         await self._status.spread(outcome.entry_index, request.deadline_ns)
         return outcome
 
+    async def records(self, request: Request) -> list[DatabaseRecord]:
+        """Return the open databases, also those that the caller may not see."""
+        return await self._catalog.records(request)
+
     async def databases(self, request: Request) -> list[DatabaseInfo]:
         caller, databases = request.caller, await self._catalog.list(request)
         return databases if caller is None else [info for info in databases if caller.rights.sees(info.name)]

@@ -223,7 +223,7 @@ class Dispatcher:
                 if number_of(error) == WRITE_CONFLICT:
                     await back_off(transaction, command, self._database.now_ns(), self._random)
                 raise
-        return {**answer, TOKEN: {"database": transaction.database}}
+        return {**answer, TOKEN: transaction.recovery_token}
 
     async def _do_or_end(self, command: Command, row: Row, transaction: Transaction) -> Body:
         """Do a command, and end its transaction if it fails. The error of an outdated one becomes a conflict."""
@@ -257,8 +257,7 @@ class Dispatcher:
         database, collection = _place_of(command)
         transaction.check_database(database)
         if is_first:
-            await self._commits.prepare(command, database, collection)
-            await self._commits.claim(command, transaction)
+            await self._commits.prepare(command, transaction, collection)
         if is_writing(command.body.get("pipeline")):
             raise CommandRefused("$out and $merge cannot be in a multi-document transaction.", NOT_IN_TRANSACTIONS)
 

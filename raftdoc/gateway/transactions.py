@@ -36,6 +36,7 @@ from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_S
 from raftdoc.query.filters.portable import portable_part
 from raftdoc.statemachine import checks, commands
+from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.checks import CHECKS_MAX
 
 LIFE_S_MAX: Final = 60
@@ -58,6 +59,8 @@ class Transaction:
     """In its session: each one has a higher number than those before it."""
     database: str
     started_ns: int
+    record: DatabaseRecord | None = None
+    """The database that had the name at the first command. Safety: no other knows the key of an earlier attempt."""
     checks: dict[tuple[str, bytes, bool], TransactionCheck] = field(default_factory=dict)
     """By collection, filter, and whether the read has left the groups of the first one. Of each, the first counts."""
     checks_bytes: int = 0
@@ -98,6 +101,11 @@ class Transaction:
     @property
     def session(self) -> str:
         return self.key.rpartition(":")[0]
+
+    @property
+    def recovery_token(self) -> Body:
+        """Tells another node where to look for the commit. A database keeps its group when it gets another name."""
+        return {"database": self.database, "group": None if self.record is None else self.record.group}
 
     @property
     def is_writing(self) -> bool:

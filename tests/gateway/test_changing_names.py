@@ -279,8 +279,9 @@ async def test_a_commit_is_not_denied_if_its_database_is_renamed_while_a_node_lo
 
 
 @pytest.mark.parametrize("is_done", [False, True])
+@pytest.mark.parametrize("renames", [AWAY, SWAP], ids=["away", "swap"])
 async def test_a_transaction_is_done_once_if_its_answer_is_lost_and_its_database_renamed(
-    client: Any, world: World, monkeypatch: pytest.MonkeyPatch, is_done: bool
+    own: AsyncClient, client: Any, world: World, monkeypatch: pytest.MonkeyPatch, is_done: bool, renames: Any
 ) -> None:
     async def lose_and_rename(request: Any, name: str, checks: Any, writes: Any, **options: Any) -> Any:
         if not writes:
@@ -288,12 +289,13 @@ async def test_a_transaction_is_done_once_if_its_answer_is_lost_and_its_database
         monkeypatch.undo()
         if is_done:
             await commit(request, name, checks, writes, **options)
-        await database.rename_database(world.request(), "shop", "away")
+        for names in renames:
+            await database.rename_database(world.request(), *names)
         raise OutcomeUnknown("the leader was lost")
 
     database = world.database("n1")
     commit = database.commit_transaction
     monkeypatch.setattr(database, "commit_transaction", lose_and_rename)
     async with client.start_session() as session:
-        await session.with_transaction(lambda _: client.shop.stock.insert_one({}, session=session))
-    assert [await client[name].stock.count_documents({}) for name in ("away", "shop")] == [is_done, not is_done]
+        await session.with_transaction(lambda _: client.shop.orders.insert_one({}, session=session))
+    assert [await client[name].orders.count_documents({}) for name in ("away", "shop")] == [is_done, not is_done]

@@ -275,8 +275,9 @@ async def test_nobody_ends_the_transaction_of_another_database(world: World, gat
         await wire.close()
 
 
+@pytest.mark.parametrize("is_renamed", [False, True])
 async def test_a_commit_is_not_told_as_undone_to_a_user_who_has_lost_its_database(
-    world: World, gateway: GatewayServer
+    world: World, gateway: GatewayServer, is_renamed: bool
 ) -> None:
     await add_user(world, "ada", "root")
     await add_user(world, "bob", "root")
@@ -287,7 +288,10 @@ async def test_a_commit_is_not_told_as_undone_to_a_user_who_has_lost_its_databas
     commit = {"commitTransaction": 1, "recoveryToken": begun["recoveryToken"], **named}
     assert (await wire.command("admin", **commit))["ok"] == 1
     await wire.close()
-    await add_user(world, "bob", "write@bank", password=None)
+    if is_renamed:
+        database = world.database("n1")
+        await database.rename_database(database.own_step(world.request()), "shop", "secret")
+    await add_user(world, "bob", "write@shop" if is_renamed else "write@bank", password=None)
     other = GatewayServer(
         world.database("n1"), GatewaySettings(), Registry(), Random(2), world.members["n1"].fatal.append
     )
@@ -298,6 +302,7 @@ async def test_a_commit_is_not_told_as_undone_to_a_user_who_has_lost_its_databas
     await wire.close()
     await other.close(drain_s=5)
     assert (told["code"], told.get("errorLabels", [])) == (13, [])
+    assert "secret" not in told["errmsg"]
 
 
 async def test_a_program_logs_in_with_a_token(world: World, connect: Connect) -> None:

@@ -740,6 +740,26 @@ async def test_a_commit_that_got_lost_is_never_done(
     assert await shop.orders.count_documents({}) == 0
 
 
+@pytest.mark.parametrize("parts", [1, 3])
+@pytest.mark.parametrize("has_token", [True, False], ids=["router", "replica set"])
+@pytest.mark.parametrize("is_done", [True, False])
+async def test_a_commit_is_looked_for_in_its_database_though_another_one_has_the_name(
+    world: World, wires: tuple[Wire, Wire], client: Any, has_token: bool, parts: int, is_done: bool
+) -> None:
+    await renew(world, client, parts)
+    one, other = wires
+    commit = await begin(one, has_token=has_token)
+    if is_done:
+        assert (await one.command("admin", **commit))["ok"]
+    await world.database("n1").rename_database(world.request(), "shop", "away")
+    await client.shop.notes.insert_one({})
+    assert (await other.command("admin", **commit)).get("code") == (None if is_done else 251)
+    await client.drop_database("shop")
+    await world.database("n1").rename_database(world.request(), "away", "shop")
+    assert (await one.command("admin", **commit))["ok"] == is_done
+    assert await client.shop.orders.count_documents({}) == is_done
+
+
 def silence(monkeypatch: pytest.MonkeyPatch, world: World, method: str, name: str | None) -> list[int]:
     """Have the calls for a database, or for none, end by their deadlines. Return how long each would have waited."""
     database, waits_ms = world.database("n1"), []
@@ -769,7 +789,7 @@ async def test_a_database_without_a_leader_does_not_hide_the_commit_of_another(
 
 
 @pytest.mark.parametrize(
-    ("method", "name"), [("databases", None), ("commit_transaction", "shop"), ("request_outcome", "shop")]
+    ("method", "name"), [("records", None), ("commit_transaction", "shop"), ("request_outcome", "shop")]
 )
 async def test_a_node_that_cannot_find_out_about_a_commit_soon_has_the_driver_ask_again(
     world: World, wires: tuple[Wire, Wire], monkeypatch: pytest.MonkeyPatch, method: str, name: str | None

@@ -36,6 +36,7 @@ from raftdoc.gateway.transactions import LIFE_S_MAX, Transaction, Transactions, 
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import NS_PER_MS
 from raftdoc.statemachine import checks
+from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.outcome import Idempotency
 
 FOLLOWED_MS: Final = 3600 * 1000
@@ -67,7 +68,19 @@ class Commits:
             "abortTransaction": Row(self.abort, fields),
         }
 
-    async def prepare(self, command: Command, database: str, collection: str) -> None:
+    async def prepare(self, command: Command, transaction: Transaction, collection: str) -> None:
+        """Bind a new transaction to its database, and claim it.
+
+        Raises:
+            CommandRefused: the database has just lost its name. Or see `_claim`.
+        """
+        await self._keep_changes(command, transaction.database, collection)
+        transaction.record = transaction.record or self._database.record_of(transaction.database)
+        if transaction.record is None:
+            raise overtaken(NotFound("database", transaction.database))
+        await self._claim(command, transaction)
+
+    async def _keep_changes(self, command: Command, database: str, collection: str) -> None:
         """Have the database of a new transaction keep its changes: by these the commit tells whether reads still hold.
 
         It would begin by itself with the first check, but refuse that one.
@@ -89,7 +102,7 @@ class Commits:
         except TransactionConflict:
             return
 
-    async def claim(self, command: Command, transaction: Transaction) -> None:
+    async def _claim(self, command: Command, transaction: Transaction) -> None:
         """Make this node the only one that has a transaction, if its driver may begin it on another one too.
 
         Safety: each node would acknowledge its share of the writes, and the commit would do only one share. Nothing in
@@ -110,7 +123,7 @@ class Commits:
         except NotFound as error:
             raise overtaken(error) from None
         except KeyReused:
-            await self._was_done(command, database, transaction.key)
+            await self._was_done(command, transaction.recovery_token, transaction.key)
             detail = (
                 "the first commands of the transaction have reached two nodes: name the nodes in the URI instead of a "
                 "load balancer, or let the first command return before the next one is sent"
@@ -142,16 +155,19 @@ class Commits:
 
     async def _commit_or_recover(self, command: Command) -> Body:
         transaction = self._transactions.find(command)
+        token = command.body.get(TOKEN) if transaction is None else transaction.recovery_token
         try:
-            return await (self._recover(command) if transaction is None else self._commit_own(command, transaction))
+            if transaction is None:
+                return await self._recover(command, token)
+            return await self._commit_own(command, transaction)
         except CommandRefused as error:
             if TRANSIENT in error.labels and command.session.driver.forgets_saves:
-                await self._bar_next(command, transaction)
+                await self._bar_next(command, token)
             raise
         finally:
             self._transactions.drop_intents(command)
 
-    async def _bar_next(self, command: Command, transaction: Transaction | None) -> None:
+    async def _bar_next(self, command: Command, token: object) -> None:
         """Have the first command of the session's next transaction fail on every node, by taking its claim.
 
         Safety: see `Driver.forgets_saves`. The next run of the function would commit only some of its writes. MongoDB
@@ -166,7 +182,12 @@ class Commits:
             with suppress(NotFound, KeyReused):
                 await self._take_claim(self._short_step(command), name, key, NOBODY)
 
-        names = await self._databases_of(command) if transaction is None else [transaction.database]
+        # The next run goes to the database that has the name then.
+        (name, group), caller = _place_in(token), command.request.caller
+        if group is None:
+            names = [record.name for record in await self._databases_of(command, None)]
+        else:
+            names = [name] if caller is None or caller.rights.sees(name) else []
         for start in range(0, len(names), ASKED_AT_ONCE):
             await together(map(bar, names[start : start + ASKED_AT_ONCE]))
 
@@ -197,7 +218,7 @@ class Commits:
             self._transactions.end(command)
             if error.code == "database_not_found" and (is_retry or error.outcome != "not_applied"):
                 # Safety: the database may have done an earlier attempt before it got another name.
-                return await self._recover(command)
+                return await self._recover(command, transaction.recovery_token)
             if isinstance(error, InvalidQuery) and (error.pointer or "").startswith(("/checks/", "/filter")):
                 # A check can be larger than the filter of its query. It would be so the next time as well.
                 detail = f"the commit cannot check a filter of the transaction: {error.detail}"
@@ -226,6 +247,7 @@ class Commits:
         self._transactions.fail(command, failure)
 
     async def _commit(self, request: Request, transaction: Transaction, writes: Sequence[TransactionWrite]) -> None:
+        request.bound_to = transaction.record
         await self._database.commit_transaction(
             request,
             transaction.database,
@@ -258,40 +280,50 @@ class Commits:
         if transaction is None:
             raise gone(key_of(command) or "")
         if transaction.is_committed or (
-            transaction.is_sealed and await self._was_done(command, transaction.database, transaction.key)
+            transaction.is_sealed and await self._was_done(command, transaction.recovery_token, transaction.key)
         ):
             raise CommandRefused("the transaction has been committed", TRANSACTION_COMMITTED)
         self._transactions.end(command)
         return {"ok": 1.0}
 
-    async def _databases_of(self, command: Command) -> list[str]:
-        """Return the databases in which a transaction may be that this node does not know.
+    async def _databases_of(self, command: Command, token: object) -> list[DatabaseRecord]:
+        """Return the databases that may have done a commit, under the names that they have now.
 
-        Drivers return the token that names the database to a router only. Of a replica set, all are asked.
-        So are they if no database has that name: it may have been renamed since the commit.
+        Drivers return the token to a router only. Of a replica set, all databases are asked.
+
+        Raises:
+            AccessDenied: the user has lost the database since the commit. `gone` would say that it was not done.
         """
-        token = command.body.get(TOKEN)
-        named = token.get("database") if isinstance(token, dict) else None
-        caller = command.request.caller
-        names = [named] if isinstance(named, str) else []
-        if names and caller is not None and not caller.rights.sees(names[0]):
-            # He may have lost the right since the commit, and `gone` would say that it was not done.
-            raise caller.rights.denied(Verb.WRITE, names[0])
-        if token is None or (names and self._database.home_of(names[0]) is None):
-            names = [info.name for info in await self._database.databases(self._short_step(command))]
-        return [named] if isinstance(named, str) and named in names else names
+        (name, group), caller = _place_in(token), command.request.caller
+        named = self._database.record_of(name)
+        if named is not None and named.group == group:
+            records = [named]
+        else:
+            records = await self._database.records(self._short_step(command))
+            records = [record for record in records if group is None or record.group == group]
+        if caller is None:
+            return records
+        seen = [record for record in records if caller.rights.sees(record.name)]
+        # The error does not tell whether a database exists under a name that the user may not see.
+        if group is not None and not seen and (records or not caller.rights.sees(name)):
+            raise caller.rights.denied(Verb.WRITE, name)
+        return seen
 
-    async def _recover(self, command: Command) -> Body:
-        """Tell what became of a commit that another node was given, or this one before it started."""
+    async def _recover(self, command: Command, token: object) -> Body:
+        """Tell what became of a commit that this node cannot do itself."""
         key = key_of(command)
-        if key is None:
-            raise gone("")
-        names = await self._databases_of(command)
+        if key is None or not await self._was_done(command, token, key):
+            raise gone(key or "")
+        return {"ok": 1.0}
+
+    async def _was_done(self, command: Command, token: object, key: str) -> bool:
+        """Return whether a commit was done. If it was not, it never will be."""
+        records = await self._databases_of(command, token)
         silences: list[RaftdocError] = []
 
-        async def has_done(name: str) -> bool:
+        async def has_done(record: DatabaseRecord) -> bool:
             try:
-                return await self._was_done(command, name, key, is_listed=True)
+                return await self._was_done_in(command, record, key)
             except RaftdocError as error:
                 if not error.retryable:
                     raise
@@ -299,44 +331,55 @@ class Commits:
                 silences.append(error)
                 return False
 
-        for start in range(0, len(names), ASKED_AT_ONCE):
-            if any(await together(map(has_done, names[start : start + ASKED_AT_ONCE]))):
-                return {"ok": 1.0}
-        raise silences[0] if silences else gone(key)
+        for start in range(0, len(records), ASKED_AT_ONCE):
+            if any(await together(map(has_done, records[start : start + ASKED_AT_ONCE]))):
+                return True
+        if silences:
+            raise silences[0]
+        return False
 
-    async def _was_done(self, command: Command, database: str, key: str, *, is_listed: bool = False) -> bool:
+    async def _was_done_in(self, command: Command, record: DatabaseRecord, key: str) -> bool:
         """Return whether a database has done a commit. If it has not, it never will.
 
         The key is used for a transaction that does nothing. Either it was used before, and the commit is decided; or
-        the commit can never be done any more. `is_listed`: this command has just found the name in the catalog.
+        the commit can never be done any more.
 
         Raises:
             OutcomeUnknown: the database has just lost its name. The driver asks again, and may find it under another.
         """
-        request = self._short_step(command)
+        request = self._short_step(command, record)
         request.idempotency = _named(key, BURN, request)
         try:
             await self._database.commit_transaction(
-                request, database, [], [], bytes_max=self._settings.document_bytes_max, answer=None
+                request, record.name, [], [], bytes_max=self._settings.document_bytes_max, answer=None
             )
         except NotFound as error:
-            if is_listed:
-                raise OutcomeUnknown(error.detail) from None
+            raise OutcomeUnknown(error.detail) from None
         except KeyReused:
             try:
-                return (await self._database.request_outcome(self._short_step(command), database, key)).outcome.is_ok
+                fate = await self._database.request_outcome(self._short_step(command, record), record.name, key)
+                return fate.outcome.is_ok
             except NotFound as error:
                 # A missing request was another user's.
                 if error.what != "request":
                     raise OutcomeUnknown(error.detail) from None
         return False
 
-    def _short_step(self, command: Command) -> Request:
+    def _short_step(self, command: Command, bound_to: DatabaseRecord | None = None) -> Request:
         """Return a request with the time of a single write, so that the driver has time left to ask another node."""
         request = command.step()
+        request.bound_to = bound_to
         end_ns = self._database.now_ns() + self._settings.request_timeout_ms * NS_PER_MS
         request.deadline_ns = min(request.deadline_ns, end_ns)
         return request
+
+
+def _place_in(token: object) -> tuple[str, int | None]:
+    """Return the name and the home group in a `Transaction.recovery_token`. Any other value has no group."""
+    match token:
+        case {"database": str(name), "group": int(group)}:
+            return name, group
+    return "", None
 
 
 def _named(key: str, what: bytes, request: Request) -> Idempotency:
