@@ -84,6 +84,9 @@ COPIES_INTERVAL_S = 0.5
 PREDECESSOR_LOOKS_MAX = 60
 """30 seconds: long after the links of a process that has ended are gone. One that is still connected then is alive."""
 SEEK_INTERVAL_S = 2.0
+LAST_ANSWERS_S = 1.0
+"""How long a port waits for open requests if the node ends without a drain. A node that was removed cannot finish most
+of them, and their clients need the time for another node."""
 STARTS_WIRE_VERSION = 2
 """From here on the boot id of a node is higher with each start. Nodes of 0.1.0 draw it."""
 
@@ -296,9 +299,9 @@ class Runtime:
     async def close(self) -> None:
         """Close everything from the top down. The applied state is flushed, and the log gets its closing frame."""
         if self._mongo is not None:
-            await self._mongo.close()
+            await self._mongo.close(LAST_ANSWERS_S)
         # HTTP closes last: it has the audit, which the gateway uses too.
-        await self._http.close()
+        await self._http.close(LAST_ANSWERS_S)
         await self._assembly.close()
         self._engine.close()
         self._data.close()

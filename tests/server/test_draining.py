@@ -10,6 +10,7 @@ import pytest
 
 from raftdoc.server.config import load_settings
 from raftdoc.server.runtime import Runtime
+from raftdoc.transport.entrance import Entrance
 from tests.server.test_lost_log import fail
 
 
@@ -35,3 +36,20 @@ async def test_http_drains_while_the_gateway_waits_for_a_command_and_the_audit_s
         await node.drain(10_000)
     await node.close()
     assert seen == ["HTTP drains", "audit closed"]
+
+
+async def test_a_node_that_ends_by_itself_does_not_let_requests_run_into_their_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that was removed cannot finish them, and their clients need the time for another node."""
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": str(tmp_path), "mongo": "127.0.0.1:1"})
+    node = Runtime.open(settings, on_fatal=fail)
+    waits_s: list[float] = []
+
+    async def end_connections(_entrance: object, drain_s: float, *_: object) -> None:
+        waits_s.append(drain_s)
+
+    monkeypatch.setattr(Entrance, "end_connections", end_connections)
+    await node.close()
+    assert len(waits_s) == 2
+    assert sum(waits_s) * 1000 < settings.request_timeout_ms / 2
