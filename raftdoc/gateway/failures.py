@@ -75,6 +75,7 @@ INVALID_TOKEN: Final = 260
 STREAM_FAILED: Final = 280
 HISTORY_LOST: Final = 286
 OVERLOADED: Final = 462
+ROLE_CHANGED: Final = 11602
 
 NAMES: Final[Mapping[int, str]] = MappingProxyType(
     {

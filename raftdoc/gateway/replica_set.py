@@ -13,6 +13,7 @@ from bson.datetime_ms import DatetimeMS
 from bson.objectid import ObjectId
 
 from raftdoc.database.database import Database
+from raftdoc.gateway.failures import HOST_UNREACHABLE, NETWORK_TIMEOUT, ROLE_CHANGED, name_of
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import NodeId, Term
@@ -64,6 +65,17 @@ class ReplicaSet:
             # Of two nodes that both take themselves for the leader, clients believe the later one.
             shown["electionId"] = _election_id(term)
         return Role(is_primary, shown)
+
+    def redirect(self, command: Body, failure: Body) -> Body:
+        """Return the answer to a failed command, with a number that sends its next attempt to the primary.
+
+        A driver repeats a write only once. After the numbers of the network it chooses the same node again, although
+        that one may be cut off or removed.
+        """
+        is_repeated = "txnNumber" in command and failure["code"] in (HOST_UNREACHABLE, NETWORK_TIMEOUT)
+        if is_repeated and not self.role().is_writable:
+            return {**failure, "code": ROLE_CHANGED, "codeName": name_of(ROLE_CHANGED)}
+        return failure
 
     def _hosts(self) -> dict[NodeId, str]:
         """Return the addresses of the members, in the order of their names."""

@@ -13,6 +13,7 @@ from pymongo import AsyncMongoClient, ReadPreference
 from pymongo.read_preferences import Secondary
 from world import World
 
+from raftdoc.errors import NoLeader, OutcomeUnknown, RaftdocError
 from raftdoc.gateway import write_conflicts
 from raftdoc.gateway.commands import greetings
 from raftdoc.gateway.replica_set import ReplicaSet
@@ -143,6 +144,26 @@ async def test_a_driver_finds_the_new_primary(members: Members) -> None:
         assert await client.shop.orders.count_documents({}) == 20
         host, port = members.addresses[before].split(":")
         assert await client.primary != (host, int(port))
+
+
+@pytest.mark.parametrize("failure", [NoLeader, OutcomeUnknown])
+async def test_a_write_that_fails_on_the_former_primary_is_sent_again_to_the_new_one(
+    members: Members, monkeypatch: pytest.MonkeyPatch, failure: type[RaftdocError]
+) -> None:
+    async def fail(*_: object) -> None:
+        raise failure("this node has lost the others")
+
+    world, old = members.world, await members.leader()
+    new = next(id for id in world.ids if id != old)
+    # No heartbeat tells the driver of the change.
+    uri = f"mongodb://{members.addresses[old]}/?replicaSet={NAME}&heartbeatFrequencyMS=600000"
+    async with AsyncMongoClient(uri) as client:
+        await client.shop.orders.insert_one({"_id": 1})
+        await world.database(new).transfer_leader(CATALOG_GROUP, new)
+        await world.until("the old one knows", lambda: world.database(old).catalog_leader()[0] == new)
+        monkeypatch.setattr(world.database(old), "change_documents", fail)
+        await client.shop.orders.update_one({"_id": 1}, {"$inc": {"n": 1}})
+        assert await client.shop.orders.find_one() == {"_id": 1, "n": 1}
 
 
 class NewNode:
