@@ -935,7 +935,8 @@ def test_an_import_knows_an_id_in_all_its_spellings(run: Any) -> None:
 
 
 def test_an_export_tells_of_its_filter(run: Any) -> None:
-    script = """window.fetch = async () => new Response('{}\\n{}\\n{"$end": {"count": 2, "cursor": null}}\\n',
+    script = """window.fetch = async () =>
+      new Response('{}\\n{}\\n{"$end": {"count": 2, "cursor": null, "stats": {}}}\\n',
             {headers: {"Raftdoc-Node": "n1"}});
         const exporting = m.exportDocuments({database: "shop", name: "orders"}, new Map([["a", 1]]));
         window.fetch = fetch;

@@ -235,6 +235,21 @@ def test_a_reader_sees_data_and_is_told_what_is_missing(browser: Browser, locked
     assert look.faults == []
 
 
+def test_an_export_says_that_a_grant_has_narrowed_it(browser: Browser, locked: LocalCluster) -> None:
+    grant = {"database": "shop", "collection": "orders", "verbs": {"read": {"filter": {"customer": "$user.name"}}}}
+    with Client(locked.urls, user="ada", password="correct horse") as client:
+        client.create_user("uma", password="battery staple", grants=[grant])
+    look = look_at(browser, locked.urls[0])
+    page = look.at("data/shop/orders")
+    log_in(page, "battery staple", "uma")
+    with page.expect_download() as download:
+        page.get_by_role("button", name="Export").click()
+    assert download.value.suggested_filename == "shop-orders-filtered.ndjson"
+    assert "the filter of a grant" in page.get_by_role("dialog").inner_text()
+    page.context.close()
+    assert look.faults == []
+
+
 def test_who_may_see_no_data_is_not_told_that_there_is_none(browser: Browser, locked: LocalCluster) -> None:
     with Client(locked.urls, user="ada", password="correct horse") as client:
         client.create_user("mia", password="battery staple", roles=["monitor"])

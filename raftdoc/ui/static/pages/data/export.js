@@ -18,11 +18,12 @@ export async function exportDocuments(place, filter) {
   const footer = h("footer", { class: "buttons" }, h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"));
   const dialog = openDialog(`Export ${place.name}`, h("div", { class: "prose" }, told, footer), { onclose: () => stopping.abort() });
   try {
-    const { blob, documents } = await collect(place, filter, stopping.signal, (seen, size) => (told.textContent = `${count(seen)} documents, ${bytes(size)}`));
+    const { blob, documents, isNarrowed } = await collect(place, filter, stopping.signal, (seen, size) => (told.textContent = `${count(seen)} documents, ${bytes(size)}`));
     // Nobody must take a part of the collection for a copy of it.
-    const name = `${place.database}-${place.name}${filter.size ? "-filtered" : ""}.ndjson`;
+    const name = `${place.database}-${place.name}${filter.size || isNarrowed ? "-filtered" : ""}.ndjson`;
     save(blob, name);
     told.textContent = `${count(documents)} documents are in ${name}${filter.size ? `: only those that match ${write(filter)}` : ""}.`;
+    if (isNarrowed) told.append(" You may read only the documents that match the filter of a grant: the file has no others.");
     footer.replaceChildren(h("button", { type: "button", class: "main", onclick: () => dialog.close() }, "Done"));
   } catch (error) {
     if (!stopping.signal.aborted) told.replaceChildren(problemBox(error));
@@ -40,6 +41,7 @@ async function collect(place, filter, signal, tell) {
   const pages = [];
   let documents = 0;
   let size = 0;
+  let isNarrowed = false;
   /** @type {string | null} */
   let cursor = null;
   do {
@@ -54,10 +56,12 @@ async function collect(place, filter, signal, tell) {
     pages.push(page);
     documents += last.$end.count;
     size += page.size;
+    // The node hides the costs from a user who may read only some documents.
+    isNarrowed ||= last.$end.stats.docs_examined === null;
     cursor = last.$end.cursor;
     tell(documents, size);
   } while (cursor !== null);
-  return { blob: new Blob(pages, { type: "application/x-ndjson" }), documents };
+  return { blob: new Blob(pages, { type: "application/x-ndjson" }), documents, isNarrowed };
 }
 
 /** @param {Blob} blob @param {string} name */
