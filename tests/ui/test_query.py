@@ -132,3 +132,34 @@ def test_changes_are_shown_as_they_come(look: Look, raftdoc_database: Any, goods
     expect(page.get_by_text("Waiting for changes")).to_be_visible()
     page.get_by_role("button", name="Continue").click()
     assert changes.count() == 0
+
+
+def test_an_unreadable_query_shows_no_earlier_results(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f"query/{raftdoc_database.name}/goods?filter=cap")
+    how = page.get_by_role("heading", name="How it was run")
+    expect(how).to_be_visible()
+    field = page.get_by_role("combobox", name="Filter")
+    field.fill("stock is not null")
+    field.press("Enter")
+    expect(page.get_by_text("After stock must come")).to_be_visible()
+    assert not page.get_by_text("No document matches").is_visible()
+    assert not how.is_visible()
+
+
+def test_a_changed_pipeline_shows_no_earlier_results(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    page = look.at(f'query/{raftdoc_database.name}/goods?pipeline=[{{"$match":{{}}}},{{"$count":"n"}}]')
+    how = page.get_by_role("heading", name="How it was run")
+    expect(how).to_be_visible()
+    page.get_by_label("$match, as JSON").fill("{stock: ")
+    page.get_by_role("button", name="Run").click()
+    assert page.locator(".stage-after").all_inner_texts() == ["", ""]
+    assert not how.is_visible()
+    page.get_by_role("checkbox", name="$match").uncheck()
+    for change in (
+        lambda: page.get_by_label("Try it on").select_option("1000"),
+        page.get_by_role("checkbox", name="$match").check,
+    ):
+        page.get_by_role("button", name="Run").click()
+        expect(how).to_be_visible()
+        change()
+        assert page.locator(".stage-after").all_inner_texts() == ["", ""]

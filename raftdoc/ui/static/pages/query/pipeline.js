@@ -73,7 +73,7 @@ class Pipeline {
     this.running = new AbortController();
     this.list = h("ol", { class: "stages" });
     this.plan = h("section", { class: "part", "aria-label": "How it was run" });
-    this.sample = h("select", { id: freshId("sample") }, h("option", { value: "" }, "all documents"), h("option", { value: "1000" }, "the first 1,000"), h("option", { value: "10000" }, "the first 10,000"));
+    this.sample = h("select", { id: freshId("sample"), onchange: () => this.clear() }, h("option", { value: "" }, "all documents"), h("option", { value: "1000" }, "the first 1,000"), h("option", { value: "10000" }, "the first 10,000"));
     const add = h("select", { id: freshId("stage"), onchange: () => this.addChosen(add) }, h("option", { value: "" }, "Add a stage…"), Object.keys(STAGES).map((name) => h("option", null, name)));
     view.replaceChildren(
       h(
@@ -113,7 +113,7 @@ class Pipeline {
   /** @param {string} name @param {string} text */
   add(name, text) {
     const field = new JsonField({ label: `${name}, as JSON`, text, rows: Math.min(12, text.split("\n").length), onsubmit: () => this.run(), oninput: () => (field.input.rows = Math.min(12, field.text.split("\n").length)) });
-    const isOn = h("input", { type: "checkbox", id: freshId("on"), checked: true, onchange: () => (stage.isOn = isOn.checked) });
+    const isOn = h("input", { type: "checkbox", id: freshId("on"), checked: true, onchange: () => this.turn(stage, isOn.checked) });
     const after = h("div", { class: "stage-after", role: "status" });
     const button = (/** @type {string} */ label, /** @type {import("../../core/icons.js").IconName} */ name, /** @type {() => void} */ onclick) =>
       h("button", { type: "button", class: "quiet", "aria-label": label, title: label, onclick }, icon(name));
@@ -140,6 +140,12 @@ class Pipeline {
     this.stages.push(stage);
     this.list.append(element);
     return stage;
+  }
+
+  /** @param {Stage} stage @param {boolean} isOn */
+  turn(stage, isOn) {
+    stage.isOn = isOn;
+    this.clear();
   }
 
   /** @param {Stage} stage @param {number} step */
@@ -174,16 +180,21 @@ class Pipeline {
     return pipeline;
   }
 
+  /** Take the results away, also those under way: they belong to another pipeline than the page shows. */
+  clear() {
+    this.running.abort();
+    this.plan.replaceChildren();
+    for (const stage of this.stages) stage.after.replaceChildren();
+  }
+
   async run() {
+    this.clear();
     const pipeline = this.read();
     if (!pipeline) return;
-    this.running.abort();
     this.running = new AbortController();
     const signal = AbortSignal.any([this.signal, this.running.signal]);
     const to = link("query", [this.place.database, this.place.collection], { pipeline: write(pipeline) });
     noteAddress(to);
-    this.plan.replaceChildren();
-    for (const stage of this.stages) stage.after.replaceChildren();
     const sample = this.sample.value ? [new Map([["$limit", Number(this.sample.value)]])] : [];
     const isOn = this.stages.filter((stage) => stage.isOn);
     let before = 0;
