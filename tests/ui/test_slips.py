@@ -147,3 +147,14 @@ def test_leaving_a_conflict_tells_that_the_change_is_not_saved(look: Look, raftd
     expect(page.get_by_role("dialog")).to_contain_text("Somebody else")
     page.go_back()
     assert "is not saved" in page.get_by_role("dialog", name="Leave").inner_text()
+
+
+@pytest.mark.parametrize("button", ["Save", "Delete"])
+def test_the_list_shows_what_a_conflict_has_found(look: Look, raftdoc_database: Any, goods: Any, button: str) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    press(page, "pen")
+    page.get_by_label("Document as JSON").fill('{_id: "pen", name: "Quill"}')
+    goods.put("pen", {"name": "Quill"})
+    press(page, button)
+    expect(page.get_by_text("Somebody else")).to_be_visible()
+    assert "Quill" in page.get_by_role("row", name="pen").inner_text()

@@ -291,6 +291,7 @@ export class DocumentPanel {
     if (now && theirs && same(theirs, mine)) {
       this.take(now);
       this.status.textContent = "Somebody else has saved the same.";
+      this.onChange({ id: this.id, document: theirs, isNew: false });
       return;
     }
     this.isRefused = true;
@@ -317,6 +318,7 @@ export class DocumentPanel {
       await api.send("DELETE", this.path, { headers: { "If-Match": this.etag }, once: true, onWait: this.waits, signal: this.signal }).catch(async (error) => {
         if (error instanceof api.Problem && error.status === 412) {
           this.take(await this.fetch());
+          this.onChange({ id: this.id, document: parse(this.stored), isNew: false });
           throw new Error("Somebody else has just changed this document. Here is the new one: look at it, then delete it again.");
         }
         throw error;
