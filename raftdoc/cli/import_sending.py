@@ -328,7 +328,7 @@ class Import:
                 answer = await self._post(key, b"\n".join(lines), batch)
             except _DocumentTooLarge as error:
                 # Nothing was done, and the key is not used up: the others are sent without it.
-                self._refuse(f"{batch[error.position].place}: {error}")
+                self._refuse(_refusal(batch[error.position], str(error)))
                 del lines[error.position], batch[error.position]
                 continue
             results = () if answer is None else results_of(answer)
@@ -512,10 +512,16 @@ def _fault(record: Record, error: Mapping[str, Any]) -> str:
         id = orjson.dumps(record.id).decode()
         return f"{record.place}: a document with the _id {id} already exists; --upsert replaces it"
     if error.get("code") == DuplicateKey.code:
-        return f"{record.place}: another document has the same key in the unique index {error['index']}"
+        return _refusal(record, f"another document has the same key in the unique index {error['index']}")
     if error.get("index") and not error.get("detail"):
-        return f"{record.place}: the index {error['index']} cannot take the document"
-    return f"{record.place}: {_reason(error)}"
+        return _refusal(record, f"the index {error['index']} cannot take the document")
+    return _refusal(record, _reason(error))
+
+
+def _refusal(record: Record, reason: str) -> str:
+    # The place is not enough: all documents of a JSON list can be on one line.
+    named = "" if record.id is None else f" (_id {orjson.dumps(record.id).decode()})"
+    return f"{record.place}: {reason}{named}"
 
 
 def _reason(error: Mapping[str, Any]) -> str:

@@ -151,6 +151,19 @@ def test_a_document_that_is_too_large_is_named_by_its_line_and_the_others_are_cr
     assert "line 1501: the document is over the limit of 1048576 bytes" in said
 
 
+def test_refused_documents_on_one_line_are_named_by_their_ids(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
+) -> None:
+    collection = client.database(DATABASE).collection("one_line")
+    collection.put("first", {"n": 1})
+    collection.create_index({"n": 1}, unique=True)
+    path = tmp_path / "a.json"
+    path.write_text(json.dumps([{"_id": "large", "b": "x" * DOCUMENT_BYTES_MAX}, {"_id": "second", "n": 1}]))
+    said = raftdoc(raftdoc_cluster, "import", DATABASE, "one_line", str(path)).stderr
+    assert '(_id "large")' in said
+    assert 'unique index n_1 (_id "second")' in said
+
+
 def test_an_import_that_was_killed_goes_on_and_doubles_nothing(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
