@@ -1,7 +1,7 @@
 """Open cursors: answers that clients fetch in several batches.
 
 They belong to the node that opened them, not to a connection: a driver has many of these. A cursor over a query holds
-only a position; one over a pipeline holds the documents that are left.
+a position, and the writes of its transaction that it shows; one over a pipeline holds the documents that are left.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.failures import CURSOR_FROM_OUTSIDE, CURSOR_NOT_FOUND, CommandRefused
 from raftdoc.gateway.retries import key_of
+from raftdoc.gateway.transactions import Transaction, Transactions
 from raftdoc.limits import MIB, NS_PER_S
 
 IDLE_S_MAX: Final = 600
@@ -57,7 +58,7 @@ class Cursor:
     idle_since_ns: int
     command_bytes: int
     """Of the command that opened it: its filter is needed for every batch."""
-    transaction: str | None
+    transaction: Transaction | None
     """The one in which it was opened. It ends with that: what it shows may never be committed."""
     held_bytes: int = 0
     wait: asyncio.Timeout | None = None
@@ -66,6 +67,12 @@ class Cursor:
     @property
     def is_busy(self) -> bool:
         return self.wait is not None
+
+    @property
+    def is_orphan(self) -> bool:
+        """Whether its transaction takes no more commands, so that nobody can ask for a batch."""
+        owner = self.transaction
+        return owner is not None and (owner.is_over or owner.is_sealed or bool(owner.failure))
 
     async def next_batch(self, command: Command, size: int | None) -> Batch:
         """Return the next batch, or an empty one as soon as the cursor is closed."""
@@ -83,9 +90,10 @@ class Cursor:
 
 
 class Cursors:
-    def __init__(self, now_ns: Callable[[], int], random: Random) -> None:
+    def __init__(self, now_ns: Callable[[], int], random: Random, transactions: Transactions) -> None:
         self._now_ns = now_ns
         self._random = random
+        self._transactions = transactions
         self._open: dict[int, Cursor] = {}
         self._held_bytes = 0
         """Of all that are open."""
@@ -117,7 +125,7 @@ class Cursors:
         cursor = self._find(command, id)
         if cursor is None or cursor.namespace != namespace:
             raise CommandRefused(f"cursor id {id} not found", CURSOR_NOT_FOUND)
-        if cursor.transaction is not None and cursor.transaction != _transaction(command):
+        if cursor.transaction is not None and cursor.transaction.key != _transaction(command):
             raise CommandRefused(f"cursor id {id} can only be used in its transaction", CURSOR_NOT_FOUND)
         if cursor.transaction is None and command.is_in_transaction:
             # Safety: the batch would lack the writes of the transaction, and no check would cover a pipeline.
@@ -155,10 +163,10 @@ class Cursors:
             self._close(answer["cursor"]["id"])
 
     def close_idle(self) -> None:
-        """Forget the cursors that nobody has asked for a batch for long."""
+        """Forget the cursors that nobody has asked for a batch for long, and those of ended transactions."""
         oldest_ns = self._now_ns() - IDLE_S_MAX * NS_PER_S
         for cursor in list(self._open.values()):
-            if not cursor.is_busy and cursor.idle_since_ns < oldest_ns:
+            if not cursor.is_busy and (cursor.idle_since_ns < oldest_ns or cursor.is_orphan):
                 self._close(cursor.id)
 
     def _find(self, command: Command, id: int) -> Cursor | None:
@@ -177,6 +185,9 @@ class Cursors:
 
     def _keep(self, command: Command, namespace: str, fetch: Fetch, held_bytes: int) -> int:
         more = held_bytes + command.size
+        transaction = self._transactions.around(command)
+        if len(self._open) >= CURSORS_MAX or self._held_bytes + more > HELD_BYTES_MAX:
+            self.close_idle()
         if len(self._open) >= CURSORS_MAX:
             raise OverBudget(f"this node is at its limit of {CURSORS_MAX} open cursors")
         if self._held_bytes + more > HELD_BYTES_MAX:
@@ -184,7 +195,7 @@ class Cursors:
         self._held_bytes += more
         id = self._random.getrandbits(62) + 1
         self._open[id] = Cursor(
-            id, namespace, _user(command), fetch, self._now_ns(), command.size, _transaction(command), held_bytes
+            id, namespace, _user(command), fetch, self._now_ns(), command.size, transaction, held_bytes
         )
         return id
 

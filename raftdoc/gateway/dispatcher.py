@@ -88,8 +88,8 @@ class Dispatcher:
         self._random = random
         self._is_exposed = settings.is_exposed
         logins = Logins(database.access, audit)
-        self.cursors = Cursors(database.now_ns, random)
         self.transactions = Transactions(database.now_ns)
+        self.cursors = Cursors(database.now_ns, random, self.transactions)
         self._commits = Commits(database, settings, self.transactions)
         rows = {
             **Greetings(database, settings, logins).rows(),

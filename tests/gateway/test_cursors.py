@@ -15,6 +15,8 @@ from raftdoc.gateway.change_streams import ChangeStream
 from raftdoc.gateway.command import Command, Session
 from raftdoc.gateway.commands.reads import Reads, _Held
 from raftdoc.gateway.cursors import BATCH_BYTES, HELD_BYTES_MAX, IDLE_S_MAX, Batch, Cursors
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.transactions import Transactions
 from raftdoc.limits import DOCUMENT_BYTES_MAX, MONGO_DOCUMENT_BYTES_MAX, NS_PER_S
 
 NAMESPACE = "shop.orders"
@@ -26,6 +28,10 @@ class Clock:
 
     def __call__(self) -> int:
         return self.now_ns
+
+
+def new_cursors(clock: Clock) -> Cursors:
+    return Cursors(clock, Random(1), Transactions(clock))
 
 
 def command(size: int = 0) -> Command:
@@ -71,7 +77,7 @@ async def test_what_a_cursor_took_is_free_when_it_has_ended(
     end: Callable[[Cursors, Clock, int], Awaitable[None]],
 ) -> None:
     clock = Clock()
-    cursors = Cursors(clock, Random(1))
+    cursors = new_cursors(clock)
     last: Batch | Exception = TooLarge("a batch", limit=1) if end is read_to_an_error else Batch([], is_last=True)
     for _ in range(3):
         id = await open_one(cursors, [Batch([], False, 9), Batch([], False, 1), last])
@@ -93,7 +99,7 @@ async def test_what_a_cursor_holds_counts_though_its_first_batch_is_to_be_empty(
 async def test_one_cursor_too_many_is_told_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftdoc.gateway.cursors.CURSORS_MAX", 0)
     with pytest.raises(OverBudget, match="limit of 0 open cursors"):
-        await open_one(Cursors(Clock(), Random(1)), [Batch([], False)])
+        await open_one(new_cursors(Clock()), [Batch([], False)])
 
 
 async def insert_three(client: Any, **options: Any) -> Any:
@@ -118,7 +124,7 @@ async def test_a_bulk_that_is_refused_for_the_form_of_its_answer_writes_nothing(
 
 
 async def test_a_batch_that_a_busy_node_refused_is_there_when_it_is_asked_for_again() -> None:
-    cursors = Cursors(Clock(), Random(1))
+    cursors = new_cursors(Clock())
     id = await open_one(cursors, [Batch([1], False), OverBudget("too much at once"), Batch([2], is_last=True)])
     with pytest.raises(OverBudget):
         await cursors.go_on(command(), id, NAMESPACE, None)
@@ -168,7 +174,7 @@ async def test_a_stream_keeps_events_only_within_the_room_and_tells_each_once(
 
 
 async def test_events_that_streams_keep_leave_half_of_the_room_to_other_cursors() -> None:
-    cursors = Cursors(Clock(), Random(1))
+    cursors = new_cursors(Clock())
     freed: list[int] = []
 
     async def fetch(_: Command, __: int | None) -> Batch:
@@ -178,3 +184,45 @@ async def test_events_that_streams_keep_leave_half_of_the_room_to_other_cursors(
         await cursors.open(command(), NAMESPACE, fetch, None)
     assert freed == [2, 3, 4]
     await open_one(cursors, [Batch([], False)])
+
+
+@pytest.mark.parametrize("size", [0, 1])
+async def test_a_cursor_counts_its_copy_of_the_writes_of_its_transaction(
+    client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    monkeypatch.setattr("raftdoc.gateway.cursors.HELD_BYTES_MAX", 9000)
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await orders.insert_many([{"note": "x" * 2000} for _ in range(3)], session=session)
+        await client.shop.command("find", "orders", batchSize=size, session=session)
+        with pytest.raises(OperationFailure, match=r"cursors .* 9000 bytes"):
+            await client.shop.command("find", "orders", batchSize=size, session=session)
+
+
+@pytest.mark.parametrize("limit", [None, ("CURSORS_MAX", 1), ("HELD_BYTES_MAX", 3000)])
+@pytest.mark.parametrize("end", ["commit", "abort", "error", "time"])
+async def test_the_room_of_a_cursor_is_free_when_its_transaction_has_ended(
+    gateway: GatewayServer, client: Any, monkeypatch: pytest.MonkeyPatch, end: str, limit: tuple[str, int] | None
+) -> None:
+    cursors = gateway._dispatcher.cursors
+    find = {"find": "orders", "batchSize": 0, "comment": "x" * 2000}
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await client.shop.command(find, session=session)
+        cursors.close_idle()
+        assert cursors.count == 1
+        if end == "time":
+            monkeypatch.setattr("raftdoc.gateway.transactions.LIFE_S_MAX", -1)
+            gateway._dispatcher.transactions.close_old()
+        elif end == "error":
+            with pytest.raises(OperationFailure):
+                await client.shop.orders.insert_many([{"_id": 1}, {"_id": 1}], session=session)
+        else:
+            await (session.commit_transaction() if end == "commit" else session.abort_transaction())
+        if limit is None:
+            cursors.close_idle()
+            assert not cursors.count
+        else:
+            monkeypatch.setattr(f"raftdoc.gateway.cursors.{limit[0]}", limit[1])
+            await client.shop.command(find)
+            assert cursors.count == 1

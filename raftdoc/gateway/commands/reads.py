@@ -125,8 +125,9 @@ class Reads:
         size = _size(command.body)
         if is_single and size is None:
             size = limit or None
-        fetch = _Found(self, command.database, collection, request, limit, is_single=is_single).fetch
-        return await self._cursors.open(command, command.namespace(collection), fetch, size)
+        found = _Found(self, command.database, collection, request, limit, is_single=is_single)
+        namespace = command.namespace(collection)
+        return await self._cursors.open(command, namespace, found.fetch, size, held_bytes=found.held_bytes)
 
     def _find_by_id(self, command: Command, collection: str, id: DocumentId) -> Answer:
         """Answer the most frequent of all queries: without a plan, and at once where this node leads."""
@@ -347,6 +348,8 @@ class _Found:
         self._database = database
         self._collection = collection
         self._request = request
+        self.held_bytes = len(request.pending or b"")
+        """Each cursor of a transaction has its own copy of the writes that it shows."""
         self._left = limit or None
         """How many documents there may still be; None: any number."""
         self._is_single = is_single
@@ -375,7 +378,7 @@ class _Found:
         if page.after is not None:
             self._request = replace(self._request, query=requests.go_on(query, page.after))
         is_last = page.after is None or self._left == 0 or self._is_single
-        return Batch(documents, is_last)
+        return Batch(documents, is_last, self.held_bytes)
 
 
 class _Held:
