@@ -145,7 +145,8 @@ def _missing_role(access: AccessState, roles: tuple[str, ...]) -> str | None:
 
 
 def _without(records: Mapping[str, Record], *names: str) -> dict[str, Record]:
-    return {name: record for name, record in records.items() if name not in names}
+    dropped = set(names)
+    return {name: record for name, record in records.items() if name not in dropped}
 
 
 ACCESS_HANDLERS: Final[dict[int, Handler[CatalogSlice]]] = {

@@ -7,6 +7,7 @@ import pytest
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.cluster.factory import load_machine
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.access_commands import _without
 from raftdoc.statemachine.access_records import AccessState, RoleRecord, UserRecord
 from raftdoc.statemachine.commands import AccessKind
 from raftdoc.storage.memory import MemoryEngine
@@ -84,3 +85,20 @@ def test_a_node_that_catches_up_applies_few_changes_of_access_at_a_time() -> Non
     at_once = Catalog()
     assert len(at_once.machine.apply(entries)) == len(entries)
     assert contents(engine) == contents(at_once.engine)
+
+
+def test_the_tokens_of_a_dropped_user_are_not_compared_with_each_other() -> None:
+    compared = []
+
+    class Name(str):
+        __slots__ = ()
+        __hash__ = str.__hash__
+
+        def __eq__(self, other: object) -> bool:
+            compared.append(other)
+            return super().__eq__(other)
+
+    names = [Name(number) for number in range(100)]
+    left = _without(dict.fromkeys(names, RoleRecord("any", READS, 0)), *names[1:])
+    assert len(compared) <= len(names)
+    assert [*left] == names[:1]
