@@ -131,8 +131,8 @@ class GatewayServer:
 
     def _forget_idle(self) -> None:
         self._standstills.notice()
-        self._dispatcher.cursors.close_idle()
         self._dispatcher.transactions.close_old()
+        self._dispatcher.cursors.close_idle()
         self._timer = asyncio.get_running_loop().call_later(FORGET_IDLE_S, self._forget_idle)
 
     def _drop_waiting(self) -> None:
