@@ -332,7 +332,8 @@ def _labels(error: RaftdocError, command: Body) -> list[str]:
                 labels.append("NoWritesPerformed")
     if isinstance(error, OverBudget):
         labels.append("SystemOverloadedError")
-        is_safe = "txnNumber" in command or is_nothing_done
+        # Safety: pymongo 4.20 raises this error for a bulkWrite without a number, even after its retry was done.
+        is_safe = "txnNumber" in command or (is_nothing_done and "bulkWrite" not in command)
         # Safety: the error has ended the transaction. Another node would begin it again with this command alone.
         if is_safe and not is_held:
             labels.append("RetryableError")

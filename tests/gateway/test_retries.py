@@ -9,6 +9,8 @@ from uuid import UUID
 import bson
 import pytest
 import pytest_asyncio
+from pymongo import UpdateMany
+from pymongo.errors import ClientBulkWriteException
 from world import World
 
 from raftdoc.errors import OverBudget
@@ -239,3 +241,17 @@ async def test_all_attempts_have_one_answer_though_the_index_of_their_hint_comes
     await orders.drop_index("n_1")
     assert await attempt_all(10) == done
     assert await orders.find_one() == {"_id": 1, "n": 4}
+
+
+async def test_a_bulk_that_the_driver_reports_as_refused_by_a_busy_node_was_not_done(
+    client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse_once(*_: object, **__: object) -> None:
+        monkeypatch.undo()
+        raise OverBudget("too much work")
+
+    await orders.insert_one({"_id": 1, "n": 0})
+    monkeypatch.setattr("raftdoc.node.parser.Parser.run", refuse_once)
+    with pytest.raises(ClientBulkWriteException, match="too much work"):
+        await client.bulk_write([UpdateMany({}, {"$inc": {"n": 1}}, namespace="shop.orders")])
+    assert await orders.find_one() == {"_id": 1, "n": 0}
