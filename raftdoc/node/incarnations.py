@@ -104,7 +104,9 @@ class Incarnations:
             return
         start, stop = keys.range()
         changes: Changes = {}
-        for key, _ in self._engine.scan(max(start, self._position), stop):
+        byte_count = 0
+        for key, value in self._engine.scan(max(start, self._position), stop):
+            byte_count += len(value)
             changes[key] = None
             if len(changes) == INCARNATION_DROP_KEYS:
                 break
@@ -116,6 +118,7 @@ class Incarnations:
             self._schedule()
             return
         self.dropped_keys += len(changes)
+        self._engine.freed_bytes += byte_count
         if len(changes) == INCARNATION_DROP_KEYS:
             self._position = next(reversed(changes)) + b"\x00"
         else:

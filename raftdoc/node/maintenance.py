@@ -35,6 +35,10 @@ RELOCATE_BYTES = 3 * MIB
 They fill at most a quarter of their segments, so this frees 12 MiB. That has to exceed what the log grows by: the 8 MiB
 between two flushes, and the copies."""
 
+COMPACTION_ROOM_BYTES = 1024 * MIB
+"""With less free space, deleted bytes start no flush. The compaction after it first copies what is not deleted yet, so
+it would fill the disk while an operator deletes documents to make room."""
+
 OVER_BUDGET_SHARE = 4
 """While the log is over its budget, the state is flushed this many times more often, because a flush shortens the
 log."""
@@ -67,7 +71,7 @@ class Maintenance:
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="maintenance")
         self._running: asyncio.Future[None] | None = None
         self._flush_bytes = flush_bytes
-        self._flushed_bytes = -int(flush_bytes * phase)
+        self._flushed_bytes = self._flushed_freed_bytes = -int(flush_bytes * phase)
         self._flush_keys = flush_keys
         self._flushed_keys = -int(flush_keys * phase)
         self._cache_bytes_max = cache_bytes_max
@@ -86,15 +90,20 @@ class Maintenance:
         if self._is_flush_due(applied_bytes, unflushed_keys):
             # Should it fail, the next one comes after as much again.
             self._flushed_bytes, self._flushed_keys = applied_bytes, unflushed_keys
+            self._flushed_freed_bytes = self._engine.freed_bytes
             self._running = asyncio.ensure_future(self._guard(self._flush))
         elif self._log.has_releasable():
             self._running = asyncio.ensure_future(self._guard(self._release))
 
     def _is_flush_due(self, applied_bytes: int, unflushed_keys: int) -> bool:
-        """Return whether what a restart would apply again is long, or is much work."""
+        """Return whether what a restart would apply again is long or much work, or scans read many deleted bytes."""
         flush_bytes = self._flush_bytes // OVER_BUDGET_SHARE if self._log.is_over_budget() else self._flush_bytes
         is_long = abs(applied_bytes - self._flushed_bytes) >= flush_bytes
-        return is_long or unflushed_keys - self._flushed_keys >= self._flush_keys
+        return is_long or unflushed_keys - self._flushed_keys >= self._flush_keys or self._can_free_much()
+
+    def _can_free_much(self) -> bool:
+        freed_bytes = self._engine.freed_bytes - self._flushed_freed_bytes
+        return freed_bytes >= self._flush_bytes and self._log.free_bytes >= COMPACTION_ROOM_BYTES
 
     def _fit_logs(self) -> None:
         """Limit the log entries of all groups in memory: the groups with the most entries drop theirs."""

@@ -325,11 +325,14 @@ class DatabaseMachine:
     def _commit(self, target: DatabaseSlice) -> None:
         self._progress = target.staged.progress
         self._requests.commit(target.staged)
+        self._engine.freed_bytes += target.staged.freed_bytes
         for name, collection in target.touched.items():
             if collection is None:
                 self._collections.pop(name, None)
                 self._driven.discard(name)
             else:
+                before = self._collections.get(name, collection)
+                self._engine.freed_bytes += max(0, before.document_bytes - collection.document_bytes)
                 self._collections[name] = collection
                 if collection.indexes or name in self._driven:
                     self._note_driven(collection)

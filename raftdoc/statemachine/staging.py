@@ -176,6 +176,7 @@ class Staged:
         "engine",
         "fetched",
         "foreseen",
+        "freed_bytes",
         "index",
         "index_bytes",
         "kept",
@@ -220,6 +221,8 @@ class Staged:
         """The changes of this slice to the orders in which idempotency records are forgotten."""
         self.work_bytes = self._work_bytes_before = 0
         """The size of examined documents, besides those in the commands themselves."""
+        self.freed_bytes = 0
+        """The size of the stored values that `first_keys` has met. It may differ between replicas."""
         self.effort = 0
         self.effort_max = self._effort_stop = effort_max
         self.work_keys = 0
@@ -308,15 +311,16 @@ class Staged:
         self.changes[key] = value
 
     def first_keys(self, start: bytes, stop: bytes, count_max: int) -> list[bytes]:
-        """Return the first keys with start <= key < stop, with the changes of this slice."""
+        """Return the first keys with start <= key < stop, with the changes of this slice, for the caller to delete."""
         staged = {key: value for key, value in self.changes.items() if start <= key < stop}
         found = [key for key, value in staged.items() if value is not None]
         room = len(found) + count_max
-        for key, _ in self.engine.scan(start, stop):
+        for key, value in self.engine.scan(start, stop):
             if len(found) == room:
                 break
             if key not in staged:
                 found.append(key)
+                self.freed_bytes += len(value)
         found.sort()
         return found[:count_max]
 

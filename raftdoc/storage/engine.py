@@ -56,6 +56,11 @@ class EngineReads(Protocol):
 class Engine(Protocol):
     """An ordered map of bytes. Every method may raise StateCorrupt, which stops the node."""
 
+    freed_bytes: int
+    """About how many bytes of values were deleted since it was opened. Writers add to it: only they know the sizes.
+
+    A scan still reads these values, until their deletions are flushed and compacted."""
+
     def get(self, key: bytes) -> bytes | None:
         """Return the value of key, None if there is none."""
         ...

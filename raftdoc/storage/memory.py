@@ -84,6 +84,7 @@ class MemoryEngine:
 
     def __init__(self) -> None:
         self.busy_writes = 0
+        self.freed_bytes = 0
         self._view = _View([], {})
         self._flushed = _View([], {})
         # Invariant: _flushed with these applied in order is _view.

@@ -289,6 +289,7 @@ class RocksEngine:
         Raises:
             StateCorrupt: it is damaged; the message says how to go on.
         """
+        self.freed_bytes = 0
         self._translated = _Translated(directory)
         if fault := _manifest_fault(directory):
             raise self._translated.translate(fault)

@@ -7,7 +7,7 @@ from world import CACHE_BYTES_MAX, World
 
 from raftdoc.errors import DiskFull, StateCorrupt
 from raftdoc.limits import FLUSH_DELETION_WEIGHT, KIB
-from raftdoc.node.maintenance import Maintenance
+from raftdoc.node.maintenance import COMPACTION_ROOM_BYTES, Maintenance
 from raftdoc.node.replica import Replica
 from raftdoc.storage.memory import MemoryEngine
 
@@ -169,6 +169,39 @@ async def test_deletions_are_flushed_sooner_as_searches_go_over_them() -> None:
             caretaker.tick()
             await caretaker.close(is_flushing=False)
             assert flushes.value == expected
+
+
+@pytest.mark.parametrize("deleted", ["documents", "collection", "database"])
+@pytest.mark.parametrize(("size", "has_room", "expected"), [(KIB, True, 0), (40 * KIB, True, 1), (40 * KIB, False, 0)])
+async def test_a_few_deletions_are_flushed_if_searches_would_read_many_bytes_under_them(
+    deleted: str, size: int, has_room: bool, expected: int
+) -> None:
+    async with World(1) as world:
+        await world.create()
+        process, member, database = world.processes[world.ids[0]], world.members[world.ids[0]], world.database("n1")
+        items = [(f"d{n}", b'{"_id":"d%d","pad":"%b"}' % (n, b"x" * size)) for n in range(3)]
+        await database.create_documents(world.request(), DB, COLLECTION, items, atomic=False)
+        # After a restart, as after a flush, the bytes of these writes no longer count.
+        replicas(world)[0].applied_bytes = 0
+        stored = [key for key, value in member.engine.scan(b"", b"\xff") if b'"pad"' in value]
+        if deleted == "documents":
+            for id, _ in items:
+                await database.delete_document(world.request(), DB, COLLECTION, id, if_match=None)
+        elif deleted == "collection":
+            await database.drop_collection(world.request(), DB, COLLECTION)
+        else:
+            await database.drop_database(world.request(), DB)
+        await world.until("the documents are gone", lambda: not any(member.engine.get_many(stored)))
+        if not has_room:
+            member.files.capacity_bytes = COMPACTION_ROOM_BYTES
+        flushes = process.node.metrics.flushes
+        flushes.value = 0
+        caretaker = Maintenance(process.node, process.log, member.engine, member.fatal.append, flush_bytes=100 * KIB)
+        for _ in range(2):
+            caretaker.tick()
+            await world.until("the flush has ended", lambda: caretaker._running is None)
+        await caretaker.close(is_flushing=False)
+        assert flushes.value == expected
 
 
 async def test_a_flush_that_finds_no_space_is_tried_again_after_as_many_keys() -> None:
