@@ -327,6 +327,7 @@ FLUSH_DELETION_WEIGHT: Final = 3
 an index goes over all that was deleted in front of it: a queue of jobs is slow."""
 BLOCK_CACHE_BYTES: Final = 64 * MIB
 """Of RocksDB: data, index and filter blocks together."""
+STATE_OPEN_FILES_MAX: Final = 256
 
 # HTTP -------------------------------------------------------------------------------------------
 ACCESS_GRACE_MS: Final = 5 * 60 * 1000

@@ -53,14 +53,13 @@ from rocksdict import (
 )
 
 from raftdoc.errors import DiskFailed, DiskFull, Fatal, StateCorrupt
-from raftdoc.limits import BLOCK_CACHE_BYTES, KIB, MIB
+from raftdoc.limits import BLOCK_CACHE_BYTES, KIB, MIB, STATE_OPEN_FILES_MAX
 from raftdoc.storage.engine import Changes, EngineBusy
 from raftdoc.storage.estimate import COUNT_EXACT_MAX, PEEK_KEYS, estimated_count
 
 WRITE_BUFFER_BYTES: Final = 48 * MIB
 """More than is applied between two flushes of a node takes, so that RocksDB makes none of its own between them."""
 WRITE_BUFFERS_MAX: Final = 2
-OPEN_FILES_MAX: Final = 256
 DELETE_BATCH_KEYS: Final = 1000
 BLOCK_BYTES: Final = 4 * KIB
 INDEX_BLOCK_BYTES: Final = 8 * KIB
@@ -281,7 +280,7 @@ class RocksEngine:
         block_cache_bytes: int = BLOCK_CACHE_BYTES,
         write_buffer_bytes: int = WRITE_BUFFER_BYTES,
         write_buffers_max: int = WRITE_BUFFERS_MAX,
-        open_files_max: int = OPEN_FILES_MAX,
+        open_files_max: int = STATE_OPEN_FILES_MAX,
         read_only: bool = False,
     ) -> None:
         """Open the database in directory, and create it if it does not exist.
