@@ -278,10 +278,16 @@ async def test_a_commit_is_not_denied_if_its_database_is_renamed_while_a_node_lo
     assert await client.away.stock.count_documents({}) == 1
 
 
-@pytest.mark.parametrize("is_done", [False, True])
+@pytest.mark.parametrize(("is_done", "reads"), [(False, False), (True, False), (True, True)])
 @pytest.mark.parametrize("renames", [AWAY, SWAP], ids=["away", "swap"])
 async def test_a_transaction_is_done_once_if_its_answer_is_lost_and_its_database_renamed(
-    own: AsyncClient, client: Any, world: World, monkeypatch: pytest.MonkeyPatch, is_done: bool, renames: Any
+    own: AsyncClient,
+    client: Any,
+    world: World,
+    monkeypatch: pytest.MonkeyPatch,
+    is_done: bool,
+    reads: bool,
+    renames: Any,
 ) -> None:
     async def lose_and_rename(request: Any, name: str, checks: Any, writes: Any, **options: Any) -> Any:
         if not writes:
@@ -293,9 +299,14 @@ async def test_a_transaction_is_done_once_if_its_answer_is_lost_and_its_database
             await database.rename_database(world.request(), *names)
         raise OutcomeUnknown("the leader was lost")
 
+    async def order(session: Any) -> None:
+        if reads:
+            await client.shop.stock.find_one(session=session)
+        await client.shop.orders.insert_one({}, session=session)
+
     database = world.database("n1")
     commit = database.commit_transaction
     monkeypatch.setattr(database, "commit_transaction", lose_and_rename)
     async with client.start_session() as session:
-        await session.with_transaction(lambda _: client.shop.orders.insert_one({}, session=session))
+        await session.with_transaction(order)
     assert [await client[name].orders.count_documents({}) for name in ("away", "shop")] == [is_done, not is_done]

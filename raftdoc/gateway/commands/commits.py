@@ -216,9 +216,10 @@ class Commits:
             raise
         except (Conflict, InvalidRequest, NotFound) as error:
             self._transactions.end(command)
-            if error.code == "database_not_found" and (is_retry or error.outcome != "not_applied"):
-                # Safety: the database may have done an earlier attempt before it got another name.
-                return await self._recover(command, transaction.recovery_token)
+            # Safety: a refusal can come before the key is looked up, as when the database has got another name.
+            is_in_doubt = is_retry or error.outcome != "not_applied"
+            if is_in_doubt and await self._was_done(command, transaction.recovery_token, transaction.key):
+                return {"ok": 1.0}
             if isinstance(error, InvalidQuery) and (error.pointer or "").startswith(("/checks/", "/filter")):
                 # A check can be larger than the filter of its query. It would be so the next time as well.
                 detail = f"the commit cannot check a filter of the transaction: {error.detail}"
