@@ -310,3 +310,18 @@ async def test_a_transaction_is_done_once_if_its_answer_is_lost_and_its_database
     async with client.start_session() as session:
         await session.with_transaction(order)
     assert [await client[name].orders.count_documents({}) for name in ("away", "shop")] == [is_done, not is_done]
+
+
+@pytest.mark.parametrize("renames", [AWAY, SWAP], ids=["away", "swap"])
+async def test_a_commit_creates_no_index_in_another_database_of_its_name(
+    own: AsyncClient, client: Any, world: World, renames: Any
+) -> None:
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await client.shop.spare.create_index("at", expireAfterSeconds=1, session=session)
+        for names in renames:
+            await world.database("n1").rename_database(world.request(), *names)
+        with pytest.raises(OperationFailure) as refused:
+            await session.commit_transaction()
+    assert refused.value.has_error_label("TransientTransactionError")
+    assert "at_1" not in await client.shop.spare.index_information()

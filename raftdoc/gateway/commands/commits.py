@@ -263,11 +263,16 @@ class Commits:
         # A transaction that expires during a command gets an empty list.
         while made := transaction.made:
             handle, body = made[0]
+            making = command.about(body).within(transaction.database)
+            making.request = command.step()
+            making.request.bound_to = transaction.record
             try:
-                await settled(handle(command.about(body).within(transaction.database)))
+                await settled(handle(making))
             except RaftdocError as error:
                 if not error.retryable:
                     self._transactions.end(command)
+                if error.code == "database_not_found":
+                    raise overtaken(error) from None
                 raise
             del made[0]
 
