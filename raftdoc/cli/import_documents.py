@@ -51,7 +51,7 @@ where it stopped, and creates nothing twice. Documents that the database has ref
 file of their own. Until the import is complete, the database has a collection NAME.importing-... that marks it. After
 that, the same command starts a new import. The database is created if it does not exist.
 
-Exit code 0: every document is there. 1: some are not (the first of them are listed), or the cluster could not be
+Exit code 0: every document is there. 1: some are not (standard error lists them), or the cluster could not be
 reached. 2: the file cannot be read. 69: no node answers.
 """
 CORRECT_ALONE = (
@@ -255,7 +255,10 @@ async def _send(arguments: argparse.Namespace, source: Reading, tally: Tally) ->
             is_drop=arguments.drop,
             policy=_policy(arguments),
         )
-        await work.run(source, _place(arguments.file), skip=arguments.skip)
+        try:
+            await work.run(source, _place(arguments.file), skip=arguments.skip)
+        finally:
+            tally.tell_refusals()
 
 
 def _policy(arguments: argparse.Namespace) -> Policy:

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 
 from raftdoc.cli.access.grants import covers_all
-from raftdoc.cli.commands import first_fault
+from raftdoc.cli.commands import complain, first_fault
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Hint, Notes
 from raftdoc.cli.files.reading import Reading
 from raftdoc.cli.import_ids import check_id_types, may_have_lookalikes, stored_documents
 from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
-from raftdoc.cli.progress import Progress
+from raftdoc.cli.progress import Progress, clear_line
 from raftdoc.document import DocumentId, id_key, is_same_json, with_id
 from raftdoc.errors import DuplicateKey, KeyReused, TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 BATCH_DOCUMENTS: Final = 1000
 BATCH_BYTES: Final = 4 * 1024 * 1024
 BATCHES_IN_FLIGHT: Final = 4
-FAULTS_SHOWN: Final = 10
 CALL_TIMEOUT_S: Final = 60.0
 LINE_BYTES_PER_S_MIN: Final = 128 * 1024
 """Beside CALL_TIMEOUT_S, a batch gets the time that it needs on such a line, which it shares with the others."""
@@ -91,6 +90,8 @@ class Tally:
     skipped: int = 0
     """Documents at the start of the file that the caller wanted to be passed over."""
     faults: list[str] = field(default_factory=list)
+    refusals: list[str] = field(default_factory=list)
+    """A line for each refused document that the user has not been told of yet."""
 
     @property
     def written(self) -> int:
@@ -104,6 +105,13 @@ class Tally:
         if header is not None and (told := VIOLATIONS.fullmatch(header)):
             self.violating += int(told[2] or 1)
             self.violation = self.violation or told[1]
+
+    def tell_refusals(self) -> None:
+        """Print the refusals and forget them: those of a whole file may not fit into memory."""
+        if self.refusals:
+            clear_line()
+            complain(*self.refusals)
+            self.refusals.clear()
 
     def warning(self) -> str:
         """Return what is told of documents that a schema has only warned of."""
@@ -189,11 +197,15 @@ class Import:
                 # Everything that the run had created was deleted since, so it starts again.
                 self._tally.earlier = self._tally.refused = self._tally.kept = 0
                 self._tally.faults.clear()
+                self._tally.refusals.clear()
                 run = await self._runs.begin(known_by, Policy.RESTART)
                 await self._send(run, 0, skip, first)
-            await self._send_rest(
-                run, batches, skip + len(first), lambda: progress.show(self._tally.done, source.share())
-            )
+
+            def show() -> None:
+                self._tally.tell_refusals()
+                progress.show(self._tally.done, source.share())
+
+            await self._send_rest(run, batches, skip + len(first), show)
             await self._finish(run, created_ms)
 
     async def _check_size(self, record: Record) -> None:
@@ -438,8 +450,7 @@ class Import:
     def _refuse(self, fault: str) -> None:
         """Count a document that cannot be created."""
         self._tally.refused += 1
-        if len(self._tally.faults) < FAULTS_SHOWN:
-            self._tally.faults.append(fault)
+        self._tally.refusals.append(fault)
 
     def _line(self, record: Record, new_id: str) -> bytes:
         """Return what is sent for a document: itself with an `_id`, or what has it created or replaced."""

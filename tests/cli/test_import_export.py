@@ -164,6 +164,18 @@ def test_refused_documents_on_one_line_are_named_by_their_ids(
     assert 'unique index n_1 (_id "second")' in said
 
 
+def test_an_import_names_every_refused_document_once(
+    raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    taken = range(1, 1100, 50)
+    client.database(DATABASE).collection("taken").insert_many([{"_id": id} for id in taken])
+    path = tmp_path / "a.ndjson"
+    path.write_text("\n".join(json.dumps({"_id": id}) for id in range(1, 1100)))
+    assert main(["import", "--url", raftdoc_cluster.urls[0], DATABASE, "taken", str(path)]) == 1
+    *refusals, _advice = capsys.readouterr().err.splitlines()
+    assert [line.split(": ")[1] for line in refusals] == [f"line {id}" for id in taken]
+
+
 def test_an_import_that_was_killed_goes_on_and_doubles_nothing(
     raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:

@@ -203,7 +203,7 @@ async def test_an_import_that_begins_anew_counts_what_is_refused_once() -> None:
     work._runs = cast(Runs, _Emptied())
     records = [Record(b'{"_id":1}', 1, line) for line in (1, 2)]
     await work.run(Reading(iter(records), lambda: None), "host:/orders.ndjson", skip=0)
-    assert (tally.summary(), tally.faults) == ("1 created, 1 refused", ["line 2"])
+    assert (tally.summary(), tally.refusals) == ("1 created, 1 refused", ["line 2"])
 
 
 @pytest.mark.parametrize("error", [BadFile("line 2001 is not JSON"), FileNotFoundError("b.ndjson")])
