@@ -29,6 +29,7 @@ from raftdoc.errors import (
     InvalidName,
     InvalidRequest,
     KeyReused,
+    KeysFull,
     LimitReached,
     LoginRequired,
     LoginSlowed,
@@ -321,7 +322,11 @@ def _labels(error: RaftdocError, command: Body) -> list[str]:
     is_held = command.get("autocommit") is False and "commitTransaction" not in command
     is_nothing_done = error.outcome == "not_applied" and not _has_several_writes(command)
     if error.retryable and "txnNumber" in command:
-        labels.append(TRANSIENT if is_held else "RetryableWriteError")
+        if is_held:
+            labels.append(TRANSIENT)
+        # Safety: pymongo raises these refusals of a bulkWrite, even after the retry that this label starts was done.
+        elif "bulkWrite" not in command or not isinstance(error, DiskFull | KeysFull | OverBudget):
+            labels.append("RetryableWriteError")
         # These errors speak of this attempt only. An earlier one, whose answer was lost, may be done.
         if isinstance(error, Unavailable | DiskFull) and not is_held:
             if "commitTransaction" in command:

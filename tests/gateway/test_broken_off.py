@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, TypeAlias
 
 import pytest
 from pymongo import InsertOne, UpdateOne
-from pymongo.errors import BulkWriteError, OperationFailure
+from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFailure
 from world import World
 
 from raftdoc.database.database import Database
 from raftdoc.database.writes.writes import Writes
-from raftdoc.errors import DiskFull, LoginRequired, NoLeader, NotFound, OutcomeUnknown, RaftdocError
-from raftdoc.gateway.failures import describe_write
+from raftdoc.errors import (
+    DiskFull,
+    KeysFull,
+    LoginRequired,
+    NoLeader,
+    NotFound,
+    OutcomeUnknown,
+    OverBudget,
+    RaftdocError,
+)
+from raftdoc.gateway.failures import describe, describe_write
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import STEPS_MAX
 
@@ -178,3 +188,26 @@ async def test_the_error_of_a_change_of_collections_or_indexes_says_whether_it_w
 @pytest.mark.parametrize(("outcome", "code"), [("not_applied", 14031), ("unknown", 89)])
 def test_a_write_that_may_be_done_has_the_code_of_a_timeout_whatever_ended_it(outcome: Any, code: int) -> None:
     assert describe_write(DiskFull("the disk is full", outcome=outcome), 1, "shop.orders")["code"] == code
+
+
+@pytest.mark.parametrize(
+    ("error", "is_done"), [(DiskFull, False), (KeysFull, False), (OverBudget, True), (NoLeader, True)]
+)
+async def test_a_driver_does_not_raise_the_refusal_of_a_bulk_that_its_retry_has_done(
+    client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, error: type[RaftdocError], is_done: bool
+) -> None:
+    async def refuse(_: Send) -> Outcome:
+        raise error("not now")
+
+    await orders.insert_one({"_id": "a", "n": 0})
+    at_second_step(monkeypatch, refuse)
+    await orders.insert_one({"_id": "b"})
+    with nullcontext() if is_done else pytest.raises(ClientBulkWriteException, match="not now"):
+        await client.bulk_write([UpdateOne({"_id": "a"}, ADD, namespace="shop.orders")])
+    assert await orders.find_one("a") == {"_id": "a", "n": int(is_done)}
+
+
+def test_only_drivers_that_know_of_overloads_repeat_a_bulk_after_one() -> None:
+    """Older ones would raise the refusal after their retry."""
+    labels = describe(OverBudget("not now"), {"bulkWrite": 1, "ops": [{}, {}], "txnNumber": 1})["errorLabels"]
+    assert labels == ["SystemOverloadedError", "RetryableError"]
