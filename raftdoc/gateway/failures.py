@@ -216,11 +216,7 @@ def name_of(number: int) -> str:
 def describe(error: RaftdocError, command: Body, *, is_feed: bool = False) -> Body:
     """Return the answer to a command that failed. `is_feed`: it was about a change stream."""
     number = number_of(error)
-    message = _message(error, _written_by(command))
-    if next(iter(command), "") in OF_CATALOG and "autocommit" not in command:
-        message += OUTCOMES.get(error.outcome, "")
-    elif isinstance(error, Cancelled) and _has_several_writes(command) and "autocommit" not in command:
-        message += "; some writes of the command may be done"
+    message = _message(error, _written_by(command)) + _outcome_text(error, command)
     answer = {"ok": 0.0, "errmsg": message, "code": number, "codeName": name_of(number), **_details(error)}
     labels = _labels(error, command)
     if is_feed and error.retryable:
@@ -262,6 +258,18 @@ def _message(error: RaftdocError, namespace: str) -> str:
     if isinstance(error, DuplicateKey):
         return _duplicate_message(error, namespace)
     return f"{error.detail} (at {error.pointer})" if error.pointer else error.detail
+
+
+def _outcome_text(error: RaftdocError, command: Body) -> str:
+    """Return the end of a message that would otherwise pass for the refusal of the whole command."""
+    if "autocommit" in command:
+        return ""
+    if next(iter(command), "") in OF_CATALOG:
+        return OUTCOMES.get(error.outcome, "")
+    if is_for_all(error) and _has_several_writes(command):
+        return "; some writes of the command may be done"
+    is_in_doubt = error.outcome == "unknown" and not isinstance(error, OutcomeUnknown | DeadlineExceeded)
+    return OUTCOMES["unknown"] if is_in_doubt else ""
 
 
 def _duplicate_message(error: DuplicateKey, namespace: str) -> str:

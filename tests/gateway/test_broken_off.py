@@ -211,3 +211,23 @@ def test_only_drivers_that_know_of_overloads_repeat_a_bulk_after_one() -> None:
     """Older ones would raise the refusal after their retry."""
     labels = describe(OverBudget("not now"), {"bulkWrite": 1, "ops": [{}, {}], "txnNumber": 1})["errorLabels"]
     assert labels == ["SystemOverloadedError", "RetryableError"]
+
+
+async def test_a_full_disk_in_the_middle_of_a_command_does_not_hide_the_writes_before(
+    orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object, **__: object) -> Awaitable[Outcome]:
+        monkeypatch.setattr(Writes, "write", refuse)
+        raise DiskFull("the disk is full")
+
+    await orders.insert_one({"_id": "a"})
+    at_second_step(monkeypatch, refuse)
+    with pytest.raises(OperationFailure, match="the disk is full; some writes of the command may be done"):
+        await orders.bulk_write([UpdateOne({}, ADD)] * 2)
+    assert await orders.find_one() == {"_id": "a", "n": 1}
+
+
+@pytest.mark.parametrize("outcome", ["not_applied", "unknown"])
+def test_the_refusal_of_a_single_write_says_if_it_may_be_done(outcome: Any) -> None:
+    answer = describe(DiskFull("the disk is full", outcome=outcome), {"findAndModify": "orders", "txnNumber": 1})
+    assert ("may have been made" in answer["errmsg"]) == (outcome == "unknown")
