@@ -11,7 +11,7 @@ import sys
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from itertools import groupby
 from pathlib import Path
@@ -125,13 +125,24 @@ def _add(
             except BrokenPipeError:
                 return EXIT_READER_GONE
             except OSError as error:
-                complain(f"{error.filename or 'the file'}: {error.strerror or error}")
+                complain(f"{error.filename or 'the standard input or output'}: {error.strerror or error}")
                 return EXIT_USAGE
 
     parser = add_command(group, name, start, summary=summary, description=description)
     add_connection(parser)
     parser.add_argument("database", type=not_empty, metavar="DATABASE")
     return parser
+
+
+@contextmanager
+def _naming(path: Path) -> Iterator[None]:
+    """Give a path to an error that has none. The system names no file that is open already."""
+    try:
+        yield
+    except OSError as error:
+        if error.filename is None:
+            raise OSError(error.errno, error.strerror or str(error), str(path)) from error
+        raise
 
 
 # put ----------------------------------------------------------------------------------------------
@@ -152,7 +163,8 @@ def run_put(database: Database, arguments: argparse.Namespace) -> int:
         source = Path(arguments.source)
         if source.is_dir():
             raise CannotRun(f"{source} is a folder: use --recursive")
-        info = database.upload(arguments.name or source.name, source, content_type=arguments.content_type)
+        with _naming(source):
+            info = database.upload(arguments.name or source.name, source, content_type=arguments.content_type)
     print(f"{info.name}: {info.length} bytes stored")
     return 0
 
@@ -181,9 +193,8 @@ def _put_folder(database: Database, source: Path, name: str | None) -> int:
 
     def put(path: Path) -> int | None:
         target = targets[path]
-        if _is_same(path, stored.get(target)):
-            return None
-        return database.upload(target, path).length
+        with _naming(path):
+            return None if _is_same(path, stored.get(target)) else database.upload(target, path).length
 
     return _report("stored", _each(put, found), len(found)) or (EXIT_BAD_NEWS if unfit else os.EX_OK)
 
@@ -256,7 +267,9 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
         if arguments.target == STANDARD:
             raise CannotRun("a folder cannot be written to the standard output")
         _check_folder(database, arguments.name, name)
-        return _get_folder(database, name, Path(arguments.target or own_name))
+        folder = Path(arguments.target or own_name)
+        with _naming(folder):
+            return _get_folder(database, name, folder)
     if not name:
         raise CannotRun("/ stands for all files of the database: use --recursive")
     if name != arguments.name and any(info.name == arguments.name for info in database.files(arguments.name)):
@@ -269,7 +282,7 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
         return 0
     target = Path(arguments.target or own_name)
     if is_device(target):
-        with target.open("wb") as device:
+        with _naming(target), target.open("wb") as device:
             device.writelines(database.download(name))
         return 0
     info = database.file_info(name)
@@ -278,9 +291,10 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
         return EXIT_BAD_NEWS
     # A `Path` forgets that it was written as a folder.
     if arguments.target is not None and arguments.target.endswith(("/", "/.")):
-        make_folder(target)
-    with Progress("MiB") as shown:
-        path = behind_links(target / own_name if target.is_dir() else target)
+        with _naming(target):
+            make_folder(target)
+    path = behind_links(target / own_name if target.is_dir() else target)
+    with _naming(path), Progress("MiB") as shown:
         _fetch(database, info, path, lambda at: shown.show(at // MIB, at / info.length if info.length else None))
     _delete_old_parts({path})
     print(f"{path}: {info.length} bytes written")
@@ -309,10 +323,11 @@ def _get_folder(database: Database, name: str, target: Path) -> int:
 
     def get(info: FileInfo) -> int | None:
         path = paths[info.name]
-        if path.is_file() and _is_same(path, info):
-            return None
-        make_folder(path.parent)
-        _fetch(database, info, path, lambda at: None)
+        with _naming(path):
+            if path.is_file() and _is_same(path, info):
+                return None
+            make_folder(path.parent)
+            _fetch(database, info, path, lambda at: None)
         return info.length
 
     code = _report("written", _each(get, infos), len(infos))

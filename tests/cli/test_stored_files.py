@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from errno import ENOSPC
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -334,3 +335,17 @@ def test_a_name_that_is_too_long_for_the_disk_stops_no_other_file(
     assert run_get(fake(name, "d/b"), argparse.Namespace(name="d", target=str(target), recursive=True)) == 1
     assert [path.name for path in target.iterdir()] == ["b"]
     assert f"too long for this disk; fetch it by itself, to another name: {name}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("recursive", [False, True])
+def test_a_file_that_cannot_be_written_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recursive: bool
+) -> None:
+    def fail(_: int) -> None:
+        raise OSError(ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fail)
+    arguments = argparse.Namespace(name="d" if recursive else "d/a", target=str(tmp_path), recursive=recursive)
+    with pytest.raises(OSError, match="No space") as failed:
+        run_get(fake("d/a"), arguments)
+    assert failed.value.filename == str(tmp_path / "a")
