@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
-from raftdoc.cli.access.grants import covers_all
+from raftdoc.cli.access.grants import tell_hidden
 from raftdoc.cli.commands import (
     EXIT_BAD_NEWS,
     EXIT_READER_GONE,
@@ -99,30 +99,10 @@ def run(arguments: argparse.Namespace) -> int:
     except RaftdocError as error:
         complain(refusal(arguments, error))
         return EXIT_BAD_NEWS
-    _tell_hidden(arguments)
+    tell_hidden(arguments, arguments.collection, "documents", "the export has no others")
     if arguments.file != STANDARD and not is_device(Path(arguments.file)):
         print(f"{counted(count, 'document')} written to {arguments.file}")
     return 0
-
-
-def _tell_hidden(arguments: argparse.Namespace) -> None:
-    """Say if a grant has narrowed the export. The user may come from a login that the caller has forgotten."""
-    from raftdoc.client.errors import NotFound, RaftdocError
-
-    if not options_of(arguments).credentials and arguments.tls_cert is None:
-        return
-    try:
-        with client_of(arguments) as client:
-            me = client.whoami()
-    except NotFound:
-        # A node of release 0.1.0 has no users.
-        return
-    except RaftdocError as error:
-        complain(f"the export is written, but the cluster did not say whether a grant hides documents: {error}")
-        return
-    if not covers_all(me, "read", arguments.database, arguments.collection):
-        who = f"this token of {me['user']}" if me.get("within") else me["user"]
-        complain(f"{who} may read only the documents that match the filter of a grant: the export has no others")
 
 
 def _to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None) -> int:

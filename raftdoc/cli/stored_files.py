@@ -19,6 +19,7 @@ from stat import S_ISREG
 from tempfile import NamedTemporaryFile
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from raftdoc.cli.access.grants import tell_hidden
 from raftdoc.cli.commands import (
     EXIT_BAD_NEWS,
     EXIT_READER_GONE,
@@ -121,12 +122,15 @@ def _add(
 
         with client_of(arguments, CallOptions(timeout_s=TIMEOUT_S)) as client:
             try:
-                return run(client.database(arguments.database), arguments)
+                code = run(client.database(arguments.database), arguments)
             except BrokenPipeError:
                 return EXIT_READER_GONE
             except OSError as error:
                 complain(f"{error.filename or 'the standard input or output'}: {error.strerror or error}")
                 return EXIT_USAGE
+        if name in ("get", "rm") and arguments.recursive:
+            tell_hidden(arguments, "fs.files", "files", "any others were left out")
+        return code
 
     parser = add_command(group, name, start, summary=summary, description=description)
     add_connection(parser)

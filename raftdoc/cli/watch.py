@@ -8,6 +8,7 @@ import os
 import time
 from typing import TYPE_CHECKING, Any
 
+from raftdoc.cli.access.grants import tell_hidden
 from raftdoc.cli.commands import (
     EXIT_BAD_NEWS,
     EXIT_USAGE,
@@ -57,6 +58,12 @@ def add_parser(commands: Subparsers) -> None:
 def run(arguments: argparse.Namespace) -> int:
     from raftdoc.client.errors import InvalidUse, LoginRequired, RaftdocError
 
+    def show(change: Change[Any]) -> str:
+        # The feed of a whole database refuses a user who may read only a part.
+        if change.operation == "ready" and arguments.collection is not None:
+            tell_hidden(arguments, arguments.collection, "documents", "the snapshot has no others")
+        return as_json(change) if arguments.json else as_text(change)
+
     require_output()
     try:
         filter = json.loads(arguments.filter or "null", object_pairs_hook=whole_object)
@@ -69,7 +76,7 @@ def run(arguments: argparse.Namespace) -> int:
         source = database if arguments.collection is None else database.collection(arguments.collection)
         try:
             changes = source.watch(filter, snapshot=arguments.snapshot, resume_after=since)
-            print_changes(changes, as_json if arguments.json else as_text)
+            print_changes(changes, show)
         except KeyboardInterrupt:
             # A change that is still in the buffer comes again with --since. The exit would wait to print it, too.
             give_up_output()

@@ -3,7 +3,7 @@
     choice      which credentials a command sends: --user, RAFTDOC_TOKEN, or a login
     logins      the file in which `raftdoc login` keeps logins
     passwords   asks for passwords, and makes them
-    grants      reads grants as they are typed: `read,write@shop/orders*`
+    grants      reads grants as they are typed (`read,write@shop/orders*`), and says if one hides documents
 
 `login`, `logout`, `user`, `role` and `token` are the commands. The last three share `administration`.
 

@@ -6,7 +6,8 @@ import argparse
 import json
 from typing import Any
 
-from raftdoc.cli.commands import whole_object
+from raftdoc.cli.commands import complain, whole_object
+from raftdoc.cli.connection import client_of, options_of
 from raftdoc.errors import shown
 
 FORM = "VERBS@DATABASE/COLLECTION, such as read,write@shop/orders* or read@shop, or VERBS such as monitor"
@@ -58,3 +59,23 @@ def covers_all(me: dict[str, Any], verb: str, database: str, collection: str) ->
         if rights.permit(Verb(verb), database, collection) is not EVERYTHING:
             return False
     return True
+
+
+def tell_hidden(arguments: argparse.Namespace, collection: str, things: str, effect: str) -> None:
+    """Say if a grant has narrowed a command. The user may come from a login that the caller has forgotten."""
+    from raftdoc.client.errors import NotFound, RaftdocError
+
+    if not options_of(arguments).credentials and arguments.tls_cert is None:
+        return
+    try:
+        with client_of(arguments) as client:
+            me = client.whoami()
+    except NotFound:
+        # A node of release 0.1.0 has no users.
+        return
+    except RaftdocError as error:
+        complain(f"the cluster did not say whether a grant hides {things}: {error}")
+        return
+    if not covers_all(me, "read", arguments.database, collection):
+        who = f"this token of {me['user']}" if me.get("within") else me["user"]
+        complain(f"{who} may read only the {things} that match the filter of a grant: {effect}")

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from raftdoc import Client
 from raftdoc.cli.main import main
+from raftdoc.client.blocking import Watch
 from raftdoc.client.errors import Unreachable
+from raftdoc.client.watch import Change
 from raftdoc.testing import LocalCluster
 from tests.cli.access.terminal import Terminal
 
@@ -151,6 +154,44 @@ def test_an_export_says_if_its_user_may_read_only_some_documents(
             assert ("viewer may read only" in errors) == (count == 1)
         client.drop_user("viewer")
         client.drop_role("half")
+
+
+@pytest.mark.parametrize("is_narrowed", [True, False])
+def test_a_folder_and_a_snapshot_say_if_their_user_may_read_only_a_part(
+    cluster: LocalCluster,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    is_narrowed: bool,
+) -> None:
+    def until_ready(changes: Watch[Any], show: Callable[[Change[Any]], str]) -> None:
+        for change in changes:
+            show(change)
+            if change.operation == "ready":
+                return
+
+    monkeypatch.setattr("raftdoc.cli.watch.print_changes", until_ready)
+    read = {"filter": {"filename": "d/a"}} if is_narrowed else {}
+    grants: list[dict[str, Any]] = [
+        {"database": "shop", "collection": "fs.files", "verbs": {"read": read}},
+        {"database": "shop", "collection": "fs.chunks", "verbs": ["read"]},
+        {"database": "shop", "collection": "fs.upkeep", "verbs": ["read"]},
+        {"database": "shop", "verbs": ["write"]},
+    ]
+    with Client(cluster.urls, user="ada", password=PASSWORD) as client:
+        for name in ("d/a", "d/b"):
+            client["shop"].upload(name, b"ink")
+        client.create_user("mover", grants=grants)
+        monkeypatch.setenv("RAFTDOC_TOKEN", client.create_token("mover", user="mover").token)
+        for command in (
+            ["files", "get", "shop", "d", str(tmp_path), "-r"],
+            ["watch", "shop", "fs.files", "--snapshot"],
+            ["files", "rm", "shop", "d", "-r"],
+        ):
+            main([*command, "--url", cluster.urls[0]])
+            assert ("mover may read only" in capsys.readouterr().err) == is_narrowed, command
+        client.drop_user("mover")
+        assert [info.name for info in client["shop"].files()] == (["d/b"] if is_narrowed else [])
 
 
 def test_an_export_says_if_it_cannot_ask_for_its_grants(
