@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from raftdoc.errors import DiskFailed, DiskFull, Fatal
 from raftdoc.ids import Index, NodeId
-from raftdoc.limits import FLUSH_APPLIED_BYTES, FLUSH_DELETION_WEIGHT, FLUSH_KEYS, LOG_CACHE_BYTES, MIB
+from raftdoc.limits import FLUSH_APPLIED_BYTES, FLUSH_DELETION_WEIGHT, FLUSH_KEYS, LOG_CACHE_BYTES, MIB, NS_PER_S
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.storage.engine import Engine
@@ -38,6 +38,13 @@ between two flushes, and the copies."""
 COMPACTION_ROOM_BYTES = 1024 * MIB
 """With less free space, deleted bytes start no flush. The compaction after it first copies what is not deleted yet, so
 it would fill the disk while an operator deletes documents to make room."""
+
+REWRITE_BYTES_PER_S = 4 * MIB
+"""The compaction of scattered deletions can rewrite the whole state. So after a flush of many deleted bytes, more of
+them wait for as long as that takes at this rate."""
+
+REWRITE_SHARE = 4
+"""They do not wait if the state is at most this many times as large as they are."""
 
 OVER_BUDGET_SHARE = 4
 """While the log is over its budget, the state is flushed this many times more often, because a flush shortens the
@@ -72,6 +79,7 @@ class Maintenance:
         self._running: asyncio.Future[None] | None = None
         self._flush_bytes = flush_bytes
         self._flushed_bytes = self._flushed_freed_bytes = -int(flush_bytes * phase)
+        self._freed_at_ns: int | None = None
         self._flush_keys = flush_keys
         self._flushed_keys = -int(flush_keys * phase)
         self._cache_bytes_max = cache_bytes_max
@@ -90,6 +98,8 @@ class Maintenance:
         if self._is_flush_due(applied_bytes, unflushed_keys):
             # Should it fail, the next one comes after as much again.
             self._flushed_bytes, self._flushed_keys = applied_bytes, unflushed_keys
+            if self._can_free_much():
+                self._freed_at_ns = self._node.clock.now_ns()
             self._flushed_freed_bytes = self._engine.freed_bytes
             self._running = asyncio.ensure_future(self._guard(self._flush))
         elif self._log.has_releasable():
@@ -103,7 +113,12 @@ class Maintenance:
 
     def _can_free_much(self) -> bool:
         freed_bytes = self._engine.freed_bytes - self._flushed_freed_bytes
-        return freed_bytes >= self._flush_bytes and self._log.free_bytes >= COMPACTION_ROOM_BYTES
+        if freed_bytes < self._flush_bytes or self._log.free_bytes < COMPACTION_ROOM_BYTES:
+            return False
+        state_bytes = self._engine.statistics().get("sst_bytes", 0)
+        if self._freed_at_ns is None or freed_bytes * REWRITE_SHARE >= state_bytes:
+            return True
+        return self._node.clock.now_ns() - self._freed_at_ns >= state_bytes * NS_PER_S // REWRITE_BYTES_PER_S
 
     def _fit_logs(self) -> None:
         """Limit the log entries of all groups in memory: the groups with the most entries drop theirs."""

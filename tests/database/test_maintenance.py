@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from world import CACHE_BYTES_MAX, World
+from world import CACHE_BYTES_MAX, SteadyClock, World
 
 from raftdoc.errors import DiskFull, StateCorrupt
-from raftdoc.limits import FLUSH_DELETION_WEIGHT, KIB
+from raftdoc.limits import FLUSH_DELETION_WEIGHT, KIB, MIB, NS_PER_S
 from raftdoc.node.maintenance import COMPACTION_ROOM_BYTES, Maintenance
 from raftdoc.node.replica import Replica
 from raftdoc.storage.memory import MemoryEngine
@@ -20,6 +20,11 @@ class FullEngine(MemoryEngine):
     def flush(self) -> None:
         self.flush_count += 1
         raise DiskFull("no space left")
+
+
+class LargeEngine(MemoryEngine):
+    def statistics(self) -> dict[str, int]:
+        return {"sst_bytes": 1000 * MIB}
 
 
 async def put_many(world: World, first: int, stop: int) -> None:
@@ -202,6 +207,24 @@ async def test_a_few_deletions_are_flushed_if_searches_would_read_many_bytes_und
             await world.until("the flush has ended", lambda: caretaker._running is None)
         await caretaker.close(is_flushing=False)
         assert flushes.value == expected
+
+
+async def test_scattered_deletions_do_not_rewrite_a_large_state_again_and_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with World(1) as world:
+        process, engine = world.processes[world.ids[0]], LargeEngine()
+        flushes, start_ns = process.node.metrics.flushes, process.node.clock.now_ns()
+        flushes.value = 0
+        caretaker = Maintenance(process.node, process.log, engine, world.members[world.ids[0]].fatal.append)
+        for at_s, freed_mib, expected in [(0, 40, 1), (10, 40, 1), (20, 210, 2), (30, 40, 2), (300, 0, 3), (900, 1, 3)]:
+            engine.freed_bytes += freed_mib * MIB
+            with monkeypatch.context() as patch:
+                patch.setattr(SteadyClock, "now_ns", lambda _, at_s=at_s: start_ns + at_s * NS_PER_S)
+                caretaker.tick()
+            await world.until("the flush has ended", lambda: caretaker._running is None)
+            assert flushes.value == expected, at_s
+        await caretaker.close(is_flushing=False)
 
 
 async def test_a_flush_that_finds_no_space_is_tried_again_after_as_many_keys() -> None:
