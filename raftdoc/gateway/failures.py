@@ -61,6 +61,7 @@ COMMAND_NOT_FOUND: Final = 59
 UNKNOWN_WRITE_CONCERN: Final = 79
 NETWORK_TIMEOUT: Final = 89
 SHUTDOWN_IN_PROGRESS: Final = 91
+OPERATION_FAILED: Final = 96
 NOT_SUPPORTED: Final = 115
 MISSING_FIELD: Final = 40414
 UNKNOWN_FIELD: Final = 40415
@@ -109,6 +110,7 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
         86: "IndexKeySpecsConflict",
         89: "NetworkTimeout",
         91: "ShutdownInProgress",
+        96: "OperationFailed",
         100: "UnsatisfiableWriteConcern",
         112: "WriteConflict",
         115: "CommandNotSupported",
@@ -157,7 +159,9 @@ _CODES: Final[tuple[tuple[type[RaftdocError], int], ...]] = (
     (Unavailable, HOST_UNREACHABLE),
     (Compacted, 286),
     (KeyReused, 225),
-    (LimitReached, ILLEGAL_OPERATION),
+    # For ILLEGAL_OPERATION, the driver for Node.js hides the text, and advises to switch retryable writes off.
+    (LimitReached, OPERATION_FAILED),
+    (KeysFull, OPERATION_FAILED),
     (OnePartOnly, NOT_SUPPORTED),
     (UnfinishedOutput, ILLEGAL_OPERATION),
     (InvalidCursor, INVALID_TOKEN),
@@ -336,7 +340,7 @@ def _labels(error: RaftdocError, command: Body) -> list[str]:
         elif "bulkWrite" not in command or not isinstance(error, DiskFull | KeysFull | OverBudget):
             labels.append("RetryableWriteError")
         # These errors speak of this attempt only. An earlier one, whose answer was lost, may be done.
-        if isinstance(error, Unavailable | DiskFull) and not is_held:
+        if isinstance(error, Unavailable | DiskFull | KeysFull) and not is_held:
             if "commitTransaction" in command:
                 # pymongo adds this label by itself only for the numbers that it knows.
                 labels.append("UnknownTransactionCommitResult")

@@ -17,6 +17,7 @@ from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import (
     DiskFull,
     KeysFull,
+    LimitReached,
     LoginRequired,
     NoLeader,
     NotFound,
@@ -231,3 +232,15 @@ async def test_a_full_disk_in_the_middle_of_a_command_does_not_hide_the_writes_b
 def test_the_refusal_of_a_single_write_says_if_it_may_be_done(outcome: Any) -> None:
     answer = describe(DiskFull("the disk is full", outcome=outcome), {"findAndModify": "orders", "txnNumber": 1})
     assert ("may have been made" in answer["errmsg"]) == (outcome == "unknown")
+
+
+@pytest.mark.parametrize("error", [LimitReached, KeysFull])
+def test_a_limit_has_a_number_whose_text_drivers_show(error: type[RaftdocError]) -> None:
+    answer = describe(error("too many"), {"insert": "orders", "txnNumber": 1})
+    assert (answer["code"], answer["codeName"]) == (96, "OperationFailed")
+
+
+def test_a_retry_that_finds_no_room_for_its_key_does_not_speak_for_the_first_attempt() -> None:
+    write, commit = {"insert": "orders", "txnNumber": 1}, {"commitTransaction": 1, "txnNumber": 1, "autocommit": False}
+    assert "NoWritesPerformed" in describe(KeysFull("full"), write)["errorLabels"]
+    assert "UnknownTransactionCommitResult" in describe(KeysFull("full"), commit)["errorLabels"]
