@@ -29,6 +29,7 @@ from raftdoc.errors import (
     DuplicateKey,
     InvalidQuery,
     KeyReused,
+    KeysFull,
     NotFound,
     OutcomeUnknown,
     RaftdocError,
@@ -38,6 +39,7 @@ from raftdoc.errors import (
 from raftdoc.ids import NodeId
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
 from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.requests import RequestBounds
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX
 
 ADD = [{"$set": {"n": {"$add": ["$n", "$$new.n"]}}}]
@@ -732,3 +734,18 @@ async def test_a_merge_that_changes_a_part_of_the_ids_does_not_go_on_with_its_ow
     with suppress(OutcomeUnknown):
         await copy(world.database("n1"))
     assert {id["year"] for id in await ids()} == {1, 2}
+
+
+@pytest.mark.parametrize("stage", [{"$out": "report"}, {"$merge": {"into": "report", "whenMatched": ADD}}])
+async def test_a_pipeline_that_is_done_but_has_no_room_for_its_key_advises_no_other_key(
+    world: World, stage: dict[str, Any]
+) -> None:
+    process = world.processes[NodeId("n1")]
+    home = process.node.replicas[process.directory.catalog.databases["shop"].group]
+    database_machine(home)._requests._bounds = RequestBounds(kept_bytes=0)
+    for _ in range(2):
+        with pytest.raises(KeysFull, match="has written its whole result") as refused:
+            await write(world, stage, [{"_id": "a", "n": 1}], key="k")
+        assert refused.value.outcome == "applied"
+        assert "Use a UUIDv7" not in refused.value.detail
+        assert [document["n"] for document in await report(world)] == [1]

@@ -18,7 +18,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.store import Store, fate_of
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.document import encode_json
-from raftdoc.errors import Conflict, KeyReused, NotFound, OutcomeUnknown, RaftdocError
+from raftdoc.errors import Conflict, KeyReused, KeysFull, NotFound, OutcomeUnknown, RaftdocError
 from raftdoc.limits import NS_PER_S
 from raftdoc.pauses import doubled
 from raftdoc.statemachine.outcome import Idempotency, Outcome
@@ -304,7 +304,14 @@ class Progress:
         # Safety: this takes the key of the next step, which another attempt may have on its way.
         await self.note(ALL)
         with applied():
-            return await self._commit_nothing(key)
+            try:
+                return await self._commit_nothing(key)
+            except KeysFull as error:
+                # The keys of steps always find room. The usual advice, to take another key, would repeat the writes.
+                raise KeysFull(
+                    "the pipeline has written its whole result, but there is no room for its idempotency key. "
+                    "Do not run it again: under another key, it would write a second time"
+                ) from error
 
     async def _fate(self, key: Idempotency) -> Fate | None:
         """Return what was decided under a key.
