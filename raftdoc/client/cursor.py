@@ -85,7 +85,7 @@ class QueryOptions:
 
 class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
     """Read a cursor once, with `async for`, `pages`, `to_list` or `first`. Each page can come from any node: nodes keep
-    no state for it."""
+    no state for it. So a document can come twice, or be left out, if a field of the sort changes between two pages."""
 
     def __init__(self, caller: Caller, database: str, path: str, options: CallOptions, query: QueryOptions) -> None:
         check_count("limit", query.limit)
