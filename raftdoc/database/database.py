@@ -482,6 +482,10 @@ class Database:
         core = self._node.replicas[CATALOG_GROUP].core
         return core.leader, core.term
 
+    @property
+    def is_stopping(self) -> bool:
+        return self._node.is_draining
+
     def readiness(self) -> list[str]:
         return self._status.readiness()
 

@@ -16,7 +16,7 @@ How a command travels:
 
 The other modules, by subject:
 
-- connections: `server`, `settings`, `compression`, `replica_set`, `underway`
+- connections: `server`, `settings`, `compression`, `replica_set`, `monitors`, `underway`
 - options: `command`, `absent`, `harmless`, `collations`, `hints`, `variables`, `index_names`
 - BSON: `documents`, `codec_losses`
 - reads: `cursors`, `sizes`, `without_input`

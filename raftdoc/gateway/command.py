@@ -86,6 +86,14 @@ class Session:
     """What it waits for."""
     is_gone: bool = False
     """The connection has ended."""
+    may_wait: bool = True
+    """False: the connection ends, so no hello may begin to wait for news."""
+    is_waiting: bool = False
+    """A hello waits for news: see `monitors`."""
+    is_streaming: bool = False
+    """The last answer has promised another one."""
+    told_version: Body | None = None
+    """The `topologyVersion` that the last hello gave."""
 
 
 class Command:

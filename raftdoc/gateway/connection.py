@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, cast
 
 from raftdoc.errors import RaftdocError
 from raftdoc.gateway.command import Session
-from raftdoc.gateway.framing import HEADER, BadFrame, parse_header
+from raftdoc.gateway.framing import HEADER, STREAMED_BYTES_MAX, BadFrame, parse_header, promises_more
 from raftdoc.limits import KIB
 from raftdoc.tls.certificates import common_name
 from raftdoc.tls.progress import limit_read_ahead
@@ -59,6 +59,8 @@ class Connection(asyncio.Protocol):
         self._data = bytearray()
         self._wanted = HEADER.size
         """Bytes that have to be there before there is something to do."""
+        self._last = b""
+        """The last message, if it is short enough to get several answers."""
         self._is_reading = True
         self._is_taking_up = False
         self._is_full = False
@@ -153,6 +155,7 @@ class Connection(asyncio.Protocol):
         message = bytes(data[:length])
         del data[:length]
         self._wanted = HEADER.size
+        self._last = message if length <= STREAMED_BYTES_MAX else b""
         self.is_busy = True
         self._host.serve(self, message)
         return True
@@ -170,6 +173,10 @@ class Connection(asyncio.Protocol):
             return
         if answer is not None:
             self._transport.write(answer)
+            self.session.is_streaming = promises_more(answer)
+            if self.session.is_streaming:
+                # As any message, it is served only while the client takes its answers.
+                self._data[:0] = self._last
         if self.is_closing:
             self._transport.close()
         else:
@@ -187,9 +194,12 @@ class Connection(asyncio.Protocol):
         self._refuse(error.detail)
 
     def close(self) -> None:
-        """End the connection when nothing is under way."""
+        """End the connection when nothing is under way. A hello that waits for news does not count."""
         self.is_closing = True
-        if not self.is_busy and self._transport is not None:
+        self.session.may_wait = False
+        if self.session.is_waiting or self.session.is_streaming:
+            self.abort()
+        elif not self.is_busy and self._transport is not None:
             self._transport.close()
 
     def abort(self) -> None:
@@ -201,9 +211,11 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
         self.session.is_gone = True
+        self.session.may_wait = False
         self._is_full = False
         if self.work is not None:
-            self.work.cancel()
+            # A task that is cancelled before its first step would leave its command unawaited, with a warning.
+            asyncio.get_running_loop().call_soon(self.work.cancel)
         self._take_up()
         self._leave_if_done()
 

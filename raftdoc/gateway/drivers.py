@@ -1,4 +1,4 @@
-"""The habits of drivers that could lose writes of a transaction. A driver names itself in its first hello."""
+"""The habits of drivers that could lose or fail writes. A driver names itself in its first hello."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ class Driver(NamedTuple):
     """It sends `startTransaction` with every command until it has an answer."""
     forgets_saves: bool = False
     """After a refused commit, it takes its documents for saved until the function of the transaction meets an error."""
+    needs_notice: bool = False
+    """It fails a write if it cannot connect to a node that it takes for well."""
 
 
 def driver_of(names: str, versions: object) -> Driver:
@@ -25,4 +27,4 @@ def driver_of(names: str, versions: object) -> Driver:
     numbers = dict(zip(libraries, versions.split("|")[1:], strict=False)) if isinstance(versions, str) else {}
     found = _VERSION.match(numbers.get("Mongoose", ""))
     is_old = found is not None and tuple(map(int, found.groups())) < MONGOOSE_RESETS_FROM
-    return Driver(begins_several_times=True, forgets_saves=is_old)
+    return Driver(begins_several_times=True, forgets_saves=is_old, needs_notice=True)

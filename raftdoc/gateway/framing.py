@@ -33,7 +33,12 @@ OP_MSG: Final = 2013
 
 CHECKSUM_PRESENT: Final = 1
 MORE_TO_COME: Final = 2
-"""Nobody waits for an answer."""
+"""In a request: nobody waits for an answer. In an answer: another one follows."""
+EXHAUST_ALLOWED: Final = 1 << 16
+"""The client takes several answers."""
+HELLOS: Final = ("hello", "isMaster", "ismaster")
+STREAMED_BYTES_MAX: Final = 1024
+"""Of a hello that gets several answers, because it is parsed again for each. Drivers send about 200."""
 _FLAGS_THAT_MUST_BE_KNOWN: Final = 0xFFFF
 CHECKSUM_BYTES: Final = 4
 DOCUMENT_BYTES_MIN: Final = 5
@@ -43,6 +48,7 @@ _INT32: Final = struct.Struct("<i")
 _UINT32: Final = struct.Struct("<I")
 _REPLY: Final = struct.Struct("<iqii")
 _REPLY_BYTES: Final = HEADER.size + _REPLY.size
+_MORE_FLAGS: Final = _UINT32.pack(MORE_TO_COME)
 _COMPRESSED_OPCODE: Final = _INT32.pack(OP_COMPRESSED)
 _COMPRESSED_BYTES_MIN: Final = HEADER.size + compression.HEAD_BYTES
 
@@ -72,6 +78,8 @@ class Message(NamedTuple):
     """What the command cannot have, though it could be read."""
     compressor: Compressor | None = None
     """What the answer is to be compressed with."""
+    is_streamed: bool = False
+    """A hello that gets one answer after the other, until one is an error."""
 
 
 def parse_header(data: bytes | bytearray) -> Header:
@@ -120,7 +128,11 @@ def parse_message(data: bytes) -> Message:
             plain = HEADER.pack(HEADER.size + len(content.data), header.id, 0, content.opcode) + content.data
             if content.opcode == OP_COMPRESSED:
                 raise BadFrame("it is compressed twice")
-            return parse_message(plain)._replace(compressor=content.compressor)
+            message = parse_message(plain)
+            if message.is_streamed and len(data) <= STREAMED_BYTES_MAX:
+                # Its answers stay plain, for `promises_more`. Clients take either.
+                return message
+            return message._replace(compressor=content.compressor, is_streamed=False)
         return _parse_query(header, data) if header.opcode == OP_QUERY else _parse_msg(header, data)
     except (BSONError, struct.error, ValueError, IndexError) as error:
         raise BadFrame(f"the content is damaged: {str(error)[:200]}") from None
@@ -162,7 +174,14 @@ def _parse_msg(header: Header, data: bytes) -> Message:
     both = body.keys() & sequences.keys()
     if both:
         raise BadFrame(f"{min(both)!r} is there twice")
-    return Message(header.id, body | sequences, is_answered=not flags & MORE_TO_COME, fault=fault)
+    is_streamed = (
+        bool(flags & EXHAUST_ALLOWED)
+        and "maxAwaitTimeMS" in body
+        and next(iter(body)) in HELLOS
+        and len(data) <= STREAMED_BYTES_MAX
+    )
+    is_answered = not flags & MORE_TO_COME
+    return Message(header.id, body | sequences, is_answered=is_answered, fault=fault, is_streamed=is_streamed)
 
 
 def _decoded(content: bytes) -> tuple[list[Body], str | None]:
@@ -199,7 +218,15 @@ def encode_answer(request: Message, body: Body) -> bytes:
         head = HEADER.pack(_REPLY_BYTES + len(content), 0, request.id, OP_REPLY) + _REPLY.pack(0, 0, 0, 1)
         return head + content
     size = HEADER.size + _UINT32.size + 1 + len(content)
+    if request.is_streamed and body.get("ok"):
+        # The next answer must name the id of this one as its request. So all have the same.
+        return HEADER.pack(size, request.id, request.id, OP_MSG) + _MORE_FLAGS + b"\0" + content
     return HEADER.pack(size, 0, request.id, OP_MSG) + b"\0\0\0\0\0" + content
+
+
+def promises_more(answer: bytes) -> bool:
+    """Return whether another answer to the same message must follow."""
+    return answer.startswith(_MORE_FLAGS, HEADER.size) and not is_compressed(answer)
 
 
 def compress_answer(answer: bytes, compressor: Compressor) -> bytes:

@@ -66,6 +66,11 @@ class ReplicaSet:
             shown["electionId"] = _election_id(term)
         return Role(is_primary, shown)
 
+    def state(self) -> object:
+        """Return a value that changes with the primary and with the members."""
+        hosts = self._hosts()
+        return hosts, self._database.catalog_leader() if self._database.node in hosts else None
+
     def redirect(self, command: Body, failure: Body) -> Body:
         """Return the answer to a failed command, with a number that sends its next attempt to the primary.
 

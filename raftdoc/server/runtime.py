@@ -84,6 +84,9 @@ COPIES_INTERVAL_S = 0.5
 PREDECESSOR_LOOKS_MAX = 60
 """30 seconds: long after the links of a process that has ended are gone. One that is still connected then is alive."""
 SEEK_INTERVAL_S = 2.0
+DRIVERS_NOTICE_MS = 500
+"""From the start of a drain until the connections of MongoDB's drivers end. In this time they turn to other nodes.
+The driver for Node.js does not repeat a write whose connection ends just after it has heard of the stop."""
 LAST_ANSWERS_S = 1.0
 """How long a port waits for open requests if the node ends without a drain. A node that was removed cannot finish most
 of them, and their clients need the time for another node."""
@@ -273,7 +276,10 @@ class Runtime:
         nodes."""
         self.node.is_draining = True
         deadline_ns = self._clock.now_ns() + timeout_ms * NS_PER_MS
+        noticed_ns = self._clock.now_ns() + min(DRIVERS_NOTICE_MS, timeout_ms // 2) * NS_PER_MS
         await self._handed_over(deadline_ns)
+        if self._mongo is not None and any(map(self._transport.connected, self._directory.addresses())):
+            await asyncio.sleep(max(0, noticed_ns - self._clock.now_ns()) / NS_PER_S)
         left_s = max(0, deadline_ns - self._clock.now_ns()) / NS_PER_S
         if self._mongo is not None:
             # Both drain at once: a change stream may wait until the deadline, and leave no time for requests of HTTP.

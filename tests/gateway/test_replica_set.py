@@ -22,6 +22,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.telemetry.metrics import Registry
 
+from .test_monitors import waiting_hello
 from .test_write_conflicts import CONFLICT, DONE, Program, home_leader, insert
 from .users import add_user
 from .wire import Wire
@@ -97,13 +98,14 @@ async def test_every_node_names_all_and_one_is_the_primary(members: Members) -> 
 async def test_a_driver_finds_the_members_by_one_of_them(members: Members) -> None:
     leader = await members.leader()
     one = next(address for id, address in members.addresses.items() if id != leader)
-    async with AsyncMongoClient(f"mongodb://{one}/?replicaSet={NAME}") as client:
+    # With streams, the driver opens further connections, and leaks a socket if it is closed just then.
+    async with AsyncMongoClient(f"mongodb://{one}/?replicaSet={NAME}", serverMonitoringMode="poll") as client:
         orders = client.shop.orders
         await orders.insert_one({"_id": 1})
         for preference in (ReadPreference.SECONDARY, Secondary(max_staleness=90)):
             assert await orders.with_options(read_preference=preference).find_one() == {"_id": 1}
         assert {f"{host}:{port}" for host, port in client.nodes} == {*members.addresses.values()}
-    async with AsyncMongoClient(f"mongodb://{one}/?directConnection=true") as client:
+    async with AsyncMongoClient(f"mongodb://{one}/?directConnection=true", serverMonitoringMode="poll") as client:
         await client.shop.orders.insert_one({"_id": 2})
         assert await client.shop.orders.count_documents({}) == 2
 
@@ -157,13 +159,30 @@ async def test_a_write_that_fails_on_the_former_primary_is_sent_again_to_the_new
     new = next(id for id in world.ids if id != old)
     # No heartbeat tells the driver of the change.
     uri = f"mongodb://{members.addresses[old]}/?replicaSet={NAME}&heartbeatFrequencyMS=600000"
-    async with AsyncMongoClient(uri) as client:
+    async with AsyncMongoClient(uri, serverMonitoringMode="poll") as client:
         await client.shop.orders.insert_one({"_id": 1})
         await world.database(new).transfer_leader(CATALOG_GROUP, new)
         await world.until("the old one knows", lambda: world.database(old).catalog_leader()[0] == new)
         monkeypatch.setattr(world.database(old), "change_documents", fail)
         await client.shop.orders.update_one({"_id": 1}, {"$inc": {"n": 1}})
         assert await client.shop.orders.find_one() == {"_id": 1, "n": 1}
+
+
+async def test_a_waiting_hello_tells_of_a_new_primary_and_of_a_stop(members: Members) -> None:
+    world = members.world
+    new = min({*world.ids} - {await members.leader()})
+    wire = await Wire.open(members.servers[new].port)
+    shown = first = await wire.command(hello=1)
+    await wire.send(waiting_hello(first["topologyVersion"]))
+    await world.database(new).transfer_leader(CATALOG_GROUP, new)
+    while not shown["isWritablePrimary"]:
+        shown = await wire.answer()
+    assert shown["topologyVersion"]["counter"] > first["topologyVersion"]["counter"]
+    world.processes[new].node.is_draining = True
+    while shown["isWritablePrimary"]:
+        shown = await wire.answer()
+    assert (shown["secondary"], shown["hosts"]) == (False, first["hosts"])
+    await wire.close()
 
 
 class NewNode:

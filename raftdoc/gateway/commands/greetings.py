@@ -16,14 +16,15 @@ from bson.datetime_ms import DatetimeMS
 from raftdoc.access.grants import Verb
 from raftdoc.access.passwords import MECHANISM
 from raftdoc.database.database import Database
-from raftdoc.errors import NOT_NOW
+from raftdoc.errors import NOT_NOW, Draining
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS
 from raftdoc.gateway.command import Command, Row
 from raftdoc.gateway.commands.logins import MECHANISMS, Logins
 from raftdoc.gateway.compression import COMPRESSORS
 from raftdoc.gateway.drivers import driver_of
 from raftdoc.gateway.failures import CommandRefused
-from raftdoc.gateway.framing import Body
+from raftdoc.gateway.framing import HELLOS, Body
+from raftdoc.gateway.monitors import Monitors
 from raftdoc.gateway.replica_set import ROUTER, ReplicaSet, Role
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import MONGO_DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
@@ -63,6 +64,8 @@ HELLO_FIELDS: Final = frozenset(
 class Greetings:
     def __init__(self, database: Database, settings: GatewaySettings, logins: Logins) -> None:
         self._set = ReplicaSet(database, settings) if settings.replica_set else None
+        self._monitors = Monitors(database, self._set)
+        self._database = database
         self._logins = logins
         self._gate = database.access
         self._wall_ms = database.wall_ms
@@ -71,9 +74,7 @@ class Greetings:
         hello = Row(self.hello, HELLO_FIELDS, is_for_anybody=True)
         nothing = Row(self.nothing, is_for_anybody=True)
         return {
-            "hello": hello,
-            "isMaster": hello,
-            "ismaster": hello,
+            **dict.fromkeys(HELLOS, hello),
             "ping": nothing,
             "buildInfo": Row(self.build_info, is_for_anybody=True),
             "buildinfo": Row(self.build_info, is_for_anybody=True),
@@ -103,7 +104,12 @@ class Greetings:
 
         Raises:
             NoLeader: it is a router, and may not know the newest state of access.
+            Draining: it is a router, and stops. Only an error keeps drivers away from a router.
         """
+        if self._database.is_stopping and self._monitors.is_offered(command.session):
+            if self._set is None:
+                raise Draining("this node is stopping")
+            return self._set.role(is_well=False)
         if self._gate.is_open:
             return ROUTER if self._set is None else self._set.role()
         if self._set is None:
@@ -120,7 +126,11 @@ class Greetings:
         match command.body:
             case {"client": {"driver": {"name": str(names), **rest}}}:
                 command.session.driver = driver_of(names, rest.get("version"))
+        is_monitor = "maxAwaitTimeMS" in command.body
+        if is_monitor:
+            await self._monitors.wait(command)
         role = await self._role(command)
+        command.session.told_version = self._monitors.version()
         answer: Body = {
             # Clients believe either name: only one is given.
             "isWritablePrimary" if command.name == "hello" else "ismaster": role.is_writable,
@@ -136,6 +146,8 @@ class Greetings:
             "readOnly": False,
             "ok": 1.0,
         }
+        if self._monitors.is_offered(command.session):
+            answer["topologyVersion"] = command.session.told_version
         if command.body.get("helloOk"):
             answer["helloOk"] = True
         offered = command.body.get("compression")
@@ -143,7 +155,7 @@ class Greetings:
             answer["compression"] = [name for name in offered if type(name) is str and name in COMPRESSORS]
         if "saslSupportedMechs" in command.body:
             answer["saslSupportedMechs"] = [MECHANISM]
-        if "speculativeAuthenticate" in command.body:
+        if "speculativeAuthenticate" in command.body and not is_monitor:
             begun = await self._logins.speculate(command, command.body["speculativeAuthenticate"])
             if begun is not None:
                 answer["speculativeAuthenticate"] = begun
