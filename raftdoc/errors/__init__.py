@@ -46,7 +46,7 @@
     │       └── QuorumAtRisk · ChangePending
     ├── PreconditionFailed              412  If-Match, If-None-Match
     ├── KeyReused · KeyExpired          422  idempotency keys
-    ├── KeysFull                        507  no room for another idempotency key; nothing was done
+    ├── KeysFull                        507  no room for another idempotency key
     ├── AnswerForgotten                 410  a retry: the write was done, its large answer is gone
     ├── LimitReached                    409  a documented bound of the catalog
     ├── Unavailable                     503  retryable; nothing was done

@@ -19,6 +19,7 @@ from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.failures import CommandRefused, is_for_all
 from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.requests import SESSION_PREFIX
 
 RETENTION_MS: Final = 30 * 60 * 1000
 """Drivers forget a session that was idle for so long, and send a command again at once or never."""
@@ -32,7 +33,7 @@ def key_of(command: Command, position: int = 0) -> str | None:
     id = session.get("id") if isinstance(session, dict) else None
     if not isinstance(number, int) or not isinstance(id, bytes) or len(id) != UUID_BYTES:
         return None
-    return f"m:{id.hex()}:{number}" + (f":{position}" if position else "")
+    return f"{SESSION_PREFIX}{id.hex()}:{number}" + (f":{position}" if position else "")
 
 
 def next_key(command: Command) -> str | None:

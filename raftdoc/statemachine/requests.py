@@ -16,8 +16,8 @@ over the bounds are at most those of IDEMPOTENCY_KEY_AHEAD_MS_MAX. Of a change b
 command tells that the next one was not done (`_goes_on`).
 
 All other keys are callers' own. If such a record were forgotten early, the write could be done twice. If its place is
-needed, the record moves to an order of its own (DEDUP_KEPT), and stays until it expires. When that order is full, new
-keys of this kind are refused, except those derived from a known key: requests that have begun can continue.
+needed, the record moves to another order (DEDUP_KEPT or DEDUP_SESSION), and stays until it expires. When these are
+full, new keys of this kind are refused, except those derived from a known key: requests that have begun can continue.
 
 A caller may use its own key for another request after it has expired. If a request has several commands, the first
 one expires first. The remaining records then do not answer the new request, which replaces them with its own.
@@ -26,7 +26,7 @@ If a command answers with a large document, the document is stored apart from it
 forgetting of its own (ANSWER_EXPIRY). If the document was forgotten before its record, a retry learns that the write
 was done and that the document is gone.
 
-At level 1 these two orders do not exist: keys of both kinds are forgotten early, and large answers are refused. Every
+At level 1 only the first order exists: keys of both kinds are forgotten early, and large answers are refused. Every
 record answers there until it is forgotten.
 """
 
@@ -64,6 +64,10 @@ KEEPING_LEVEL: Final = 2
 """The level from which on callers' own keys stay until they expire, and large answers are remembered."""
 PART_MARK: Final = "\x1f"
 """Separates a caller's key from the part that was added to derive another one. No caller's key has this character."""
+SESSION_PREFIX: Final = "m:"
+"""Begins the keys of drivers' sessions. They expire much sooner than others, so they must not wait behind those.
+
+Safety: the key chooses the order, and not its retention, so that all records of one request stay in one order."""
 EXTENDED: Final = -1
 """Used instead of a shape: the optional fields of a record, then the shape."""
 
@@ -111,6 +115,7 @@ class Requests:
         self._bounds = bounds
         self._recent = Queue(engine, keys, KeyKind.DEDUP_EXPIRY)
         self._kept = Queue(engine, keys, KeyKind.DEDUP_KEPT)
+        self._sessions = Queue(engine, keys, KeyKind.DEDUP_SESSION)
         self._answers = Queue(engine, keys, KeyKind.ANSWER_EXPIRY)
 
     def get(self, key: str) -> RequestRecord | None:
@@ -153,7 +158,8 @@ class Requests:
         if progress.request_count > progress.kept_count:
             self._forget_recent(staged)
         if progress.kept_count:
-            self._forget_kept(staged)
+            self._forget_kept(staged, self._kept, staged.kept, progress.kept_count - progress.session_count)
+            progress.session_count -= self._forget_kept(staged, self._sessions, staged.sessions, progress.session_count)
         if progress.answer_count:
             self._forget_answers(staged)
 
@@ -161,13 +167,18 @@ class Requests:
         """Return whether records have expired, and one entry at this time may not forget all of them."""
         # By then, the time in a UUIDv7 does not keep its record either.
         expired_ms = time_ms - IDEMPOTENCY_KEY_AHEAD_MS_MAX
-        counts = (self._recent, progress.request_count - progress.kept_count), (self._kept, progress.kept_count)
+        counts = (
+            (self._recent, progress.request_count - progress.kept_count),
+            (self._kept, progress.kept_count - progress.session_count),
+            (self._sessions, progress.session_count),
+        )
         return any(count > FORGET_PER_ENTRY_MAX and queue.expires_ms() <= expired_ms for queue, count in counts)
 
     def commit(self, staged: Staged) -> None:
         """Apply the changes of a slice, after the engine has taken it."""
         self._recent.commit(staged.recent)
         self._kept.commit(staged.kept)
+        self._sessions.commit(staged.sessions)
         self._answers.commit(staged.answers)
 
     def _is_free(self, record: RequestRecord, staged: Staged) -> bool:
@@ -219,19 +230,18 @@ class Requests:
             _take(staged, staged.recent, oldest)
             progress.request_horizon_ms = max(progress.request_horizon_ms, key_time_ms or 0)
 
-    def _forget_kept(self, staged: Staged) -> None:
-        """Forget callers' own keys that have expired, and no others."""
-        progress = staged.progress
-        for _ in range(FORGET_PER_ENTRY_MAX):
-            if progress.kept_count == 0:
-                return
-            oldest = self._kept.oldest(staged.kept)
+    def _forget_kept(self, staged: Staged, queue: Queue, slice_: QueueSlice, length: int) -> int:
+        """Forget callers' own keys that have expired, and no others. Return how many places were taken out."""
+        progress, count_max = staged.progress, min(length, FORGET_PER_ENTRY_MAX)
+        for count in range(count_max):
+            oldest = queue.oldest(slice_)
             if oldest.expires_ms > staged.time_ms:
-                return
+                return count
             self._forget_record(staged, oldest)
             progress.kept_bytes -= oldest.byte_count or 0
             progress.kept_count -= 1
-            _take(staged, staged.kept, oldest)
+            _take(staged, slice_, oldest)
+        return count_max
 
     def _forget_answers(self, staged: Staged) -> None:
         progress = staged.progress
@@ -322,7 +332,10 @@ class Requests:
         progress.request_bytes -= oldest.byte_count or 0
         _take(staged, staged.recent, oldest)
         ticket, _ = ticketed_parts(oldest.key)
-        _add(staged, staged.kept, self._kept.place(ticket, key, oldest.expires_ms, byte_count))
+        is_of_session = key.startswith(SESSION_PREFIX)
+        queue, slice_ = (self._sessions, staged.sessions) if is_of_session else (self._kept, staged.kept)
+        _add(staged, slice_, queue.place(ticket, key, oldest.expires_ms, byte_count))
+        progress.session_count += is_of_session
         progress.kept_bytes += byte_count
         progress.kept_count += 1
 

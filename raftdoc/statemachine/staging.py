@@ -41,8 +41,8 @@ PART_BYTES: Final = HEAD_BYTES + 8
 """The length of the part of a key that all entries of one index have in common."""
 
 REQUEST_COUNTERS: Final = 5
-"""The number of counters that level 2 adds to the record. Those of the change log follow while it has changes or
-transactions are remembered, and then those of transactions."""
+"""The number of counters that level 2 adds to the record. Those of the change log follow, then those of
+transactions, then `session_count`. The record ends after the last of these three that is in use."""
 CHANGE_COUNTERS: Final = 4
 
 _CHECK_BYTES: Final = 8
@@ -88,6 +88,8 @@ class Progress:
     """The number of transactions that were committed here, and that other groups still have to finish."""
     ended_count: int = 0
     """The number of ended transactions that are remembered."""
+    session_count: int = 0
+    """How many of `kept_count` are in the order DEDUP_SESSION."""
 
     def copy(self) -> Progress:
         return Progress(
@@ -112,6 +114,7 @@ class Progress:
             self.condition_count,
             self.decision_count,
             self.ended_count,
+            self.session_count,
         )
 
 
@@ -187,6 +190,7 @@ class Staged:
         "recent",
         "revisions_above",
         "revisions_begin",
+        "sessions",
         "time_ms",
         "transaction",
         "violations",
@@ -217,7 +221,7 @@ class Staged:
         """Added to the log index in revisions: see the command BEGIN_RESTORE."""
         self.revisions_begin = 0
         """The same, by the time of the first command."""
-        self.recent, self.kept, self.answers = QueueSlice(), QueueSlice(), QueueSlice()
+        self.recent, self.kept, self.sessions, self.answers = QueueSlice(), QueueSlice(), QueueSlice(), QueueSlice()
         """The changes of this slice to the orders in which idempotency records are forgotten."""
         self.work_bytes = self._work_bytes_before = 0
         """The size of examined documents, besides those in the commands themselves."""
@@ -360,11 +364,13 @@ def encode_progress(progress: Progress) -> bytes:
             progress.answer_bytes,
         )
     has_transactions = progress.prepared_count or progress.decision_count or progress.ended_count
-    if progress.change_position or has_transactions:
+    if progress.change_position or has_transactions or progress.session_count:
         digest = progress.change_digest.to_bytes(DIGEST_BYTES, "big")
         later += progress.change_position, progress.change_ms, progress.change_bytes, digest
-    if has_transactions:
+    if has_transactions or progress.session_count:
         later += progress.prepared_count, progress.condition_count, progress.decision_count, progress.ended_count
+    if progress.session_count:
+        later += (progress.session_count,)
     record: bytes = msgpack.packb(
         (
             state_format(progress.feature_level),

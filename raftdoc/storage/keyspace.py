@@ -19,6 +19,7 @@
     0x42  DEDUP_KEPT     ticket (8 B) | idempotency key          the same, of callers' own keys that gave their place
     0x43  ANSWER         ticket (8 B) | idempotency key          a document that was answered, too large for the record
     0x44  ANSWER_EXPIRY  ticket (8 B) | idempotency key          when that may be forgotten
+    0x45  DEDUP_SESSION  ticket (8 B) | idempotency key          as DEDUP_KEPT, for the keys of drivers' sessions
 
 So a group's incarnation is one contiguous range, within it each kind is one, and documents lie in the order of
 their ids. The id key is order-preserving and self-delimiting (`document.key`); this module never looks inside.
@@ -51,6 +52,7 @@ class KeyKind(IntEnum):
     DEDUP_KEPT = 0x42
     ANSWER = 0x43
     ANSWER_EXPIRY = 0x44
+    DEDUP_SESSION = 0x45
 
 
 _HEAD = Struct(">IIB")
@@ -182,7 +184,7 @@ class GroupKeys:
         return self._dedup + key.encode()
 
     def ticketed(self, kind: KeyKind, ticket: int, key: str) -> bytes:
-        """Return a key of DEDUP_EXPIRY, DEDUP_KEPT, ANSWER or ANSWER_EXPIRY, which lie in the order of tickets."""
+        """Return a key of one of the kinds that lie in the order of tickets, such as DEDUP_EXPIRY."""
         return self.prefix(kind) + _U64.pack(ticket) + key.encode()
 
 

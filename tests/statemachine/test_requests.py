@@ -25,6 +25,7 @@ from raftdoc.statemachine.requests import (
     FORGET_PER_ENTRY_MAX,
     INLINE_BYTES_MAX,
     PART_MARK,
+    SESSION_PREFIX,
     RequestBounds,
     uuid7_time_ms,
 )
@@ -58,7 +59,7 @@ def _restarted(runner: Runner, bounds: RequestBounds) -> Runner:
 
 def _record_count(runner: Runner) -> tuple[int, int]:
     records = sum(1 for _ in runner.engine.scan(*KEYS.kind_range(KeyKind.DEDUP)))
-    orders = (KeyKind.DEDUP_EXPIRY, KeyKind.DEDUP_KEPT)
+    orders = (KeyKind.DEDUP_EXPIRY, KeyKind.DEDUP_KEPT, KeyKind.DEDUP_SESSION)
     return records, sum(1 for kind in orders for _ in runner.engine.scan(*KEYS.kind_range(kind)))
 
 
@@ -389,6 +390,21 @@ def test_new_own_key_is_refused_where_there_is_no_room_and_done_when_others_have
     assert runner.one(_put(f"k{len(done)}"), time_ms=HOUR_MS + 1_000).code == "ok"
 
 
+def test_a_key_that_is_kept_for_long_does_not_keep_the_expired_keys_of_sessions() -> None:
+    bounds = RequestBounds(2, kept_bytes=1_500)
+    runner = _restarted(_runner(), bounds)
+    runner.one(_put("upload"))
+    for second in range(1, 60):
+        assert runner.one(_put(f"{SESSION_PREFIX}{second}", retention_ms=9_000), time_ms=second * 1_000).code == "ok"
+        assert runner.one(_put(f"{SESSION_PREFIX}{max(1, second - 8)}"), time_ms=second * 1_000).replayed
+        runner = runner if second % 7 else _restarted(runner, bounds)
+    assert _record_count(runner) == (10, 10)
+    assert runner.one(_put("upload"), time_ms=60_000).replayed
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
+    runner.run(time_ms=HOUR_MS + 1_000)
+    assert _record_count(runner) == (0, 0)
+
+
 def test_large_records_make_room_by_their_bytes() -> None:
     runner = _runner(recent_bytes=4_000)
     for number in range(100):
@@ -528,9 +544,12 @@ def test_later_command_with_a_shorter_retention_answers_as_long_as_the_first_of_
 
 
 @pytest.mark.parametrize("requests_max", [1, 10_000])
-def test_an_idle_group_asks_for_entries_until_its_next_one_forgets_all_that_has_expired(requests_max: int) -> None:
+@pytest.mark.parametrize("prefix", ["k", SESSION_PREFIX])
+def test_an_idle_group_asks_for_entries_until_its_next_one_forgets_all_that_has_expired(
+    requests_max: int, prefix: str
+) -> None:
     runner, total = _runner(requests_max), 2 * FORGET_PER_ENTRY_MAX + 10
-    runner.run(*(_put(f"k{number}") for number in range(total)))
+    runner.run(*(_put(f"{prefix}{number}") for number in range(total)))
     for _ in range(3):
         runner.one(commands.sweep(1))
     assert not runner.machine.has_to_forget(HOUR_MS)
@@ -538,11 +557,14 @@ def test_an_idle_group_asks_for_entries_until_its_next_one_forgets_all_that_has_
         assert runner.machine.has_to_forget(2 * HOUR_MS)
         runner.one(commands.sweep(1), time_ms=2 * HOUR_MS)
     assert not runner.machine.has_to_forget(2 * HOUR_MS)
-    assert not runner.one(_put(f"k{total - 1}"), time_ms=2 * HOUR_MS).replayed
+    assert not runner.one(_put(f"{prefix}{total - 1}"), time_ms=2 * HOUR_MS).replayed
 
 
-def test_forgetting_by_the_cap_within_one_slice_is_the_same_as_over_many() -> None:
-    entries = [entry(index, [_put(f"k{index}-{n}", id_=f"{n}") for n in range(3)], 1_000) for index in range(1, 20)]
+@pytest.mark.parametrize("prefix", ["k", SESSION_PREFIX])
+def test_forgetting_by_the_cap_within_one_slice_is_the_same_as_over_many(prefix: str) -> None:
+    entries = [
+        entry(index, [_put(f"{prefix}{index}-{n}", id_=f"{n}") for n in range(3)], 1_000) for index in range(1, 20)
+    ]
     engines = [MemoryEngine(), MemoryEngine()]
     DatabaseMachine(engines[0], KEYS, request_bounds=RequestBounds(4)).apply(entries)
     machine = DatabaseMachine(engines[1], KEYS, request_bounds=RequestBounds(4))

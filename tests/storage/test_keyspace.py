@@ -22,7 +22,7 @@ from raftdoc.storage.keyspace import (
 u32 = st.integers(0, (1 << 32) - 2)
 keyspaces = st.builds(GroupKeys, u32.map(GroupId), u32.map(Incarnation))
 id_keys = st.binary(max_size=20)
-TICKETED = (KeyKind.DEDUP_EXPIRY, KeyKind.DEDUP_KEPT, KeyKind.ANSWER, KeyKind.ANSWER_EXPIRY)
+TICKETED = (KeyKind.DEDUP_EXPIRY, KeyKind.DEDUP_KEPT, KeyKind.ANSWER, KeyKind.ANSWER_EXPIRY, KeyKind.DEDUP_SESSION)
 names = st.text(alphabet=st.characters(codec="utf-8"), max_size=12)
 
 
