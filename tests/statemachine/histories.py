@@ -73,7 +73,9 @@ class Step(NamedTuple):
     key: str | None
 
 
-_KEYS = st.none() | st.sampled_from(["k1", "k2", "k3", "k4"]) | st.integers(0, 5).map(lambda n: uuid7(900 + 50 * n, n))
+_KEYS = (
+    st.none() | st.sampled_from(["k1", "k2", "m:3", "m:4"]) | st.integers(0, 5).map(lambda n: uuid7(900 + 50 * n, n))
+)
 
 steps = st.builds(
     Step,
