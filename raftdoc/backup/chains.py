@@ -349,12 +349,13 @@ def rank_of_base(
     last = _latest(earlier)
     furthest = max([backup for backup in earlier if backup.history == last.history], key=lambda each: each.progress)
     # After a loss, the log can by chance come just as far again.
-    is_unchanged = positions == furthest.positions and _digests(collections) == _digests(furthest.collections)
+    is_unchanged = positions == furthest.positions and digests_of(collections) == digests_of(furthest.collections)
     goes_on = is_unchanged or sum(positions.values()) > furthest.progress
     return last.rank_ms if goes_on and (cluster, origin) == (last.cluster, last.origin) else last.ranked_until_ms + 1
 
 
-def _digests(collections: Iterable[StoredCollection]) -> dict[str, str]:
+def digests_of(collections: Iterable[StoredCollection]) -> dict[str, str]:
+    """Return the state digests of collections by their names."""
     return {collection.name: collection.digest for collection in collections}
 
 

@@ -13,7 +13,7 @@ import orjson
 
 import raftdoc
 from raftdoc.backup.archive import Archive, Listing
-from raftdoc.backup.chains import earliest_end_behind, manual_end, rank_of_base
+from raftdoc.backup.chains import digests_of, earliest_end_behind, manual_end, rank_of_base
 from raftdoc.backup.manifest import HOME, WHOLE, Cut, Manifest, SharedCollections, StoredCollection, have_same_forms
 from raftdoc.backup.records import Record, parse_record, without_token
 from raftdoc.backup.renames import Rename
@@ -150,6 +150,13 @@ def _expiries(end: Manifest | End | None) -> set[tuple[int, str, int]]:
     return {(each.id, name, ms) for each in collections for name, ms in (each.expiring_since_ms or {}).items()}
 
 
+def _has_gone_back(end: End, backup: Manifest) -> bool:
+    """Return whether a state that was asked for after a backup cannot have come from the end of that backup."""
+    if end.positions == backup.positions:
+        return digests_of(end.collections) != digests_of(backup.collections)
+    return any(position < backup.positions.get(part, 0) for part, position in end.positions.items())
+
+
 class Taking:
     """Reads what a database has, and what changes in it."""
 
@@ -217,6 +224,12 @@ class Taking:
         self, target: Target, follows: Manifest | None, end: End | None, *, is_lazy: bool = False
     ) -> Manifest | None:
         """`is_lazy`: nothing is written if no document has changed."""
+        from raftdoc.client.errors import InvalidRequest
+
+        # Safety: if all disks were put back from images, the feed takes the token, and skips the new changes up to it.
+        if follows is not None and end is not None and _has_gone_back(end, follows):
+            detail = f"{self._database} was replaced, or has lost changes that its last backup has"
+            raise InvalidRequest(detail, code="database_replaced")
         base = None if follows is None else follows.base_name
         # Safety: if it gets damaged, only its name tells that it is later. The clock may have gone back.
         begun_ms = _now_ms() if follows is None else max(_now_ms(), time_in(follows.name) + 1)

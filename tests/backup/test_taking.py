@@ -491,3 +491,15 @@ async def test_a_backup_leaves_a_follower_that_comes_no_nearer_to_the_end(tokens
     taking = Taking(cast(AsyncClient, CutOff()), "shop", token="a")
     assert [each async for each in taking.records_until(End("7:2", {}, 0, ()))] == []
     assert (nodes, taking.token) == (wanted, "z")
+
+
+@pytest.mark.parametrize("how", ["take", "take_news"])
+@pytest.mark.parametrize("index", [4, 5], ids=["behind", "as far, with other documents"])
+async def test_no_backup_follows_a_state_that_the_database_has_lost(tmp_path: Path, how: str, index: int) -> None:
+    """All disks were put back from images. The feed does not know that, and takes the token."""
+    archive = SmallArchive(Folder(tmp_path))
+    last = archive.add(0, 2)._replace(position=(6 << REVISION_ORDINAL_BITS) - 1)
+    with pytest.raises(RaftdocError) as raised:
+        await getattr(Taking(cast(AsyncClient, _Behind(index)), "shop"), how)(archive.target, last)
+    assert raised.value.code == "database_replaced"
+    assert len(archive.listing().backups) == 1
