@@ -12,6 +12,7 @@ import orjson
 
 from raftdoc.backup.archive import Archive, Listing
 from raftdoc.backup.chains import Moment, rivals
+from raftdoc.backup.contents import Totals
 from raftdoc.backup.latest import Latest
 from raftdoc.backup.manifest import ArchiveFault, Manifest, StoredCollection, shown_time
 from raftdoc.backup.records import REMOVING, Record, in_batches
@@ -23,6 +24,7 @@ from raftdoc.document import check_id, id_key, is_same_json
 from raftdoc.errors import InvalidId
 from raftdoc.ids import REVISION_ORDINAL_BITS
 from raftdoc.statemachine.checksum import Checksum
+from raftdoc.statemachine.collection import document_share
 
 if TYPE_CHECKING:
     from raftdoc.client.client import AsyncClient
@@ -57,6 +59,24 @@ class Restored(NamedTuple):
     document_count: int
     time_ms: int
     """The moment that came back."""
+
+
+class _Digests:
+    """Compares the documents of a moment with the state digests of the cluster, if a backup ends at that moment."""
+
+    def __init__(self, moment: Moment) -> None:
+        end = moment.covered_by
+        is_end = moment.positions == end.positions and (moment.until_ms is None or moment.until_ms >= end.until_ms)
+        self._collections = {each.name: (each, Totals()) for each in end.collections} if is_end else {}
+
+    def add(self, record: Record, document: bytes) -> None:
+        if found := self._collections.get(record.collection):
+            collection, totals = found
+            key = id_key(check_id(record.id))
+            totals.count_in(document_share(collection.id, key, record.revision, record.time_ms, document), document)
+
+    def differences(self) -> list[str]:
+        return [name for name, (collection, totals) in self._collections.items() if collection.digest != str(totals)]
 
 
 async def restore(
@@ -192,6 +212,7 @@ async def _fill(
     totals: dict[str, Checksum] = {}
     byte_count, bytes_done, count = sum(backup.byte_count for backup in moment.chain.backups), 0, 0
     noted_s = time.monotonic()
+    digests = _Digests(moment)
     with Latest() as latest:
         for backup, file, records in archive.newest_first(moment):
             is_base, reached = backup.base is None, dict(goal.changes)
@@ -201,6 +222,7 @@ async def _fill(
                 for record in documents:
                     assert record.document is not None, record
                     totals.setdefault(record.collection, Checksum()).add(record.document)
+                    digests.add(record, record.document)
                 if not is_base:
                     documents = [record for record in documents if record.position < goal.changes[record.place]]
                 if not is_base or files > goal.files:
@@ -217,6 +239,12 @@ async def _fill(
                 noted_s = time.monotonic()
     # The next attempt must not send documents again: the rules that come now may refuse them.
     await new.note(goal._asdict())
+    # It is not refused: these documents may be all that is left.
+    if differing := digests.differences():
+        complain(
+            f"{archive.database}/{moment.covered_by.name} is not what the cluster had: {', '.join(differing)} differ. "
+            "Documents may be missing or outdated: `raftdoc backup verify` names the last moment that is whole"
+        )
     return totals
 
 
