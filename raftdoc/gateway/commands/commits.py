@@ -96,9 +96,7 @@ class Commits:
         long_ago = ((CATALOG_GROUP, Index(0)),)
         asked = TransactionCheck(collection, None, checks.unchanged(None, long_ago))
         try:
-            await self._database.commit_transaction(
-                command.step(), database, [asked], [], bytes_max=self._settings.document_bytes_max, answer=None
-            )
+            await self._send(command.step(), database, [asked])
         except TransactionConflict:
             return
 
@@ -140,9 +138,7 @@ class Commits:
         """Raises: KeyReused: the transaction with this key has another owner."""
         fingerprint = Fingerprint([owner.encode()], request.caller)
         request.idempotency = Idempotency(f"{key}:node", fingerprint.digest(), CLAIMED_MS)
-        await self._database.commit_transaction(
-            request, database, [], [], bytes_max=self._settings.document_bytes_max, answer=None
-        )
+        await self._send(request, database)
 
     async def commit(self, command: Command) -> Body:
         try:
@@ -249,13 +245,18 @@ class Commits:
 
     async def _commit(self, request: Request, transaction: Transaction, writes: Sequence[TransactionWrite]) -> None:
         request.bound_to = transaction.record
+        await self._send(request, transaction.database, [*transaction.checks.values()], writes)
+
+    async def _send(
+        self,
+        request: Request,
+        database: str,
+        checked: Sequence[TransactionCheck] = (),
+        writes: Sequence[TransactionWrite] = (),
+    ) -> None:
+        """Commit checks and writes. Without any, this only takes the key of the request."""
         await self._database.commit_transaction(
-            request,
-            transaction.database,
-            [*transaction.checks.values()],
-            writes,
-            bytes_max=self._settings.document_bytes_max,
-            answer=None,
+            request, database, checked, writes, bytes_max=self._settings.document_bytes_max, answer=None
         )
 
     async def _make(self, command: Command, transaction: Transaction) -> None:
@@ -356,9 +357,7 @@ class Commits:
         request = self._short_step(command, record)
         request.idempotency = _named(key, BURN, request)
         try:
-            await self._database.commit_transaction(
-                request, record.name, [], [], bytes_max=self._settings.document_bytes_max, answer=None
-            )
+            await self._send(request, record.name)
         except NotFound as error:
             raise OutcomeUnknown(error.detail) from None
         except KeyReused:
