@@ -95,10 +95,11 @@ class Maintenance:
         applied_bytes = sum(replica.applied_bytes for replica in self._node.replicas.values())
         deletions = self._engine.unflushed_deletion_count()
         unflushed_keys = self._engine.unflushed_key_count() + (FLUSH_DELETION_WEIGHT - 1) * deletions
-        if self._is_flush_due(applied_bytes, unflushed_keys):
+        frees_much = self._can_free_much()
+        if frees_much or self._is_flush_due(applied_bytes, unflushed_keys):
             # Should it fail, the next one comes after as much again.
             self._flushed_bytes, self._flushed_keys = applied_bytes, unflushed_keys
-            if self._can_free_much():
+            if frees_much:
                 self._freed_at_ns = self._node.clock.now_ns()
             self._flushed_freed_bytes = self._engine.freed_bytes
             self._running = asyncio.ensure_future(self._guard(self._flush))
@@ -106,12 +107,13 @@ class Maintenance:
             self._running = asyncio.ensure_future(self._guard(self._release))
 
     def _is_flush_due(self, applied_bytes: int, unflushed_keys: int) -> bool:
-        """Return whether what a restart would apply again is long or much work, or scans read many deleted bytes."""
+        """Return whether what a restart would apply again is long, or is much work."""
         flush_bytes = self._flush_bytes // OVER_BUDGET_SHARE if self._log.is_over_budget() else self._flush_bytes
         is_long = abs(applied_bytes - self._flushed_bytes) >= flush_bytes
-        return is_long or unflushed_keys - self._flushed_keys >= self._flush_keys or self._can_free_much()
+        return is_long or unflushed_keys - self._flushed_keys >= self._flush_keys
 
     def _can_free_much(self) -> bool:
+        """Return whether scans read many deleted bytes, and the node can afford their compaction now."""
         freed_bytes = self._engine.freed_bytes - self._flushed_freed_bytes
         if freed_bytes < self._flush_bytes or self._log.free_bytes < COMPACTION_ROOM_BYTES:
             return False
