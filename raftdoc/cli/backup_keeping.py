@@ -85,6 +85,8 @@ class Keeping:
         """Since when each attempt has lacked a manifest that the next backup may have to follow."""
         self._damaged: str | None = None
         """The base of the chain that could not be verified."""
+        self._first_damaged: str | None = None
+        """The first such base since a verification has succeeded."""
         self._next: asyncio.Task[Manifest] | None = None
         """Writes all documents again."""
         self._read_s = 0.0
@@ -199,9 +201,10 @@ class Keeping:
         if is_written and chain.backups[0].name == self._damaged:
             chain, is_written, self._is_overtaken = self._renewed(chain), False, True
         now_ms = _now_ms()
-        # A chain that cannot be verified brings nothing back: it does not have to grow as old as others.
-        is_damaged = chain.backups[0].name == self._damaged
-        base_ms = min(self._schedule.base_ms, self._schedule.verify_ms) if is_damaged else self._schedule.base_ms
+        base_ms = self._schedule.base_ms
+        if chain.backups[0].name == self._damaged:
+            # What is added to it brings nothing back. But a place that damages each base must not fill up with them.
+            base_ms = 0 if self._damaged == self._first_damaged else min(base_ms, self._schedule.verify_ms)
         # The time of a database stays ahead after its clocks were. The name of a base is by the clock of its writer.
         written_ms = chain.from_ms if chain.from_ms <= now_ms else time_in(chain.backups[0].name)
         if self._next is None and self._is_due(FULL, written_ms, base_ms):
@@ -291,8 +294,12 @@ class Keeping:
         except ArchiveFault as fault:
             if not (is_first_attempt and isinstance(fault, Unread)):
                 self._damaged = chain.backups[0].name
+                self._first_damaged = self._first_damaged or self._damaged
             raise
-        self._damaged = None
+        self._first_damaged = None
+        # Safety: the writer may not have left another damaged chain yet. One more backup would make that the newest.
+        if chain.backups[0].name == self._damaged:
+            self._damaged = None
         self._note(verified_until_ms=chain.until_ms, verified_ms=started_ms, verified_name=chain.backups[-1].name)
         keep_ms = self._schedule.keep_ms
         await asyncio.to_thread(prune, self._archive, listing, started_ms, keep_ms, spared_ms=self._spared_ms)

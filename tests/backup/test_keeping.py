@@ -478,3 +478,54 @@ async def test_a_copy_of_the_users_does_not_claim_the_time_for_which_the_place_w
     keeping = Keeping(cast(AsyncClient, None), archive, Schedule(), Status(until_ms=1), access=lambda: access)
     await keeping._store_access()
     assert access_at(archive.target, None)[0]["time_ms"] == 1000
+
+
+async def test_a_damaged_chain_is_replaced_at_once_unless_it_has_just_replaced_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A place that damages each file must not get all documents every ten minutes."""
+    archive, now_ms = SmallArchive(Folder(tmp_path)), REST
+    archive.add(0, REST)
+    keeping = _keeping_at_rest(archive, monkeypatch)
+    keeping._schedule = Schedule()
+
+    async def take_all() -> Manifest:
+        return archive.add(0, REST, begun_ms=now_ms)
+
+    async def bases_after_damage(pause_ms: int) -> int:
+        nonlocal now_ms
+        now_ms += pause_ms
+        for file in tmp_path.glob("*/*/*.zst"):
+            file.write_bytes(bytes(file.stat().st_size))
+        with pytest.raises(ArchiveFault, match="is damaged"):
+            await keeping._verify()
+        await keeping._write()
+        if keeping._next is not None:
+            await keeping._next
+        await keeping._write()
+        return len(archive.listing().chains)
+
+    monkeypatch.setattr(keeping, "_take_all", take_all)
+    monkeypatch.setattr(backup_keeping, "_now_ms", lambda: now_ms)
+    assert await bases_after_damage(RETRY_MS) == 2
+    await keeping._verify()
+    assert [await bases_after_damage(pause_ms) for pause_ms in (RETRY_MS, RETRY_MS, DAY_MS)] == [3, 3, 4]
+
+
+async def test_a_damaged_chain_does_not_pass_a_new_base_that_was_verified_before_the_next_backup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That is the order with an hourly schedule. A restore takes the chain that has come furthest."""
+    archive = SmallArchive(Folder(tmp_path))
+    damaged = archive.add(0, 1)
+    (file,) = damaged.files
+    archive.target.write(f"{archive.database}/{damaged.name}/{file.name}", bytes(file.byte_count))
+    keeping = _keeping_at_rest(archive, monkeypatch)
+    with pytest.raises(ArchiveFault, match="is damaged"):
+        await keeping._verify()
+    keeping._chain, keeping._next = Chain((damaged,)), asyncio.create_task(asyncio.to_thread(archive.add, 0, 2))
+    keeping._schedule = Schedule()
+    await keeping._next
+    await keeping._verify()
+    await keeping._write()
+    assert archive.restored() == list(range(1, REST + 1))
