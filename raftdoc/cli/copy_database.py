@@ -56,6 +56,8 @@ ROUND_S: Final = 1.0
 """How long a copy that follows waits before it asks for the next changes."""
 NOTE_S: Final = 5.0
 """How long one has to wait at least between two notes of how far a copy has come."""
+LAST_LOOK_S: Final = 5.0
+"""How long a finished copy waits for its database. The application pauses meanwhile."""
 RENAME: Final = "rename"
 REMAKING: Final = frozenset({"drop", RENAME})
 """Another collection has the name then, in the copy without what it has to have."""
@@ -212,6 +214,9 @@ async def fill(
     # Safety: from now on nodes delete what is due. Earlier, they would go by dates and indexes that the database has
     # changed since, and the feed does not tell those documents again.
     await new.publish()
+    if follow_until is not None:
+        progress.say("")
+        await copy.tell_of_later_changes()
     return copy.document_count
 
 
@@ -290,6 +295,8 @@ class Copy:
         """Of the moment that was compared last."""
         self.changes: dict[str, Any] | None = None
         """The settings of the change log then."""
+        self._digests: dict[str, str] = {}
+        """The state digests of the database just before that moment, by collection."""
 
     @property
     def has_all(self) -> bool:
@@ -308,6 +315,7 @@ class Copy:
         Raises:
             ArchiveFault: they differ.
         """
+        from raftdoc.backup.chains import digests_of
         from raftdoc.cli.backup_taking import read_checksums
         from raftdoc.statemachine.checksum import SEPARATOR
 
@@ -332,6 +340,28 @@ class Copy:
         await self.new.complete(end.collections, self.progress)
         self.document_count = sum(int(checksum.split(SEPARATOR)[1]) for checksum in checksums.values())
         self.changes = end.changes
+        self._digests = digests_of(end.collections)
+
+    async def tell_of_later_changes(self) -> None:
+        """Warn if documents of the database have changed since `make_equal` began.
+
+        It is no failure: the copy is whole as of its moment, and documents also expire while nobody writes.
+        """
+        from raftdoc.client.errors import RaftdocError
+        from raftdoc.client.options import CallOptions
+
+        database, options = self._state.database, CallOptions(timeout_s=LAST_LOOK_S, consistency="linearizable")
+        try:
+            answer = await self._client.call("GET", f"/v1/dbs/{database}/collections", options, database=database)
+        except RaftdocError as error:
+            complain(f"the copy is done, but {database} does not tell whether it has changed since: {error.detail}")
+            return
+        digests = {info["name"]: info["digest"] for info in answer.member("collections", list)}
+        if changed := sorted({name for name, _ in digests.items() ^ self._digests.items()}):
+            complain(
+                f"the copy may lack changes: {', '.join(changed)} of {database} changed during the last step. "
+                "Unless documents have only expired, stop all writes, delete the copy, and copy again"
+            )
 
     async def take_until(self, end: End | None, find_end: Callable[[], Awaitable[End]] | None = None) -> End:
         """Do what the feed tells up to an end, and return that: see `Taking.records_until`."""

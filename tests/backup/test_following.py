@@ -462,3 +462,25 @@ async def test_a_restore_that_fails_takes_the_errors_of_all_its_requests() -> No
     # That is what happens when it is collected.
     task.__del__()
     assert unheard == []
+
+
+@pytest.mark.parametrize(
+    ("digest", "told"),
+    [("", None), ("later", "the copy may lack changes: orders of shop changed"), (None, "no node answers")],
+)
+async def test_a_copy_tells_if_its_database_has_changed_before_it_got_its_name(
+    capsys: pytest.CaptureFixture[str], digest: str | None, told: str | None
+) -> None:
+    target = Target()
+
+    class Written(Source):
+        async def call(self, *others: Any, **named: Any) -> Answer:
+            if not target.steps("publish"):
+                return await super().call(*others, **named)
+            if digest is None:
+                raise Unreachable("no node answers")
+            return Answer(200, {}, orjson.dumps({"collections": [{"name": "orders", "digest": digest}]}))
+
+    await _followed(Written([], [], []), target)
+    said = capsys.readouterr().err
+    assert told in said if told else "may lack" not in said
