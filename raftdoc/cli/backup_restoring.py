@@ -68,15 +68,21 @@ class _Digests:
         end = moment.covered_by
         is_end = moment.positions == end.positions and (moment.until_ms is None or moment.until_ms >= end.until_ms)
         self._collections = {each.name: (each, Totals()) for each in end.collections} if is_end else {}
+        self._is_end = is_end
+        self._surplus: set[str] = set()
+        """The collections that the cluster did not have."""
 
     def add(self, record: Record, document: bytes) -> None:
         if found := self._collections.get(record.collection):
             collection, totals = found
             key = id_key(check_id(record.id))
             totals.count_in(document_share(collection.id, key, record.revision, record.time_ms, document), document)
+        elif self._is_end:
+            self._surplus.add(record.collection)
 
     def differences(self) -> list[str]:
-        return [name for name, (collection, totals) in self._collections.items() if collection.digest != str(totals)]
+        unequal = {name for name, (collection, totals) in self._collections.items() if collection.digest != str(totals)}
+        return sorted(unequal | self._surplus)
 
 
 async def restore(

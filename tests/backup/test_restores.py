@@ -636,14 +636,16 @@ def test_a_restore_tells_if_its_documents_are_not_what_the_cluster_had(
     name = f"forked{parts}"
     orders, archive = client.create_database(name, {"parts": parts})["orders"], Archive(Folder(tmp_path), name)
     orders.insert_one({"_id": 1, "n": 1})
+    client[name]["dropped"].insert_one({"_id": 1})
     base = _run(cluster, lambda client: Taking(client, name).take(archive.target, None))
     arguments = ["backup", "restore", f"--url={cluster.urls[0]}", name, str(tmp_path)]
     assert main([*arguments, f"--as={name}-whole"]) == 0
     assert "differ" not in capsys.readouterr().err
     orders.update_one({"_id": 1}, {"$set": {"n": 2}})
+    client[name]["dropped"].drop()
     # A feed skips changes like this after all disks were put back from images.
     later = _run(cluster, lambda client: Taking(client, name).take(archive.target, base))
     archive.delete(later)
     _run(cluster, lambda client: Taking(client, name).take(archive.target, base._replace(token=later.token)))
     assert main([*arguments, f"--as={name}-mixed"]) == 0
-    assert "is not what the cluster had: orders differ" in capsys.readouterr().err
+    assert "is not what the cluster had: dropped, orders differ" in capsys.readouterr().err
