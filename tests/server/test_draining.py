@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftdoc.server.config import load_settings
-from raftdoc.server.runtime import Runtime
+from raftdoc.server.runtime import DRIVERS_NOTICE_MS, Runtime
 from raftdoc.transport.entrance import Entrance
 from tests.server.test_lost_log import fail
 
@@ -53,3 +53,33 @@ async def test_a_node_that_ends_by_itself_does_not_let_requests_run_into_their_t
     await node.close()
     assert len(waits_s) == 2
     assert sum(waits_s) * 1000 < settings.request_timeout_ms / 2
+
+
+@pytest.mark.parametrize(
+    ("has_others", "timeout_ms", "notice_ms"), [(True, 10_000, DRIVERS_NOTICE_MS), (True, 200, 100), (False, 10_000, 0)]
+)
+async def test_drivers_get_time_to_turn_to_other_nodes_before_their_port_closes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_others: bool, timeout_ms: int, notice_ms: int
+) -> None:
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": str(tmp_path), "mongo": "127.0.0.1:1"})
+    node = Runtime.open(settings, on_fatal=fail)
+    slept_s: list[float] = []
+    closed_after_ms: list[int] = []
+
+    async def sleep(delay_s: float) -> None:
+        assert node.node.is_draining
+        slept_s.append(delay_s)
+
+    async def close_port(_drain_s: float) -> None:
+        closed_after_ms.append(round(sum(slept_s) * 1000))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "_clock", SimpleNamespace(now_ns=lambda: 0))
+        patch.setattr(node, "_led", set)
+        patch.setattr(node, "_directory", SimpleNamespace(addresses=lambda: ["n2"]))
+        patch.setattr(node, "_transport", SimpleNamespace(connected=lambda _: has_others))
+        patch.setattr(node._mongo, "close", close_port)
+        patch.setattr(asyncio, "sleep", sleep)
+        await node.drain(timeout_ms)
+    await node.close()
+    assert closed_after_ms == [notice_ms]
