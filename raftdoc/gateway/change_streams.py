@@ -133,8 +133,24 @@ class ChangeStream:
         """Draws a seed of `$rand` for each event."""
 
     async def fetch(self, command: Command, size: int | None) -> Batch:
-        """Return the next events, after a wait for them if there are none."""
+        """Return the next events, after a wait for them if there are none.
+
+        A driver that has heard of the stop of this node gets no further batch: its next getMore would wait 30 seconds
+        for the node. Instead, the drain ends the connection, and the driver resumes the stream on another node.
+        """
         command.is_feed = True
+        session = command.session
+        session.is_waiting = command.name == "getMore" and session.hears_of_stop and session.may_wait
+        try:
+            batch = await self._next_batch(command, size)
+            if session.is_waiting and self._database.is_stopping and not batch.is_last:
+                # The end of the connection cancels this wait.
+                await asyncio.Event().wait()
+            return batch
+        finally:
+            session.is_waiting = False
+
+    async def _next_batch(self, command: Command, size: int | None) -> Batch:
         self._check_sight(command)
         if not self._left and not self._is_over:
             wait_ms = (command.integer("maxTimeMS", 0) or AWAIT_MS) if command.name == "getMore" else 0

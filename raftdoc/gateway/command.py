@@ -87,9 +87,11 @@ class Session:
     is_gone: bool = False
     """The connection has ended."""
     may_wait: bool = True
-    """False: the connection ends, so no hello may begin to wait for news."""
+    """False: the connection ends, so no command may begin to wait for news."""
     is_waiting: bool = False
-    """A hello waits for news: see `monitors`."""
+    """A hello or a change stream waits for news. A connection that ends does not wait for its answer."""
+    hears_of_stop: bool = False
+    """Its driver learns at once that this node stops: see `monitors`."""
     is_streaming: bool = False
     """The last answer has promised another one."""
     told_version: Body | None = None

@@ -194,7 +194,7 @@ class Connection(asyncio.Protocol):
         self._refuse(error.detail)
 
     def close(self) -> None:
-        """End the connection when nothing is under way. A hello that waits for news does not count."""
+        """End the connection when nothing is under way. A command that waits for news does not count."""
         self.is_closing = True
         self.session.may_wait = False
         if self.session.is_waiting or self.session.is_streaming:

@@ -128,3 +128,37 @@ async def test_a_waiting_hello_tells_that_the_node_can_let_nobody_in(
 ) -> None:
     monkeypatch.setattr(world.database("n1").access, "_told_ms", lambda: 10**9)
     assert (await waiting.answer())["codeName"] == "HostUnreachable"
+
+
+async def get_more_of_a_stream(wire: Wire) -> bytes:
+    await wire.command(insert="orders", documents=[{}])
+    id = (await wire.command(aggregate="orders", pipeline=[{"$changeStream": {}}], cursor={}))["cursor"]["id"]
+    return op_msg(section({"getMore": id, "collection": "orders", "maxTimeMS": HOUR_MS, "$db": "shop"}))
+
+
+@pytest.mark.parametrize("has_event", [False, True])
+async def test_a_driver_that_hears_of_a_stop_gets_no_last_batch_of_a_change_stream(
+    world: World, gateway: GatewayServer, wire: Wire, has_event: bool
+) -> None:
+    get_more = await get_more_of_a_stream(wire)
+    if has_event:
+        await wire.command(insert="orders", documents=[{}])
+    world.processes["n1"].node.is_draining = True
+    await wire.send(get_more)
+    await until_one_waits(world, gateway)
+    # An answer would have come before that of a later read.
+    other = await Wire.open(gateway.port)
+    await other.command(count="orders")
+    await other.close()
+    async with asyncio.timeout(TIMEOUT_S):
+        await gateway.close(drain_s=3600)
+    assert await wire.rest() == b""
+
+
+async def test_a_driver_that_does_not_hear_of_a_stop_still_gets_events(world: World, wire: Wire) -> None:
+    await wire.command(hello=1, client={"driver": {"name": "PyMongo"}})
+    get_more = await get_more_of_a_stream(wire)
+    await wire.command(insert="orders", documents=[{}])
+    world.processes["n1"].node.is_draining = True
+    await wire.send(get_more)
+    assert len((await wire.answer())["cursor"]["nextBatch"]) == 1

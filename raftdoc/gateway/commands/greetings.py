@@ -146,7 +146,8 @@ class Greetings:
             "readOnly": False,
             "ok": 1.0,
         }
-        if self._monitors.is_offered(command.session):
+        command.session.hears_of_stop = self._monitors.is_offered(command.session)
+        if command.session.hears_of_stop:
             answer["topologyVersion"] = command.session.told_version
         if command.body.get("helloOk"):
             answer["helloOk"] = True
