@@ -56,6 +56,11 @@ async def test_a_router_tells_only_the_driver_for_node_that_it_stops(world: Worl
     assert "topologyVersion" not in await client.admin.command("hello")
 
 
+async def test_a_write_whose_handshake_meets_the_stop_may_be_sent_again(world: World, wire: Wire) -> None:
+    world.processes["n1"].node.is_draining = True
+    assert (await wire.command(hello=1)).get("errorLabels") == ["RetryableWriteError"]
+
+
 @pytest.mark.parametrize(("name", "flag"), [("hello", "isWritablePrimary"), ("isMaster", "ismaster")])
 @pytest.mark.parametrize("is_compressed", [False, True])
 async def test_one_hello_gets_many_answers(

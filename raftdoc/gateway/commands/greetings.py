@@ -16,13 +16,13 @@ from bson.datetime_ms import DatetimeMS
 from raftdoc.access.grants import Verb
 from raftdoc.access.passwords import MECHANISM
 from raftdoc.database.database import Database
-from raftdoc.errors import NOT_NOW, Draining
+from raftdoc.errors import NOT_NOW
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS
 from raftdoc.gateway.command import Command, Row
 from raftdoc.gateway.commands.logins import MECHANISMS, Logins
 from raftdoc.gateway.compression import COMPRESSORS
 from raftdoc.gateway.drivers import driver_of
-from raftdoc.gateway.failures import CommandRefused
+from raftdoc.gateway.failures import SHUTDOWN_IN_PROGRESS, CommandRefused
 from raftdoc.gateway.framing import HELLOS, Body
 from raftdoc.gateway.monitors import Monitors
 from raftdoc.gateway.replica_set import ROUTER, ReplicaSet, Role
@@ -104,11 +104,12 @@ class Greetings:
 
         Raises:
             NoLeader: it is a router, and may not know the newest state of access.
-            Draining: it is a router, and stops. Only an error keeps drivers away from a router.
+            CommandRefused: it is a router, and stops. Only an error keeps drivers away from a router.
         """
         if self._database.is_stopping and self._monitors.is_offered(command.session):
             if self._set is None:
-                raise Draining("this node is stopping")
+                # A write may wait for this connection. Only with the label does its driver send it to another node.
+                raise CommandRefused("this node is stopping", SHUTDOWN_IN_PROGRESS, labels=("RetryableWriteError",))
             return self._set.role(is_well=False)
         if self._gate.is_open:
             return ROUTER if self._set is None else self._set.role()
