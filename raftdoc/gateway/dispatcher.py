@@ -91,8 +91,10 @@ class Dispatcher:
         self.transactions = Transactions(database.now_ns)
         self.cursors = Cursors(database.now_ns, random, self.transactions)
         self._commits = Commits(database, settings, self.transactions)
+        greetings = Greetings(database, settings, logins)
+        self.monitors = greetings.monitors
         rows = {
-            **Greetings(database, settings, logins).rows(),
+            **greetings.rows(),
             **logins.rows(),
             **Reads(database, settings, self.cursors, parser, self.transactions).rows(),
             **Writes(database, settings, parser, self.transactions).rows(),

@@ -71,15 +71,16 @@ class ReplicaSet:
         hosts = self._hosts()
         return hosts, self._database.catalog_leader() if self._database.node in hosts else None
 
-    def redirect(self, command: Body, failure: Body) -> Body:
+    def redirect(self, command: Body, failure: Body, version: Body) -> Body:
         """Return the answer to a failed command, with a number that sends its next attempt to the primary.
 
         A driver repeats a write only once. After the numbers of the network it chooses the same node again, although
-        that one may be cut off or removed.
+        that one may be cut off or removed. Without the version, a driver that knows the role already would avoid this
+        node until its waiting hello ends.
         """
         is_repeated = "txnNumber" in command and failure["code"] in (HOST_UNREACHABLE, NETWORK_TIMEOUT)
         if is_repeated and not self.role().is_writable:
-            return {**failure, "code": ROLE_CHANGED, "codeName": name_of(ROLE_CHANGED)}
+            return {**failure, "code": ROLE_CHANGED, "codeName": name_of(ROLE_CHANGED), "topologyVersion": version}
         return failure
 
     def _hosts(self) -> dict[NodeId, str]:

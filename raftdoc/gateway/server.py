@@ -256,7 +256,7 @@ class GatewayServer:
             command = connection.session.command
             body = describe(error, message.body, is_feed=command is not None and command.is_feed)
             if self._set is not None:
-                body = self._set.redirect(message.body, body)
+                body = self._set.redirect(message.body, body, self._dispatcher.monitors.version())
         encoded = self._encoded(connection, message, body)
         if encoded is None or message.compressor is None:
             return encoded

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
+from bson.binary import Binary
 from pymongo import AsyncMongoClient, ReadPreference
 from pymongo.read_preferences import Secondary
 from world import World
@@ -166,6 +167,22 @@ async def test_a_write_that_fails_on_the_former_primary_is_sent_again_to_the_new
         monkeypatch.setattr(world.database(old), "change_documents", fail)
         await client.shop.orders.update_one({"_id": 1}, {"$inc": {"n": 1}})
         assert await client.shop.orders.find_one() == {"_id": 1, "n": 1}
+
+
+async def test_an_error_about_the_role_tells_whether_that_is_news(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> None:
+        raise NoLeader("this node has lost the others")
+
+    secondary = min({*members.world.ids} - {await members.leader()})
+    wire = await Wire.open(members.servers[secondary].port)
+    await wire.command(insert="orders", documents=[{"_id": 1}])
+    monkeypatch.setattr(members.world.database(secondary), "change_documents", fail)
+    updates = [{"q": {"_id": 1}, "u": {"$inc": {"n": 1}}}]
+    failure = await wire.command(update="orders", updates=updates, lsid={"id": Binary(bytes(16), 4)}, txnNumber=1)
+    await wire.close()
+    assert (failure["code"], failure["topologyVersion"]) == (11602, (await members.hello(secondary))["topologyVersion"])
 
 
 async def test_a_waiting_hello_tells_of_a_new_primary_and_of_a_stop(members: Members) -> None:
