@@ -102,7 +102,8 @@ async def restore(
     `is_drill`: it is deleted when it was found to be right. It goes on only with the newest chain.
 
     Raises:
-        ArchiveFault: a file is damaged, or the new database does not hold what the backup does.
+        ArchiveFault: a file is damaged, or the new database does not hold what the backup does. A drill also fails
+            if the documents are not what the cluster had.
         RaftdocError: of the cluster; `conflict`: there is a database of this name.
     """
     note = await new.left()
@@ -142,7 +143,7 @@ async def restore(
             f"{shown_time(goal.time_ms)}: to begin anew, delete {new.stored_name}"
         )
     async with new:
-        totals = await _fill(archive, moment, goal, new, progress)
+        totals = await _fill(archive, moment, goal, new, progress, is_drill=is_drill)
     progress.say("comparing")
     await new.check({name: str(total) for name, total in totals.items()})
     for name in sorted(totals.keys() - {each.name for each in collections}):
@@ -209,7 +210,7 @@ def _goal_left(
 
 
 async def _fill(
-    archive: Archive, moment: Moment, goal: Goal, new: NewDatabase, progress: Progress
+    archive: Archive, moment: Moment, goal: Goal, new: NewDatabase, progress: Progress, *, is_drill: bool = False
 ) -> dict[str, Checksum]:
     """Store all documents that an earlier attempt has not; return the checksum of all by collection.
 
@@ -245,12 +246,15 @@ async def _fill(
                 noted_s = time.monotonic()
     # The next attempt must not send documents again: the rules that come now may refuse them.
     await new.note(goal._asdict())
-    # It is not refused: these documents may be all that is left.
     if differing := digests.differences():
-        complain(
+        fault = (
             f"{archive.database}/{moment.covered_by.name} is not what the cluster had: {', '.join(differing)} differ. "
             "Documents may be missing or outdated: `raftdoc backup verify` names the last moment that is whole"
         )
+        if is_drill:
+            raise ArchiveFault(fault)
+        # A restore is not refused: these documents may be all that is left.
+        complain(fault)
     return totals
 
 

@@ -649,3 +649,8 @@ def test_a_restore_tells_if_its_documents_are_not_what_the_cluster_had(
     _run(cluster, lambda client: Taking(client, name).take(archive.target, base._replace(token=later.token)))
     assert main([*arguments, f"--as={name}-mixed"]) == 0
     assert "is not what the cluster had: dropped, orders differ" in capsys.readouterr().err
+    drill = partial(restore, archive, None, progress=Progress("records"), is_drill=True)
+    # The second drill goes on with what the first has left.
+    for _ in range(2):
+        with pytest.raises(ArchiveFault, match="dropped, orders differ"):
+            _run(cluster, lambda client: drill(NewDatabase(client, f"{name}.drill")))
