@@ -65,7 +65,7 @@ class Keeping:
         self._spared_ms = since_ms if schedule.spares_earlier else 0
         self._status = status._replace(fault=None)
         self._owes_proof = (status.fault or "").startswith(f"{PROOF}: ")
-        """The last writer has found a fault. Unless this one verifies at once, nothing shows it for a whole period."""
+        """The last writer or a drill has found a fault, so the next verification must not wait for a whole period."""
         self._tell = tell
         self._access = access
         self._stored_access: dict[str, Any] | None = None
@@ -310,7 +310,12 @@ class Keeping:
         """Restore the newest backup to a database that is then deleted."""
         started_ms = _now_ms()
         new = NewDatabase(self._client, name_with(self._archive.database, DRILL))
-        await restore(self._archive, None, new, Progress("records"), is_drill=True)
+        try:
+            await restore(self._archive, None, new, Progress("records"), is_drill=True)
+        except ArchiveFault as fault:
+            # Only a verification makes the writer leave a damaged chain.
+            self._owes_proof |= not isinstance(fault, Unread)
+            raise
         self._note(drilled_ms=started_ms)
 
     # Telling ----------------------------------------------------------------------------------------

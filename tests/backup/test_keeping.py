@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import orjson
 import pytest
 
 from raftdoc.backup.access import FOLDER, access_at, store_access
 from raftdoc.backup.chains import Chain
-from raftdoc.backup.manifest import MANIFEST, ArchiveFault, Manifest
+from raftdoc.backup.manifest import MANIFEST, ArchiveFault, Manifest, Unread
 from raftdoc.backup.schedule import DAY_MS, Schedule, Status
 from raftdoc.backup.sealed import KEY_BYTES, Sealed
 from raftdoc.backup.target import Folder, Target
@@ -529,3 +530,16 @@ async def test_a_damaged_chain_does_not_pass_a_new_base_that_was_verified_before
     await keeping._verify()
     await keeping._write()
     assert archive.restored() == list(range(1, REST + 1))
+
+
+async def test_a_drill_that_finds_damage_makes_a_verification_due(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only a verification makes the writer leave a damaged chain, and the next one may be a day away."""
+    archive = SmallArchive(Folder(tmp_path))
+    keeping = Keeping(cast(AsyncClient, None), archive, Schedule())
+    for fault, is_due in ((Unread("no answer"), False), (ArchiveFault("a file is damaged"), True)):
+        monkeypatch.setattr(backup_keeping, "restore", AsyncMock(side_effect=fault))
+        with pytest.raises(ArchiveFault):
+            await keeping._drill()
+        assert keeping._owes_proof == is_due
