@@ -64,7 +64,7 @@ class Keeping:
         self._schedule = schedule
         self._spared_ms = since_ms if schedule.spares_earlier else 0
         self._status = status._replace(fault=None)
-        self._owes_proof = (status.fault or "").startswith(f"{PROOF}: ")
+        self._owes_proof = f"{PROOF}: " in (status.fault or "")
         """The last writer or a drill has found a fault, so the next verification must not wait for a whole period."""
         self._tell = tell
         self._access = access
@@ -332,7 +332,8 @@ class Keeping:
             if what not in self._faults:
                 return
             del self._faults[what]
-        self._note(fault=next(iter(self._faults.values()), None))
+        # A verification names a lost file for weeks. That must not hide that no backup is written any more.
+        self._note(fault="; ".join(self._faults.values()) or None)
 
     def _note(self, **changes: Any) -> None:
         self._status = self._status._replace(**changes)

@@ -543,3 +543,15 @@ async def test_a_drill_that_finds_damage_makes_a_verification_due(
         with pytest.raises(ArchiveFault):
             await keeping._drill()
         assert keeping._owes_proof == is_due
+
+
+@pytest.mark.parametrize("order", [(PROOF, NEWS), (NEWS, PROOF)])
+def test_one_fault_does_not_hide_another(tmp_path: Path, order: tuple[str, str]) -> None:
+    """A verification names a lost file for as long as `keep`. Meanwhile, the backups themselves may fail."""
+    client, archive = cast(AsyncClient, None), SmallArchive(Folder(tmp_path))
+    keeping = Keeping(client, archive, Schedule())
+    for what in order:
+        with keeping._told(what):
+            raise ArchiveFault("failed")
+    assert keeping._status.fault == f"{order[0]}: failed; {order[1]}: failed"
+    assert Keeping(client, archive, Schedule(), keeping._status)._owes_proof
