@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import AsyncMock
 
 import orjson
 import pytest
@@ -538,8 +537,13 @@ async def test_a_drill_that_finds_damage_makes_a_verification_due(
     """Only a verification makes the writer leave a damaged chain, and the next one may be a day away."""
     archive = SmallArchive(Folder(tmp_path))
     keeping = Keeping(cast(AsyncClient, None), archive, Schedule())
-    for fault, is_due in ((Unread("no answer"), False), (ArchiveFault("a file is damaged"), True)):
-        monkeypatch.setattr(backup_keeping, "restore", AsyncMock(side_effect=fault))
+    faults = [Unread("no answer"), ArchiveFault("a file is damaged")]
+
+    async def restore(*_: object, **__: object) -> None:
+        raise faults.pop(0)
+
+    monkeypatch.setattr(backup_keeping, "restore", restore)
+    for is_due in (False, True):
         with pytest.raises(ArchiveFault):
             await keeping._drill()
         assert keeping._owes_proof == is_due
