@@ -172,6 +172,8 @@ class Connection(asyncio.Protocol):
         waiter, self._waiter = self._waiter, None
         if waiter is not None and not waiter.done():
             waiter.set_exception(error)
+            # A cancelled upload may never await its answer, and asyncio logs an error that nobody has read.
+            waiter.exception()
         if not self._payload.is_whole and self._payload.fault is None:
             self._payload.fail(error)
 

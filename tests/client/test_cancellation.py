@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import json
 
 import pytest
@@ -134,3 +135,25 @@ async def test_a_stream_that_was_long_in_coming_leaves_its_connection_to_others_
             assert await client["d"]["c"].get("a") is not None
             step += 1
     assert step > 10, "it ended before it could be cancelled anywhere interesting"
+
+
+async def test_an_upload_logs_no_error_wherever_it_is_cancelled() -> None:
+    async def ignore_files(request: Received, writer: asyncio.StreamWriter) -> None:
+        if "/files/" not in request.path:
+            await piecemeal(request, writer)
+
+    reports: list[str] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context["message"]))
+    server = ScriptedServer(ignore_files)
+    async with running(server) as urls, AsyncClient(urls) as client:
+        for step in range(40):
+            await client["d"]["c"].get("warm")
+            upload = asyncio.ensure_future(client["d"].upload("a", b"x"))
+            await turns(step)
+            upload.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await upload
+    # A future reports its unread error when it is collected.
+    gc.collect()
+    assert any("/files/" in request.path for request in server.received)
+    assert reports == []
