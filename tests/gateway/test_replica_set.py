@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import pytest_asyncio
 from bson.binary import Binary
-from pymongo import AsyncMongoClient, ReadPreference
+from pymongo import AsyncMongoClient, MongoClient, ReadPreference
 from pymongo.read_preferences import Secondary
 from world import World
 
 from raftdoc.errors import NoLeader, OutcomeUnknown, RaftdocError
-from raftdoc.gateway import write_conflicts
+from raftdoc.gateway import monitors, write_conflicts
 from raftdoc.gateway.commands import greetings
 from raftdoc.gateway.replica_set import ReplicaSet
 from raftdoc.gateway.server import GatewayServer
@@ -23,7 +23,7 @@ from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.ids import CATALOG_GROUP, NodeId
 from raftdoc.telemetry.metrics import Registry
 
-from .test_monitors import waiting_hello
+from .test_monitors import HOUR_MS, waiting_hello
 from .test_write_conflicts import CONFLICT, DONE, Program, home_leader, insert
 from .users import add_user
 from .wire import Wire
@@ -139,7 +139,8 @@ async def test_a_driver_finds_the_new_primary(members: Members) -> None:
     uri = f"mongodb://{','.join(members.addresses.values())}/?replicaSet={NAME}"
     # With frequent heartbeats, the old primary's last answer may come after its end is known. The driver would take it
     # for the primary again, and it tries a write twice only.
-    async with AsyncMongoClient(uri) as client:
+    # A busy machine can cause a second election. If a stream tells PyMongo of it, the waiting retries fail.
+    async with AsyncMongoClient(uri, serverMonitoringMode="poll") as client:
         await client.shop.orders.insert_one({"_id": 0})
         told = asyncio.gather(*[client.shop.orders.insert_one({"_id": number}) for number in range(1, 20)])
         await members.kill(before)
@@ -147,6 +148,25 @@ async def test_a_driver_finds_the_new_primary(members: Members) -> None:
         assert await client.shop.orders.count_documents({}) == 20
         host, port = members.addresses[before].split(":")
         assert await client.primary != (host, int(port))
+
+
+async def test_an_idle_driver_hears_of_a_new_primary(members: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+    def primaries() -> set[str]:
+        servers = client.topology_description.server_descriptions()
+        return {f"{host}:{port}" for (host, port), server in servers.items() if server.is_writable}
+
+    # No heartbeat tells the driver of the change.
+    monkeypatch.setattr(monitors, "WAIT_MS_MAX", HOUR_MS)
+    old = await members.leader()
+    uri = f"mongodb://{members.addresses[old]}/?replicaSet={NAME}&heartbeatFrequencyMS={HOUR_MS}"
+    # Unlike the async client, this one leaks no socket if it is closed while it connects.
+    client: MongoClient[Any] = MongoClient(uri, serverMonitoringMode="stream")
+    try:
+        await members.world.until("the driver knows all members", lambda: len(client.nodes) == len(members.servers))
+        await members.kill(old)
+        await members.world.until("it knows another primary", lambda: bool(primaries() - {members.addresses[old]}))
+    finally:
+        await asyncio.to_thread(client.close)
 
 
 @pytest.mark.parametrize("failure", [NoLeader, OutcomeUnknown])
