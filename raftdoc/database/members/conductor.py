@@ -293,7 +293,7 @@ class Conductor:
         """Leave the group where it is for a while: its log grows as fast as the new replica can follow."""
         note = (
             f"node {node} could not catch up with group {record.group} in ten rounds: the group is written to faster "
-            "than the node can copy it"
+            "than the node can copy it, or its link or disk is too slow"
         )
         wait_ns = min(RETRY_AFTER_NS << self._failures[record.group], RETRY_AFTER_NS_MAX)
         self._failures[record.group] += 1
