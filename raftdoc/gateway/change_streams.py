@@ -133,7 +133,7 @@ class ChangeStream:
         """Draws a seed of `$rand` for each event."""
 
     async def fetch(self, command: Command, size: int | None) -> Batch:
-        """Return the next events, after a wait for them if there are none.
+        """Return the next events. If there are none, wait for them.
 
         A driver that has heard of the stop of this node gets no further batch: its next getMore would wait 30 seconds
         for the node. Instead, the drain ends the connection, and the driver resumes the stream on another node.

@@ -92,7 +92,7 @@ class Dispatcher:
         self.cursors = Cursors(database.now_ns, random, self.transactions)
         self._commits = Commits(database, settings, self.transactions)
         greetings = Greetings(database, settings, logins)
-        self.monitors = greetings.monitors
+        self.redirect = greetings.redirect
         rows = {
             **greetings.rows(),
             **logins.rows(),

@@ -32,7 +32,6 @@ from raftdoc.gateway.framing import (
     parse_message,
     size_of,
 )
-from raftdoc.gateway.replica_set import ReplicaSet
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.underway import Underway
 from raftdoc.limits import KIB, MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_S, PARSED_AT_ONCE_BYTES_MAX
@@ -76,7 +75,6 @@ class GatewayServer:
         self._wall_ms = database.wall_ms
         self._last_time = Timestamp(0, 0)
         self._dispatcher = Dispatcher(database, settings, self._parser, random, audit)
-        self._set = ReplicaSet(database, settings) if settings.replica_set else None
         self._ids = count(1)
         self._work: set[asyncio.Future[bytes | None]] = set()
         self._timer: asyncio.TimerHandle | None = None
@@ -255,8 +253,7 @@ class GatewayServer:
         except RaftdocError as error:
             command = connection.session.command
             body = describe(error, message.body, is_feed=command is not None and command.is_feed)
-            if self._set is not None:
-                body = self._set.redirect(message.body, body, self._dispatcher.monitors.version())
+            body = self._dispatcher.redirect(message.body, body)
         encoded = self._encoded(connection, message, body)
         if encoded is None or message.compressor is None:
             return encoded

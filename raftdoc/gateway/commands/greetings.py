@@ -64,7 +64,7 @@ HELLO_FIELDS: Final = frozenset(
 class Greetings:
     def __init__(self, database: Database, settings: GatewaySettings, logins: Logins) -> None:
         self._set = ReplicaSet(database, settings) if settings.replica_set else None
-        self.monitors = Monitors(database, self._set)
+        self._monitors = Monitors(database, self._set)
         self._database = database
         self._logins = logins
         self._gate = database.access
@@ -96,6 +96,10 @@ class Greetings:
         """Answer a command after which nothing has to be done."""
         return {"ok": 1.0}
 
+    def redirect(self, command: Body, failure: Body) -> Body:
+        """Return the answer to a failed command. In a replica set, it can send the next attempt to the primary."""
+        return failure if self._set is None else self._set.redirect(command, failure, self._monitors.version())
+
     async def _role(self, command: Command) -> Role:
         """Return what this node presents itself as.
 
@@ -106,7 +110,7 @@ class Greetings:
             NoLeader: it is a router, and may not know the newest state of access.
             CommandRefused: it is a router, and stops. Only an error keeps drivers away from a router.
         """
-        if self._database.is_stopping and self.monitors.is_offered(command.session):
+        if self._database.is_stopping and self._monitors.is_offered(command.session):
             if self._set is None:
                 # A write may wait for this connection. Only with the label does its driver send it to another node.
                 raise CommandRefused("this node is stopping", SHUTDOWN_IN_PROGRESS, labels=("RetryableWriteError",))
@@ -129,9 +133,9 @@ class Greetings:
                 command.session.driver = driver_of(names, rest.get("version"))
         is_monitor = "maxAwaitTimeMS" in command.body
         if is_monitor:
-            await self.monitors.wait(command)
+            await self._monitors.wait(command)
         role = await self._role(command)
-        command.session.told_version = self.monitors.version()
+        command.session.told_version = self._monitors.version()
         answer: Body = {
             # Clients believe either name: only one is given.
             "isWritablePrimary" if command.name == "hello" else "ismaster": role.is_writable,
@@ -147,7 +151,7 @@ class Greetings:
             "readOnly": False,
             "ok": 1.0,
         }
-        command.session.hears_of_stop = self.monitors.is_offered(command.session)
+        command.session.hears_of_stop = self._monitors.is_offered(command.session)
         if command.session.hears_of_stop:
             answer["topologyVersion"] = command.session.told_version
         if command.body.get("helloOk"):
