@@ -91,5 +91,5 @@ def _advanced(earlier: CatchUpRounds | None, leader: Replica, applied_index: Ind
     goal = max(leader.core.commit_index, leader.core.term_start_index)
     rounds = earlier or CatchUpRounds(goal, now_ns)
     rounds.tick(applied_index, goal, APPLY_ROUND_NS_MAX, now_ns)
-    rounds.matched(applied_index, goal, APPLY_ROUND_NS_MAX, now_ns)
+    rounds.matched(applied_index, goal, APPLY_ROUND_NS_MAX, APPLY_ROUND_NS_MAX, now_ns)
     return rounds

@@ -1,10 +1,11 @@
 """Whether a learner is fit to vote: rounds of replication, as a leader measures them.
 
 A round brings the learner all that the leader's log held when the round began. One that took no longer than a
-heartbeat interval leaves the learner no more than a heartbeat's worth of log behind: it has caught up. After ten rounds
-that took longer it is too slow, which does not keep it from catching up later.
+heartbeat interval leaves the learner no more than a heartbeat's worth of log behind: it has caught up. A learner that
+is far away, or has a slow disk, never has such a round under steady writes. So from the tenth round on an election
+timeout is enough. If it needs more, it is too slow, which does not keep it from catching up later.
 
-Source: dissertation 4.2.1, where a round may take an election timeout; ours has to be shorter.
+Source: dissertation 4.2.1, where every round may take an election timeout.
 """
 
 from __future__ import annotations
@@ -28,10 +29,11 @@ class CatchUpRounds:
         """Where the round under way ends; None: the learner has all there is, and none is."""
         self._started_ns = now_ns
 
-    def matched(self, match_index: Index, last_index: Index, round_ns_max: int, now_ns: int) -> None:
+    def matched(self, match_index: Index, last_index: Index, short_ns: int, patience_ns: int, now_ns: int) -> None:
         """Note how far the learner is; a round that ends begins the next."""
         if self._target_index is None or match_index < self._target_index:
             return
+        round_ns_max = short_ns if self._round_count + 1 < ROUNDS_MAX else patience_ns
         if now_ns - self._started_ns <= round_ns_max or match_index == last_index:
             self.state = CatchUp.CAUGHT_UP
             self._round_count = 0

@@ -102,8 +102,10 @@ class Reconfiguration:
         """Note how far a peer's log is; of interest for learners."""
         rounds = self._rounds.get(peer)
         if rounds is not None:
-            interval_ns = self._state.settings.heartbeat_interval_ns
-            rounds.matched(match_index, self._state.log.last_index, interval_ns, now_ns)
+            settings, last_index = self._state.settings, self._state.log.last_index
+            rounds.matched(
+                match_index, last_index, settings.heartbeat_interval_ns, settings.election_timeout_ns, now_ns
+            )
 
     def on_clock_suspect(self, now_ns: int) -> None:
         """L4: times of the old clock say nothing of how long a round took."""

@@ -172,13 +172,23 @@ def test_4_2_1_learner_that_needs_ten_rounds_is_too_slow_until_it_is_faster() ->
     node = Lone(voters=THREE, learners=(N4,)).elect()
     for number in range(1, 11):
         assert node.core.catch_up(N4) is CatchUp.CATCHING_UP
-        node.now_ms += HEARTBEAT_MS + 1
+        node.now_ms += W_MS + 1
         node.propose()
         node.ack_of(N4, number)
     assert node.core.catch_up(N4) is CatchUp.TOO_SLOW
     assert node.change((N1, N2, N4)) == Rejection(RejectReason.NOT_CAUGHT_UP, N1)
     node.ack_of(N4, 11)
     assert node.core.catch_up(N4) is CatchUp.CAUGHT_UP
+
+
+@pytest.mark.parametrize("round_ms", [HEARTBEAT_MS + 1, W_MS])
+def test_4_2_1_learner_that_keeps_up_from_afar_is_fit_from_its_tenth_round_on(round_ms: int) -> None:
+    node = Lone(voters=THREE, learners=(N4,)).elect()
+    for number in range(1, 30):
+        node.now_ms += round_ms
+        node.propose()
+        node.ack_of(N4, number)
+        assert node.core.catch_up(N4) is (CatchUp.CATCHING_UP if number < 10 else CatchUp.CAUGHT_UP)
 
 
 def test_4_2_1_learner_that_falls_behind_again_has_not_caught_up() -> None:
