@@ -29,11 +29,11 @@ from raftdoc.document.document import stored_id
 from raftdoc.errors import Compacted, StateCorrupt
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import SCAN_SLICE_BYTES
-from raftdoc.statemachine.change_log import ChangeLog
+from raftdoc.statemachine.change_log import ChangeLog, end_of
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.effort import CHANGE
 from raftdoc.statemachine.staging import DIGEST_MASK, Staged, digest_of
-from raftdoc.storage.engine import EngineSnapshot
+from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import GroupKeys, KeyKind, change_position
 
 INSERT: Final = 0
@@ -255,6 +255,16 @@ class ChangeView:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
+
+
+def last_change_ms(engine: Engine, keys: GroupKeys, log: ChangeLog, position: int) -> int | None:
+    """Return the log time of the last change up to a position. 0: there was none. None: it is forgotten."""
+    if position > log.first:
+        for key, value in engine.scan(keys.change(log.first + 1), keys.change(position + 1), reverse=True):
+            change, _ = decode_change(change_position(key), value)
+            return change.time_ms
+    # A log begins at the end of an entry, and forgets up to a change.
+    return 0 if log.first == end_of(Index(log.first >> REVISION_ORDINAL_BITS)) else None
 
 
 def decode_change(position: int, value: bytes) -> tuple[Change, int]:

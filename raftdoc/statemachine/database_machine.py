@@ -19,8 +19,8 @@ from raftdoc.limits import APPLY_WORK_BYTES_MAX, ENTRY_BYTES_MAX, LONG_COMMAND_U
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.change_log import DEFAULT_BOUNDS as DEFAULT_CHANGE_BOUNDS
-from raftdoc.statemachine.change_log import ChangeBounds, ChangeLog, is_overdue, load_log, log_digest
-from raftdoc.statemachine.changes import ChangeView
+from raftdoc.statemachine.change_log import ChangeBounds, ChangeLog, end_of, is_overdue, load_log, log_digest
+from raftdoc.statemachine.changes import ChangeView, last_change_ms
 from raftdoc.statemachine.collection import Collection, load_collections, stored_document
 from raftdoc.statemachine.commands import Described, Op, bulk_size, unfenced
 from raftdoc.statemachine.database_commands import handlers_of
@@ -454,6 +454,18 @@ class DatabaseMachine:
         self._check_open()
         log = self._log
         return None if log is None else ChangeView(self._engine.snapshot(), self._keys, log, self.applied_index)
+
+    def changed_ms(self, position: int) -> int | None:
+        """Return the log time of the last change up to a position.
+
+        0: there was none since the change log began. None: this replica does not know it yet, or not any more.
+        """
+        log, progress = self._log, self._progress
+        if log is None or self._closed or not log.first <= position <= end_of(progress.applied_index):
+            return None
+        if progress.change_position <= position:
+            return progress.change_ms
+        return last_change_ms(self._engine, self._keys, log, position)
 
     def changes_info(self) -> ChangesInfo:
         """Return the settings of the change log.

@@ -116,7 +116,7 @@ def test_a_snapshot_and_the_changes_after_it_are_the_collection(
             else:
                 behind, count = step
                 reader.take(read(log.at(max(0, log.index - behind)), scope, reader.reached), count)
-        while reader.reached != (end_of(Index(log.index)), None):
+        while reader.reached[:2] != (end_of(Index(log.index)), None):
             reader.take(read(log.now(), scope, reader.reached))
     assert reader.copy == wanted_of(log, scope)
     if scope.filter is None:
@@ -304,7 +304,7 @@ def test_who_follows_a_database_has_each_document_under_its_name(before: Any, st
                 log.write(step)
             else:
                 go_on(step)
-        while reader.reached != (end_of(Index(log.index)), None):
+        while reader.reached[:2] != (end_of(Index(log.index)), None):
             go_on()
     assert reader.copy == wanted_of(log, scope)
 
@@ -410,5 +410,5 @@ def test_large_changes_that_a_feed_leaves_out_are_not_read_on_the_loop() -> None
 def test_a_feed_says_how_far_it_is_after_many_bytes_that_it_leaves_out() -> None:
     moment = large_changes_of_carts().now()
     first = read(moment, ORDERS, Reached(0))
-    assert first == Batch((), Reached(end_of(Index(16))))
+    assert first == Batch((), Reached(end_of(Index(16)), changed_ms=16))
     assert told(read(moment, ORDERS, first.reached)) == [("insert", '"a"')]

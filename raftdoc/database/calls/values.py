@@ -191,8 +191,8 @@ def _encode_feed(arguments: Sequence[Any]) -> Plain:
 def _decode_feed(arguments: Sequence[Any]) -> Sequence[Any]:
     subject, since, wait_ms = arguments
     if isinstance(since, list):
-        position, watermark = since
-        since = Reached(position, None if watermark is None else tuple(watermark))
+        position, watermark, changed_ms = since
+        since = Reached(position, None if watermark is None else tuple(watermark), changed_ms)
     return Scope(Subject(*subject)), since, wait_ms
 
 

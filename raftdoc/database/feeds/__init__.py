@@ -19,4 +19,6 @@ Rules, each with a test:
    later changes.
 6. Nothing is queued for a reader. One who waits is woken with what came; one who does not read holds one batch at most.
 7. New entries are read once for all who wait, and each filter is judged once, however many wait with it.
+8. A token has the time of the last change up to its position. If all disks are put back from images, no node knows that
+   other changes have got the same positions. That time shows it, and the token is refused.
 """

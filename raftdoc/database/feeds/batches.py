@@ -138,7 +138,7 @@ def read_batch(
         # This replica is behind: it tells nothing before it has come as far.
         yield Batch((), start)
         return
-    position, watermark = start
+    position, watermark, changed_ms = start
     writer = _Writer(scope, budget, has_documents=watermark is not None)
     entry = position >> REVISION_ORDINAL_BITS
     for change in _kept(changes, position):
@@ -149,34 +149,38 @@ def read_batch(
         its_entry = change.position >> REVISION_ORDINAL_BITS
         if its_entry != entry:
             if writer.is_full:
-                yield Batch(tuple(writer.events), Reached(end_of(Index(entry)), watermark))
+                yield Batch(tuple(writer.events), Reached(end_of(Index(entry)), watermark, changed_ms))
                 return
             entry = its_entry
+        changed_ms = change.time_ms
         if writer.rest(change.byte_count):
             yield None
         if watermark is not None and change.new_name and scope.hears(change):
             watermark = writer.add_rename(change, watermark)
         else:
             writer.add_change(change, watermark)
+    reached = Reached(end, watermark, changed_ms)
     if watermark is not None and not scope.subject.is_put_off:
         assert documents is not None
-        watermark = yield from _add_documents(writer, documents.after(watermark, scope.collection), end, watermark)
-    yield Batch(tuple(writer.events), Reached(end, watermark))
+        reached = yield from _add_documents(writer, documents.after(watermark, scope.collection), reached)
+    yield Batch(tuple(writer.events), reached)
 
 
 def _add_documents(
-    writer: _Writer, documents: Iterator[tuple[str, bytes, StoredDocument]], end: int, watermark: tuple[str, bytes]
-) -> Generator[None, None, tuple[str, bytes] | None]:
-    """Fill a batch with the next documents of a snapshot. Return its new watermark; None: the snapshot is over."""
+    writer: _Writer, documents: Iterator[tuple[str, bytes, StoredDocument]], reached: Reached
+) -> Generator[None, None, Reached]:
+    """Fill a batch with the next documents of a snapshot. Return how far the feed is then."""
+    end, _, changed_ms = reached
     for collection, id_key, document in documents:
         if writer.is_full:
-            return watermark
+            return reached
         if writer.rest(len(document.body)):
             yield None
-        watermark = collection, id_key
-        writer.add_document(document, Reached(end, watermark))
-    writer.events.append(Event("ready", Reached(end)))
-    return None
+        reached = Reached(end, (collection, id_key), changed_ms)
+        writer.add_document(document, reached)
+    reached = Reached(end, None, changed_ms)
+    writer.events.append(Event("ready", reached))
+    return reached
 
 
 def _kept(changes: Changes, position: int) -> Iterator[Change | None]:
@@ -290,7 +294,7 @@ def event_of(change: Change, operation: str, scope: Scope, watermark: tuple[str,
     is_shown = bool(change.id_key) and operation != "leave"
     return Event(
         operation,
-        Reached(change.position, watermark),
+        Reached(change.position, watermark, change.time_ms),
         change.collection,
         change.id or (_id_of(change.id_key, change.document or change.old) if change.id_key else b""),
         change.revision,

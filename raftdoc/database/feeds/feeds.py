@@ -101,7 +101,7 @@ class Feeds:
 
         Raises:
             Compacted: it is no longer kept, or does not tell what the reader may see of it.
-            DatabaseReplaced: the token is of another life of the database.
+            DatabaseReplaced: the token is of another life of the database, or of changes that it has lost.
             InvalidCursor: it is of another feed.
             InvalidRequest: it is to end with a state of another database, or with one before that of its documents.
             NoLeader: nothing comes, and this node has lost the leader or stays behind: another may have what follows.
@@ -127,7 +127,7 @@ class Feeds:
             if (log := database_machine(replica).change_log) is not None:
                 # The reader will need the log when something has changed.
                 self._mark(replica, log)
-            return Told(life, _ended(scope, reached), EVERYTHING)
+            return Told(life, _ended(scope, self._dated(replica, reached)), EVERYTHING)
         # A peer needs the time for another replica.
         until_ns = self._now_ns() if request.is_sent_on and self.lack_of(replica) else until_ns
         batch = await self._next(replica, scope, reached, until_ns, request.deadline_ns)
@@ -148,7 +148,7 @@ class Feeds:
             raise InvalidRequest(detail, pointer="/until")
         if end is not None and batch.reached.watermark is None and batch.reached.position >= end:
             batch = batch.up_to(end)
-            last = _ended(scope, batch.reached)
+            last = _ended(scope, self._dated(replica, batch.reached))
             return Told(life, Batch(batch.events + last.events, last.reached), EVERYTHING)
         if not batch.events and not self._is_ending:
             self._check_room(request, replica)
@@ -213,11 +213,12 @@ class Feeds:
             if not await self._has_come_to(replica, reached, until_ns):
                 return Batch((), reached)
             await self._change_log(replica, scope, deadline_ns)
+            reached = self._dated(replica, reached)
             left_ns = until_ns - self._now_ns()
             if left_ns > 0 and reached.watermark is None and tail.is_before(reached.position) and not self._is_ending:
                 told = await tail.wait(scope, reached.position, left_ns / NS_PER_S)
                 if told is not None:
-                    return told
+                    return Batch(told.events, self._dated(replica, told.reached))
                 # A large write sends all feeds here at once. Each keeps the turn until the loop has run once.
                 async with self._turns:
                     await asyncio.sleep(0)
@@ -226,6 +227,21 @@ class Feeds:
                 return batch
             assert isinstance(batch.reached, Reached)
             reached = batch.reached
+
+    def _dated(self, replica: Replica, reached: Reached | Joint) -> Reached:
+        """Return how far a feed is, with the time of the last change up to there: see rule 8 of the package.
+
+        Raises:
+            DatabaseReplaced: the feed has passed another change there.
+        """
+        assert isinstance(reached, Reached)
+        self._reads.check_here(replica)
+        changed_ms = self._tail(replica).changed_ms(reached.position)
+        if changed_ms is None or changed_ms == reached.changed_ms:
+            return reached
+        if reached.changed_ms is not None:
+            raise DatabaseReplaced(REPLACED)
+        return Reached(reached.position, reached.watermark, changed_ms)
 
     def _check_room(self, request: Request, replica: Replica) -> None:
         """Send the reader away if a full disk keeps changes from this replica. It still hears the leader."""
@@ -245,13 +261,23 @@ class Feeds:
         return (self._node.staleness.behind_ms(replica, self._now_ns()) or 0) > SILENT_MS_MAX
 
     async def _has_come_to(self, replica: Replica, reached: Reached, until_ns: int) -> bool:
-        """Wait until the replica is as far as a feed was elsewhere; return False if it is not in time."""
+        """Wait until the replica is as far as a feed was elsewhere; return False if it is not in time.
+
+        Raises:
+            DatabaseReplaced: no replica is that far.
+        """
         index = Index(reached.position >> REVISION_ORDINAL_BITS)
         if replica.machine.applied_index >= index:
             return True
+        asked_ns = self._now_ns()
         try:
             await self._node.wait_applied(replica, index, until_ns)
         except DeadlineExceeded:
+            now_ns = self._now_ns()
+            age_ms = self._node.staleness.staleness_ms(replica, now_ns)
+            # The entry was committed before the reader asked. So every later state has it, unless it was lost.
+            if age_ms is not None and now_ns - age_ms * NS_PER_MS >= asked_ns and replica.machine.applied_index < index:
+                raise DatabaseReplaced(REPLACED) from None
             return False
         return True
 

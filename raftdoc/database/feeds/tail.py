@@ -111,6 +111,18 @@ class Tail:
         self._asked: tuple[NodeId | None, int] = None, 0
         """Which leader was asked to tell of its commits at once, and until when that is good."""
         self._task: asyncio.Task[None] | None = None
+        self._changed_ms: dict[int, int] = {}
+        """By the positions that were asked for last. Thousands of feeds can be at the same one."""
+
+    def changed_ms(self, position: int) -> int | None:
+        """Return `Reached.changed_ms` of a position, as this replica has it."""
+        known = self._changed_ms
+        time_ms = known.get(position)
+        if time_ms is None and (time_ms := database_machine(self.replica).changed_ms(position)) is not None:
+            if len(known) >= RECENT_MAX:
+                del known[next(iter(known))]
+            known[position] = time_ms
+        return time_ms
 
     def is_before(self, position: int) -> bool:
         """Return whether all changes behind a position are known here, or still to be read."""

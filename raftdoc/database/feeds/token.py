@@ -1,6 +1,6 @@
 """How far a feed is, and the bytes that say so. Pure.
 
-    msgpack [form, incarnation, scope, [[first place, position, watermark or nil], ...]]
+    msgpack [form, incarnation, scope, [[first place, position, watermark or nil, log time or nil], ...]]
 
 The bytes name no node and no group. There is a position for each range of places (see `document.place`): a database of
 one group has one range, from place 0. One with parts has one for each part, after that of home, whose place is nil. A
@@ -36,6 +36,9 @@ class Reached(NamedTuple):
     position: int
     watermark: tuple[str, bytes] | None = None
     """Of a snapshot that is under way: (collection, id key) up to which documents were told. None: it is over."""
+    changed_ms: int | None = None
+    """The log time of the last change up to `position`, told or not. It tells that change from one that got its
+    position after the end of the log was lost. 0: there is no such change. None: it is not known."""
 
 
 class Joint(NamedTuple):
@@ -133,13 +136,13 @@ def _decode(
 ) -> tuple[bytes, tuple[Reached, ...]]:
     try:
         form, its_incarnation, its_scope, ranges = msgpack.unpackb(token, use_list=False)
-        reached = tuple([Reached(position, watermark) for _, position, watermark in ranges])
+        reached = tuple([Reached(*fields) for _, *fields in ranges])
         is_known = form == FORM
     except (ValueError, TypeError):
         is_known = False
     if not is_known:
         raise InvalidCursor("the token is of a form that this release does not know", pointer="/since")
-    if not its_incarnation.startswith(incarnation) or [first for first, _, _ in ranges] != [*places]:
+    if not its_incarnation.startswith(incarnation) or [first for first, *_ in ranges] != [*places]:
         raise DatabaseReplaced(REPLACED)
     if its_scope != scope and any(each.watermark is not None for each in reached):
         detail = (
