@@ -241,10 +241,14 @@ def _next_step(arguments: argparse.Namespace, tally: Tally) -> str:
 
 
 async def _send(arguments: argparse.Namespace, source: Reading, tally: Tally) -> None:
+    from raftdoc.cli.import_first_release import first_keys
     from raftdoc.cli.import_sending import Import
     from raftdoc.cli.telling_client import TellingClient
     from raftdoc.client.options import CallOptions
 
+    old_keys = first_keys(
+        arguments.database, arguments.collection, arguments.file, infer=arguments.infer, skip=arguments.skip
+    )
     async with TellingClient(urls_of(arguments), options_of(arguments), CallOptions(timeout_s=60)) as client:
         work = Import(
             client,
@@ -256,7 +260,7 @@ async def _send(arguments: argparse.Namespace, source: Reading, tally: Tally) ->
             policy=_policy(arguments),
         )
         try:
-            await work.run(source, _place(arguments.file), skip=arguments.skip)
+            await work.run(source, _place(arguments.file), skip=arguments.skip, old_keys=old_keys)
         finally:
             tally.tell_refusals()
 

@@ -18,6 +18,7 @@ from raftdoc.cli.commands import complain, first_fault
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Hint, Notes
 from raftdoc.cli.files.reading import Reading
+from raftdoc.cli.import_first_release import check_not_begun
 from raftdoc.cli.import_ids import check_id_types, may_have_lookalikes, stored_documents
 from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
 from raftdoc.cli.progress import Progress, clear_line
@@ -159,8 +160,10 @@ class Import:
         self._checks_ids = False
         self._runs = Runs(client, database, collection)
 
-    async def run(self, source: Reading, place: str | None, *, skip: int) -> None:
+    async def run(self, source: Reading, place: str | None, *, skip: int, old_keys: Sequence[str] = ()) -> None:
         """Create the documents of a file, or of all files in a folder. `place`: where it is, if it can be read again.
+
+        `old_keys`: see `import_first_release`.
 
         Raises:
             BadFile, OSError: the file cannot be read on; all before it is done, and counted.
@@ -185,6 +188,8 @@ class Import:
                 self._checks_ids = await may_have_lookalikes(self._client.database(self._database)[self._collection])
             await self._check_ids(first)
             known_by = source_of(self._collection, place or new_key(), [record.text for record in first])
+            if old_keys and self._policy != Policy.RESTART and any(record.id is None for record in first):
+                await check_not_begun(self._client, self._database, self._collection, known_by, old_keys)
             run = await self._runs.begin(known_by, self._policy)
             self._tally.has_begun = True
             created_ms = (await self._runs.target()).created_ms

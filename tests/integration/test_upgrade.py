@@ -66,3 +66,21 @@ def test_the_client_of_today_can_repeat_each_write_of_the_first_one(tmp_path: Pa
         with pytest.raises(RaftdocError) as refused:
             orders.with_options(idempotency_key=f"{prefix}0001").insert_one({"n": "another"})
         assert refused.value.code == "key_reused"
+
+
+def test_an_import_of_today_does_not_double_what_the_first_release_has_imported(tmp_path: Path) -> None:
+    file = tmp_path / "orders.ndjson"
+    file.write_text('{"n": 1}\n{"n": 2}\n')
+    with LocalCluster(1) as cluster, Client(cluster.urls) as client:
+        shop = client.create_database("shop")
+
+        def imported(package: Path, *flags: str) -> tuple[int, int, bool]:
+            command = [sys.executable, "-m", "raftdoc", "import", "--url", cluster.urls[0], "shop", "orders", str(file)]
+            done = subprocess.run([*command, *flags], cwd=package, capture_output=True, text=True, check=False)
+            return done.returncode, shop["orders"].count_documents({}), "0.1.0 has imported" in done.stderr
+
+        assert imported(unpack_first_release(tmp_path)) == (0, 2, False)
+        assert imported(ROOT) == (2, 2, True)
+        assert imported(ROOT, "--drop") == (0, 2, False)
+        # The documents of the first release are gone with their collection.
+        assert imported(ROOT) == (0, 4, False)
