@@ -13,12 +13,14 @@ from raftdoc.database.diagnostics.activity import Doing
 from raftdoc.database.requests import Request
 from raftdoc.errors import NotFound
 from raftdoc.ids import NodeId
+from raftdoc.limits import IDEMPOTENCY_KEPT_BYTES_MAX
 from raftdoc.query.context import Budget
 from raftdoc.query.plans.execute import Counters
 from raftdoc.query.reads.answers import aggregate_work, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_aggregate, parse_find
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.database_machine import DatabaseMachine
 
 
 async def test_any_node_tells_of_all() -> None:
@@ -206,3 +208,24 @@ async def test_a_third_node_tells_that_one_does_not_reach_a_leader() -> None:
         await world.until("it notices", lambda: world.node(cut_off).has_lost(leader))
         info = await world.database(third).diagnostics.health.look(world.request())
         assert ("warning", "link_broken", cut_off) in [(each.severity, each.code, each.node) for each in info.findings]
+
+
+@pytest.mark.parametrize(
+    ("room_bytes", "expected"),
+    [
+        (IDEMPOTENCY_KEPT_BYTES_MAX // 4, []),
+        (1, [("warning", "keys_nearly_full", "shop")]),
+        (0, [("critical", "keys_full", "shop")]),
+    ],
+)
+async def test_a_database_that_runs_out_of_room_for_keys_is_named_once(room_bytes: int, expected: Any) -> None:
+    async with World(3) as world:
+        await world.create("shop")
+        await world.leader()
+        for node in world.ids:
+            for replica in world.node(node).replicas.values():
+                if isinstance(replica.machine, DatabaseMachine):
+                    replica.machine._progress.kept_bytes = IDEMPOTENCY_KEPT_BYTES_MAX - room_bytes
+        for node in world.ids:
+            info = await world.database(node).diagnostics.health.look(world.request())
+            assert [(each.severity, each.code, each.database) for each in info.findings] == expected

@@ -13,7 +13,14 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftdoc.database.diagnostics.report import Report
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
-from raftdoc.limits import CERTIFICATE_WARNING_DAYS, MIB, NODE_GROUPS_MAX, REPLICAS, WALL_CLOCK_SKEW_MS_MAX
+from raftdoc.limits import (
+    CERTIFICATE_WARNING_DAYS,
+    IDEMPOTENCY_KEPT_BYTES_MAX,
+    MIB,
+    NODE_GROUPS_MAX,
+    REPLICAS,
+    WALL_CLOCK_SKEW_MS_MAX,
+)
 from raftdoc.sharding import NodeState
 
 Severity = Literal["critical", "warning", "notice"]
@@ -174,6 +181,24 @@ def _replica_lags(cluster: Cluster) -> Iterator[Finding]:
                     id,
                     group.database,
                 )
+
+
+def _keys_fill(cluster: Cluster) -> Iterator[Finding]:
+    kept = {group: kept_bytes for report in cluster.reports.values() for group, kept_bytes in report.kept_keys}
+    for group in cluster.groups:
+        if group.id in kept:
+            is_full = kept[group.id] >= IDEMPOTENCY_KEPT_BYTES_MAX
+            yield Finding(
+                "critical" if is_full else "warning",
+                "keys_full" if is_full else "keys_nearly_full",
+                f"{group.name} keeps {kept[group.id] / GIB:.1f} GiB of idempotency keys that are not UUIDv7. "
+                f"At {IDEMPOTENCY_KEPT_BYTES_MAX / GIB:.0f} GiB it refuses new ones, and so imports, uploads and "
+                "retryable writes of MongoDB drivers.",
+                "Room returns when keys expire. Have programs that choose their own keys use UUIDv7, or shorten "
+                "idempotency_retention_ms, which holds for new keys only.",
+                group=group.id,
+                database=group.database,
+            )
 
 
 # Nodes --------------------------------------------------------------------------------------------
@@ -493,6 +518,7 @@ RULES: Final[tuple[Rule, ...]] = (
     _open_to_all,
     _disk_fills,
     _disk_hangs,
+    _keys_fill,
     _clock_wrong,
     _time_ahead,
     _certificate_ends,

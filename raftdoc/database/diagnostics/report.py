@@ -8,12 +8,15 @@ from typing import Any, Final
 
 from raftdoc.database.chores import Failing
 from raftdoc.ids import GroupId, NodeId
+from raftdoc.limits import IDEMPOTENCY_KEPT_BYTES_MAX
 from raftdoc.node.node import Node
 from raftdoc.node.replica import Replica
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 AHEAD_MS_MIN: Final = 10 * 60 * 1000
 """Log time may be this far ahead of a clock that was set right."""
+KEPT_BYTES_MIN: Final = IDEMPOTENCY_KEPT_BYTES_MAX * 3 // 4
+"""A group that keeps more idempotency keys has little room left for them."""
 
 Lag = tuple[GroupId, NodeId, int]
 """A replica of a group that its leader sees behind, and by how many log entries."""
@@ -61,6 +64,8 @@ class Report(Vitals):
     """Of the groups that this node leads: those whose log time is ahead of its clock, and by how many milliseconds."""
     begun_anew: Sequence[GroupId] = ()
     """Of the groups that this node leads: those that a recovery has begun anew, empty."""
+    kept_keys: Sequence[tuple[GroupId, int]] = ()
+    """Of the groups that this node leads: those with little room for idempotency keys, and the bytes that they keep."""
     failing: Sequence[Failing] = ()
     """Background work that has met a bug on this node recently."""
 
@@ -89,6 +94,11 @@ def report(
             replica.group
             for replica in led
             if isinstance(replica.machine, DatabaseMachine) and replica.machine.has_begun_anew
+        ],
+        "kept_keys": [
+            (replica.group, kept_bytes)
+            for replica in led
+            if (kept_bytes := replica.machine.request_usage.kept_bytes) > KEPT_BYTES_MIN
         ],
         "failing": failing,
     }
