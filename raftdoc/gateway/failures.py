@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final
 
 import orjson
 
+from raftdoc.database.outcomes import DETAILS
 from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import (
     AccessDenied,
@@ -261,7 +262,13 @@ def _written_by(command: Body) -> str:
 def _message(error: RaftdocError, namespace: str) -> str:
     if isinstance(error, DuplicateKey):
         return _duplicate_message(error, namespace)
-    return f"{error.detail} (at {error.pointer})" if error.pointer else error.detail
+    # The usual text advises another kind of key, but a driver does not choose its keys.
+    detail = error.detail.replace(
+        DETAILS[KeysFull.code],
+        "the database has no room to remember another retryable write or transaction until older ones expire. "
+        "Try again later; raftdoc diagnostics health tells the operator what helps",
+    )
+    return f"{detail} (at {error.pointer})" if error.pointer else detail
 
 
 def _outcome_text(error: RaftdocError, command: Body) -> str:

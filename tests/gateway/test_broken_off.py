@@ -13,6 +13,7 @@ from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFa
 from world import World
 
 from raftdoc.database.database import Database
+from raftdoc.database.outcomes import error_of
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import (
     DiskFull,
@@ -238,6 +239,13 @@ def test_the_refusal_of_a_single_write_says_if_it_may_be_done(outcome: Any) -> N
 def test_a_limit_has_a_number_whose_text_drivers_show(error: type[RaftdocError]) -> None:
     answer = describe(error("too many"), {"insert": "orders", "txnNumber": 1})
     assert (answer["code"], answer["codeName"]) == (96, "OperationFailed")
+
+
+def test_a_driver_that_finds_no_room_for_its_key_is_not_told_to_choose_another() -> None:
+    error = error_of(KeysFull.code, {})
+    for answer in (describe(error, {"insert": "orders", "txnNumber": 1}), describe_write(error, 0, "shop.orders")):
+        assert "UUIDv7" not in answer["errmsg"]
+        assert "raftdoc diagnostics health" in answer["errmsg"]
 
 
 def test_a_retry_that_finds_no_room_for_its_key_does_not_speak_for_the_first_attempt() -> None:
