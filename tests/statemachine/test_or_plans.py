@@ -70,6 +70,40 @@ def test_a_query_reads_only_the_ranges_of_its_branches(filter: Any, sort: Any) -
     assert found.counters.documents_examined < 10
 
 
+def _after(value: Any, id: Any, sort: dict[str, int]) -> dict[str, Any]:
+    """Return the filter with which an application asks for the page after a document."""
+    beyond = {1: "$gt", -1: "$lt"}
+    return {"$or": [{"a": {beyond[sort["a"]]: value}}, {"a": value, "_id": {beyond[sort["_id"]]: id}}]}
+
+
+@pytest.mark.parametrize("fields", [{"a": 1}, {"a": 1, "_id": 1}, {"b": 1, "a": 1}])
+def test_a_large_page_after_a_document_reads_only_itself(fields: dict[str, int]) -> None:
+    reader = collection([{"a": number, "b": 1} for number in range(200)], [{"fields": fields}])
+    for sort in ({"a": 1, "_id": 1}, {"a": -1, "_id": -1}):
+        filter = _after(100, "d100", sort) | ({"b": 1} if "b" in fields else {})
+        found = page(FindQuery(filter=parse_filter(filter), sort=parse_sort(sort, ""), limit=20), reader)
+        assert len(found.documents) == 20
+        assert found.counters.documents_examined < 25
+
+
+@pytest.mark.parametrize("more", [{"b": {"$gt": 194}}, {"_id": {"$in": ["d196", "d199"]}}])
+def test_a_page_after_a_document_does_not_displace_a_narrow_range(more: dict[str, Any]) -> None:
+    reader = collection([{"a": n, "b": n} for n in range(200)], [{"fields": {"a": 1}}, {"fields": {"b": 1}}])
+    sort: Any = {"a": 1, "_id": 1}
+    query = FindQuery(filter=parse_filter(_after(1, "d1", sort) | more), sort=parse_sort(sort, ""), limit=1)
+    assert page(query, reader).counters.documents_examined < 10
+
+
+@settings(max_examples=examples(20), deadline=None)
+@given(st.lists(st.integers(0, 2) | some.scalars, min_size=8, max_size=16), st.lists(some.documents, max_size=1))
+def test_a_page_after_a_document_is_that_of_a_scan(values: list[Any], others: list[Any]) -> None:
+    indexes = [{"fields": {"a": 1}}, {"fields": {"a": -1, "_id": -1}}]
+    reader = collection([*({"a": value} for value in values), *others], indexes)
+    for one, other in product((1, -1), repeat=2):
+        sort = {"a": one, "_id": other}
+        check(reader, _after(values[4], "d4", sort), sort, 2)
+
+
 def test_a_list_that_the_first_release_began_backwards_goes_on() -> None:
     """That release did not know that the branches leave one value to sort by."""
     reader = collection([{"a": number % 2} for number in range(8)], [{"fields": {"a": 1}}])

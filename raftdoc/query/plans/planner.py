@@ -158,7 +158,8 @@ class _Planner:
     def _cost(self, plan: Plan, matches: int) -> float:
         keys = float(plan.estimated_keys)
         if plan.sort != "memory" and self._wanted.row_count is not None and keys:
-            share = 1.0 if plan.is_exact else max(min(MATCHED_SHARE, matches / keys), 1 / keys)
+            share_max = 1.0 if self._is_next_page(plan) else MATCHED_SHARE
+            share = 1.0 if plan.is_exact else max(min(share_max, matches / keys), 1 / keys)
             keys = min(keys, self._wanted.row_count / share)
         if plan.group == 0:
             return plan.estimated_keys * (COST_OF_KEY + COST_OF_ID) + keys * COST_OF_FETCH
@@ -166,6 +167,20 @@ class _Planner:
         if plan.group is not None:
             cost += keys * COST_OF_GROUP
         return cost + plan.estimated_keys * COST_OF_SORT if plan.sort == "memory" else cost
+
+    def _is_next_page(self, plan: Plan) -> bool:
+        """Return whether the filter seems only to say where in the order of an index a page begins.
+
+        That is `a > x or (a == x and _id > y)`. Nearly all entries in its ranges match. A wrong guess costs only time.
+        """
+        sort = self._wanted.sort
+        if plan.index is None or sort is None or self._paths is None:
+            return False
+        fixed = [tuple(path.split(".")) for path, _ in plan.index.fields[: plan.point_count]]
+        ordered = [field.path for field in sort.fields if field.path not in fixed]
+        return {*fixed, *ordered}.issuperset(self._paths) and any(
+            each.is_of_branches and each.path in ordered[:1] for each in self._conjunction.conditions
+        )
 
     def _has_all(self, index: IndexDefinition) -> bool:
         """Return whether the index has every document that the filter matches."""
