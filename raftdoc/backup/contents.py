@@ -7,7 +7,7 @@ it into SQLITE_TMPDIR, or where the system has such files.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import groupby, islice
 from operator import attrgetter, lt
@@ -43,6 +43,15 @@ class Totals:
 
     def __str__(self) -> str:
         return documents_digest(self.digest, self.count, self.byte_count)
+
+
+def difference(backup: Manifest, totals: Mapping[str, Totals]) -> str | None:
+    """Return a text that names the collections whose totals are not those of the cluster at the end of a backup."""
+    wanted = {collection.name: collection.digest for collection in backup.collections}
+    found = {name: str(each) for name, each in totals.items()}
+    empty = str(Totals())
+    names = sorted(name for name in wanted.keys() | found.keys() if wanted.get(name, empty) != found.get(name, empty))
+    return f"{backup.name} is not what the cluster had: {', '.join(names)} differ" if names else None
 
 
 def temporary_store(table: str) -> sqlite3.Connection:
@@ -174,12 +183,3 @@ class Contents:
             (number, key, share.to_bytes(SHARE_BYTES, "big"), len(record.document)),
         )
         totals.count_in(share, record.document)
-
-    def differences(self, backup: Manifest) -> list[str]:
-        """Return the collections that are not what the cluster had at the end of a backup."""
-        wanted = {collection.name: collection.digest for collection in backup.collections}
-        found = {name: str(totals) for name, totals in self.totals.items()}
-        empty = str(Totals())
-        return sorted(
-            name for name in wanted.keys() | found.keys() if wanted.get(name, empty) != found.get(name, empty)
-        )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftdoc.backup.archive import Archive, BadContents
 from raftdoc.backup.chains import Chain
-from raftdoc.backup.contents import Contents
+from raftdoc.backup.contents import Contents, difference
 from raftdoc.backup.records import in_batches
 
 
@@ -19,7 +19,5 @@ def verify(archive: Archive, chain: Chain) -> None:
             contents.begin(backup)
             for batch in in_batches(records):
                 contents.add(batch)
-            differing = contents.differences(backup)
-            if differing:
-                detail = f"{archive.database}/{backup.name} is not what the cluster had: {', '.join(differing)} differ"
-                raise BadContents(detail, backup)
+            if detail := difference(backup, contents.totals):
+                raise BadContents(f"{archive.database}/{detail}", backup)

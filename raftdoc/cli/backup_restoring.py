@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from http import HTTPStatus
@@ -12,7 +13,7 @@ import orjson
 
 from raftdoc.backup.archive import Archive, Listing
 from raftdoc.backup.chains import Moment, rivals
-from raftdoc.backup.contents import Totals
+from raftdoc.backup.contents import Totals, difference
 from raftdoc.backup.latest import Latest
 from raftdoc.backup.manifest import ArchiveFault, Manifest, StoredCollection, shown_time
 from raftdoc.backup.records import REMOVING, Record, in_batches
@@ -65,24 +66,21 @@ class _Digests:
     """Compares the documents of a moment with the state digests of the cluster, if a backup ends at that moment."""
 
     def __init__(self, moment: Moment) -> None:
-        end = moment.covered_by
-        is_end = moment.positions == end.positions and (moment.until_ms is None or moment.until_ms >= end.until_ms)
-        self._collections = {each.name: (each, Totals()) for each in end.collections} if is_end else {}
-        self._is_end = is_end
-        self._surplus: set[str] = set()
-        """The collections that the cluster did not have."""
+        self._end = end = moment.covered_by
+        self._is_end = moment.positions == end.positions and (
+            moment.until_ms is None or moment.until_ms >= end.until_ms
+        )
+        self._ids = {collection.name: collection.id for collection in end.collections}
+        self._totals = defaultdict[str, Totals](Totals)
 
     def add(self, record: Record, document: bytes) -> None:
-        if found := self._collections.get(record.collection):
-            collection, totals = found
+        if self._is_end:
             key = id_key(check_id(record.id))
-            totals.count_in(document_share(collection.id, key, record.revision, record.time_ms, document), document)
-        elif self._is_end:
-            self._surplus.add(record.collection)
+            share = document_share(self._ids.get(record.collection, 0), key, record.revision, record.time_ms, document)
+            self._totals[record.collection].count_in(share, document)
 
-    def differences(self) -> list[str]:
-        unequal = {name for name, (collection, totals) in self._collections.items() if collection.digest != str(totals)}
-        return sorted(unequal | self._surplus)
+    def difference(self) -> str | None:
+        return difference(self._end, self._totals) if self._is_end else None
 
 
 async def restore(
@@ -246,9 +244,9 @@ async def _fill(
                 noted_s = time.monotonic()
     # The next attempt must not send documents again: the rules that come now may refuse them.
     await new.note(goal._asdict())
-    if differing := digests.differences():
+    if detail := digests.difference():
         fault = (
-            f"{archive.database}/{moment.covered_by.name} is not what the cluster had: {', '.join(differing)} differ. "
+            f"{archive.database}/{detail}. "
             "Documents may be missing or outdated: `raftdoc backup verify` names the last moment that is whole"
         )
         if is_drill:
