@@ -143,8 +143,8 @@ class Database:
         bulk, bulk_writes = Bulk(directory, router, places), BulkWrites(self._writes)
         bulks = PartBulks(places, home, bulk, bulk_writes, JoinedBulks(over_groups, router))
         self._places = places
-        self.create_documents = places.newest(places.bound(bulks.create))
-        self.write_bulk = places.newest(places.bound(bulks.write))
+        self.create_documents = places.bound_to_newest(bulks.create)
+        self.write_bulk = places.bound_to_newest(bulks.write)
         transactions = Transactions(road, self._reads, self._writes, places, over_groups)
         self.commit_transaction = places.newest(transactions.commit)
         self.intents = intents
@@ -324,7 +324,7 @@ class Database:
                 detail = f"{each} is part of the files of the database, and cannot be renamed or replaced"
                 raise InvalidRequest(detail, pointer="/to" if each == to else None)
         command = commands.rename_collection(name, to, drop_target=drop_target, idempotency=request.idempotency)
-        return await self._places.newest(self._places.bound(self._rename))(request, database, name, to, command)
+        return await self._places.bound_to_newest(self._rename)(request, database, name, to, command)
 
     async def _rename(
         self, request: Request, database: str, name: str, to: str, command: bytes
@@ -396,7 +396,7 @@ class Database:
         async def do(_request: Request, _database: str) -> Found:
             return await act()
 
-        return await self._places.newest(self._places.bound(do))(request, database)
+        return await self._places.bound_to_newest(do)(request, database)
 
     def home_of(self, database: str) -> GroupId | None:
         """Return the home group of a database, as this node knows it. A later database of this name has another one."""
@@ -442,10 +442,10 @@ class Database:
         self, request: Request, name: str, *, old: bool | None, keep_ms: int | None
     ) -> tuple[Outcome, DatabaseInfo]:
         keep = partial(self._changes.keep, old=old, keep_ms=keep_ms)
-        return await self._places.newest(self._places.bound(self._set_database))(request, name, keep)
+        return await self._places.bound_to_newest(self._set_database)(request, name, keep)
 
     async def stop_changes(self, request: Request, name: str) -> tuple[Outcome, DatabaseInfo]:
-        return await self._places.newest(self._places.bound(self._set_database))(request, name, self._changes.stop)
+        return await self._places.bound_to_newest(self._set_database)(request, name, self._changes.stop)
 
     async def _set_database(
         self, request: Request, name: str, write: Callable[[Request, str], Awaitable[Outcome]]

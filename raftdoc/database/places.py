@@ -182,6 +182,12 @@ class Places:
 
         return do
 
+    def bound_to_newest(
+        self, operation: Callable[Concatenate[Request, str, P], Awaitable[T]]
+    ) -> Callable[Concatenate[Request, str, P], Coroutine[Any, Any, T]]:
+        """Return an operation that is done as `in_newest` does it. Each attempt is `bound` to its own database."""
+        return self.newest(self.bound(operation))
+
     async def is_anew(self, request: Request, database: str, group: GroupId, error: NotFound) -> bool:
         """Return whether a request did nothing because the database of a group is gone, and another one has the name.
 
