@@ -221,6 +221,10 @@ def name_of(number: int) -> str:
 def describe(error: RaftdocError, command: Body, *, is_feed: bool = False) -> Body:
     """Return the answer to a command that failed. `is_feed`: it was about a change stream."""
     number = number_of(error)
+    is_repeated_bulk = "bulkWrite" in command and "txnNumber" in command and "autocommit" not in command
+    if is_repeated_bulk and isinstance(error, DeadlineExceeded) and "maxTimeMS" not in command:
+        # pymongo would raise MaxTimeMSExpired even after its retry has done all writes.
+        number = NETWORK_TIMEOUT
     message = _message(error, _written_by(command)) + _outcome_text(error, command)
     answer = {"ok": 0.0, "errmsg": message, "code": number, "codeName": name_of(number), **_details(error)}
     labels = _labels(error, command)

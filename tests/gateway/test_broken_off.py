@@ -16,6 +16,7 @@ from raftdoc.database.database import Database
 from raftdoc.database.outcomes import error_of
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import (
+    DeadlineExceeded,
     DiskFull,
     KeysFull,
     LimitReached,
@@ -193,7 +194,8 @@ def test_a_write_that_may_be_done_has_the_code_of_a_timeout_whatever_ended_it(ou
 
 
 @pytest.mark.parametrize(
-    ("error", "is_done"), [(DiskFull, False), (KeysFull, False), (OverBudget, True), (NoLeader, True)]
+    ("error", "is_done"),
+    [(DiskFull, False), (KeysFull, False), (OverBudget, True), (NoLeader, True), (DeadlineExceeded, True)],
 )
 async def test_a_driver_does_not_raise_the_refusal_of_a_bulk_that_its_retry_has_done(
     client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch, error: type[RaftdocError], is_done: bool
@@ -207,6 +209,11 @@ async def test_a_driver_does_not_raise_the_refusal_of_a_bulk_that_its_retry_has_
     with nullcontext() if is_done else pytest.raises(ClientBulkWriteException, match="not now"):
         await client.bulk_write([UpdateOne({"_id": "a"}, ADD, namespace="shop.orders")])
     assert await orders.find_one("a") == {"_id": "a", "n": int(is_done)}
+
+
+@pytest.mark.parametrize("fields", [{}, {"txnNumber": 1, "maxTimeMS": 5}, {"txnNumber": 1, "autocommit": False}])
+def test_a_bulk_with_a_time_limit_or_without_a_retry_ends_with_the_usual_timeout(fields: dict[str, Any]) -> None:
+    assert describe(DeadlineExceeded("too late"), {"bulkWrite": 1, **fields})["code"] == 50
 
 
 def test_only_drivers_that_know_of_overloads_repeat_a_bulk_after_one() -> None:
