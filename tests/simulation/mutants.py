@@ -226,7 +226,7 @@ NODES = (
     Fault(
         "a feed that goes on from revisions, not positions",
         "raftdoc.database.feeds.batches",
-        "        Reached(change.position, watermark),\n        change.collection,",
+        "        Reached(change.position, watermark, change.time_ms),\n        change.collection,",
         "        Reached(change.revision or change.position, watermark),\n        change.collection,",
     ),
     Fault(
