@@ -78,9 +78,13 @@ def access_at(target: Target, time_ms: int | None) -> tuple[dict[str, Any], str]
     Raises:
         ArchiveFault: the archive has no copy of that time, or the copy is damaged.
     """
-    names = [name for name in _copies(target) if time_ms is None or name <= FOLDER + moment_name(time_ms + 1)]
-    if not names:
+    copies = _copies(target)
+    if not copies:
         raise ArchiveFault(f"there are no users in {target}: only scheduled backups have them")
+    names = [name for name in copies if time_ms is None or name <= FOLDER + moment_name(time_ms + 1)]
+    if not names:
+        oldest = shown_time(_time_of(copies[0]))
+        raise ArchiveFault(f"{target} has only users of a later time: for the oldest, use --at {oldest}")
     before = f"for those of before, use --at {shown_time(_time_of(names[-2]))}" if len(names) > 1 else ""
     try:
         return read_access(target, names[-1]), before

@@ -115,3 +115,13 @@ def test_a_filter_is_written_again_although_python_sees_no_change(tmp_path: Path
         store_access(target, STATE | {"roles": roles}, now_ms)
         assert orjson.dumps(access_at(target, None)[0]["roles"]) == orjson.dumps(roles)
     assert len(target.files(FOLDER)) == 2
+
+
+def test_a_time_before_all_copies_is_refused_with_the_time_of_the_oldest(tmp_path: Path) -> None:
+    target = Folder(tmp_path)
+    with pytest.raises(ArchiveFault, match="only scheduled backups have them"):
+        access_at(target, 4)
+    store_access(target, STATE, 5)
+    store_access(target, STATE | {"users": ["later"]}, 9)
+    with pytest.raises(ArchiveFault, match=r"for the oldest, use --at 1970-01-01T00:00:00\.005Z"):
+        access_at(target, 4)
