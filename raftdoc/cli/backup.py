@@ -87,7 +87,7 @@ def add_parser(commands: Subparsers) -> None:
     keep.add_argument(
         "--keep",
         metavar="30d",
-        type=period_ms,
+        type=_keep_ms,
         help="how far back one wants to go (default: 30d, and backups from before this command stay)",
     )
     keep.add_argument("--drill", metavar="30d", type=period_ms, help="try to restore so often (default: never)")
@@ -106,7 +106,7 @@ def add_parser(commands: Subparsers) -> None:
     restore.add_argument(
         "--as", dest="name", metavar="NAME", type=database_name, help="name of the new database (default: its own)"
     )
-    prune.add_argument("--keep", metavar="30d", type=period_ms, required=True, help="how far back one wants to go")
+    prune.add_argument("--keep", metavar="30d", type=_keep_ms, required=True, help="how far back one wants to go")
     for name, text in (("list", "show what can be restored"), ("verify", "read all backups, and compare")):
         action = actions.add_parser(name, help=text, allow_abbrev=False)
         action.add_argument("place", type=not_empty, help="a folder, or s3://BUCKET/PREFIX")
@@ -126,6 +126,17 @@ def add_parser(commands: Subparsers) -> None:
     for action in actions.choices.values():
         if action not in (key, attend, scheduling):
             action.add_argument("--key-file", metavar="FILE", type=named_path, help="key of encrypted backups")
+
+
+def _keep_ms(text: str) -> int:
+    """Return how long backups stay, for argparse."""
+    keep_ms = period_ms(text)
+    # Safety: an operator who means six months by 6m would lose all but the newest backups.
+    if text.endswith("m") and (count := int(text[:-1])) < 60:
+        raise argparse.ArgumentTypeError(
+            f"{text} is ambiguous: write {count * 31}d for months, or {count * 60}s for minutes"
+        )
+    return keep_ms
 
 
 def _moment(text: str) -> int:

@@ -123,3 +123,14 @@ def test_a_name_that_no_database_can_have_gets_into_no_path(
     with pytest.raises(SystemExit, match="2"):
         build_parser().parse_args(command.format(name).split())
     assert f"{name!r} does not match" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("action", ["prune", "keep"])
+def test_months_are_not_taken_for_minutes_where_backups_are_deleted(
+    action: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    parser, command = build_parser(), ["backup", action, "shop", "backups", "--keep"]
+    with pytest.raises(SystemExit, match="2"):
+        parser.parse_args([*command, "6m"])
+    assert "186d for months, or 360s for minutes" in capsys.readouterr().err
+    assert [parser.parse_args([*command, keep]).keep for keep in ("360s", "60m")] == [360_000, 3_600_000]
