@@ -21,8 +21,7 @@ from raftdoc.client.options import ClientOptions
 from raftdoc.client.trust import Trust, untrusted
 from raftdoc.tls.failures import CLOSED
 
-CALL_TIMEOUT_S = 10.0
-READ_TIMEOUT_S = 12.0
+CALL_TIMEOUT_S = 12.0
 """Above the default deadline of a node: one that waits for a leader says so only then, and would seem dead."""
 AUTHORIZATION = "Authorization"
 READS = ("GET", "HEAD")
@@ -201,11 +200,10 @@ class Control:
         """
         failure: NodeUnreachable | None = None
         refusal: Answer | None = None
-        timeout_s = READ_TIMEOUT_S if method in READS else CALL_TIMEOUT_S
         data = None if body is None else json.dumps(body).encode()
         for url in self._in_turn():
             try:
-                answer = self.call(method, url + path, data, timeout_s=timeout_s, content_type="application/json")
+                answer = self.call(method, url + path, data, content_type="application/json")
             except NodeUnreachable as error:
                 if is_dry:
                     error.is_in_doubt = False
@@ -269,7 +267,7 @@ class Control:
         return views[self._helpful_url]
 
     def _get(self, url: str) -> Answer:
-        answer = self.call("GET", url, timeout_s=READ_TIMEOUT_S)
+        answer = self.call("GET", url)
         if answer.status != http.HTTPStatus.OK:
             raise NodeFailed(url, answer)
         return answer

@@ -151,3 +151,12 @@ def test_a_question_for_a_silent_node_fails(network: Network, capsys: pytest.Cap
     assert capsys.readouterr() == ("", "raftdoc: no answer came from n1\n")
     assert main(["diagnostics", command, "--node", "n1", "--json", URLS[1]]) == 1
     assert json.loads(capsys.readouterr().out)["unreachable"] == ["n1"]
+
+
+@pytest.mark.parametrize("command", ["remove n2", "drain n2", "rebalance", "finish-upgrade"])
+def test_a_change_that_is_refused_at_its_deadline_is_not_in_doubt(
+    network: Network, capsys: pytest.CaptureFixture[str], command: str
+) -> None:
+    network.refusals = {"n1": (504, "deadline_exceeded")}
+    assert main(["cluster", *command.split(), URLS[0]]) == 1
+    assert capsys.readouterr().err == "raftdoc: deadline_exceeded: deadline_exceeded\n"
