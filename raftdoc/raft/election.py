@@ -39,6 +39,9 @@ class Election:
         state = self._state
         if state.role is Role.LEADER or now_ns < state.election_deadline_ns:
             return
+        if state.leader is not None and not state.hears_leader(now_ns):
+            # A node that may not stand would else name a lost leader for ever, and hide the outage.
+            state.become_follower(state.term, None)
         self.campaign(now_ns)
 
     def campaign(self, now_ns: int) -> None:

@@ -254,6 +254,24 @@ def test_learner_does_not_campaign() -> None:
     assert node.sent == []
 
 
+@pytest.mark.parametrize(("silent_ms", "leader"), [(W_MS - 1, N2), (2 * W_MS, None)])
+def test_learner_names_its_leader_only_while_it_hears_it(silent_ms: int, leader: NodeId | None) -> None:
+    node = Lone(voters=(N2, N3), learners=(N1,))
+    node.append_from(N2, 1)
+    node.tick(silent_ms)
+    assert node.core.leader == leader
+    node.append_from(N2, 1)
+    assert node.core.leader == N2
+
+
+def test_voter_with_a_stalled_disk_forgets_a_silent_leader() -> None:
+    node = Lone()
+    node.append_from(N2, 1)
+    node.core.on_disk_stalled(True, node.now_ns)
+    node.tick(2 * W_MS)
+    assert (node.role, node.core.leader) == (Role.FOLLOWER, None)
+
+
 def test_9_6_who_gave_a_pre_vote_has_not_voted() -> None:
     node = Lone(voters=(N1, N2, N3, N4, N5))
     node.time_out()
