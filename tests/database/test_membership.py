@@ -273,6 +273,29 @@ async def test_a_move_that_was_given_up_is_remembered_after_its_group_is_back(mo
         assert conducting[0]._failures[record(world).group]
 
 
+async def test_the_health_counts_no_copy_that_has_no_vote_yet(monkeypatch: pytest.MonkeyPatch) -> None:
+    step = conductor.next_step
+
+    def step_but_give_no_vote(group: GroupState, *more: Any, **named: Any) -> Step:
+        return step(group._replace(fitness={}), *more, **named)
+
+    async def helps() -> dict[str, str]:
+        info = await world.database("n2").diagnostics.health.look(world.request())
+        return {finding.code: finding.help for finding in info.findings if finding.group != CATALOG_GROUP}
+
+    async with World(count=1) as world:
+        await world.create()
+        group = record(world).group
+        monkeypatch.setattr(conductor, "next_step", step_but_give_no_vote)
+        await world.join("n2")
+        await world.join("n3")
+        await world.until("all have a copy", lambda: all(group in world.node(id).replicas for id in world.ids))
+        await world.until("n2 knows that", lambda: len(record(world, "n2").replicas) == 3)
+        assert "The copies on n2 and n3 have no vote" in (await helps())["few_replicas"]
+        await world.kill(NodeId("n1"))
+        assert (await helps())["group_without_leader"].startswith("1 of n1 must answer")
+
+
 async def test_one_node_grows_to_three_and_its_database_with_it() -> None:
     async with World(count=1) as world:
         await world.create()

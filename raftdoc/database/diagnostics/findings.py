@@ -117,25 +117,28 @@ def worst(found: Iterable[Finding]) -> Literal["critical", "warning", "ok"]:
 # Groups -------------------------------------------------------------------------------------------
 
 
+def _voteless(cluster: Cluster, group: Group) -> set[NodeId]:
+    """Return the replicas of a group that say that they have no vote. The catalog names a copy from its first byte."""
+    return {node for node in group.replicas if node in cluster.reports and group.id in cluster.reports[node].voteless}
+
+
 def _group_without_leader(cluster: Cluster) -> Iterator[Finding]:
     led = {group for report in cluster.reports.values() for group in report.leads}
     is_alone = bool(_out_of_reach(cluster))
     for group in cluster.groups:
         if group.id in led or not group.replicas:
             continue
-        missing = [node for node in group.replicas if node not in cluster.reports]
-        has_heard = any(
-            group.id not in cluster.reports[node].leaderless for node in group.replicas if node in cluster.reports
-        )
-        if has_heard and len(missing) < len(group.replicas):
+        voters = set(group.replicas) - _voteless(cluster, group)
+        missing = [node for node in voters if node not in cluster.reports]
+        if any(group.id not in cluster.reports[node].leaderless for node in voters if node in cluster.reports):
             # Somebody knows a leader that did not answer this time.
             continue
-        needed = len(group.replicas) // 2 + 1
+        needed = len(voters) // 2 + 1
         yield Finding(
             "critical",
             "group_without_leader",
             f"{group.name} has no leader: it takes no reads and no writes.",
-            f"{needed} of {_names(group.replicas)} must answer, and {_names(missing)} "
+            f"{needed} of {_names(voters)} must answer, and {_names(missing)} "
             f"{'do' if missing[1:] else 'does'} not. "
             "Start those that do not run; if they do, look at their processors and their network."
             + ("" if is_alone else " If too many are lost for good: raftdoc cluster recover --help")
@@ -498,8 +501,13 @@ def _versions_differ(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _few_replicas(cluster: Cluster) -> Iterator[Finding]:
-    few = [group for group in cluster.groups if group.id != CATALOG_GROUP and len(group.replicas) < REPLICAS]
+    few = [
+        group
+        for group in cluster.groups
+        if group.id != CATALOG_GROUP and len(group.replicas) - len(_voteless(cluster, group)) < REPLICAS
+    ]
     if few:
+        copying = {node for group in few for node in _voteless(cluster, group)}
         names = [group.name for group in few[:NAMED_MAX]]
         named = f"{', '.join(names)} and others" if few[NAMED_MAX:] else _names(names)
         yield Finding(
@@ -507,7 +515,10 @@ def _few_replicas(cluster: Cluster) -> Iterator[Finding]:
             "few_replicas",
             f"{named} {'have' if few[1:] else 'has'} fewer than {REPLICAS} replicas: the failure of one node is "
             f"enough to stop {'them' if few[1:] else 'it'}.",
-            "Let more nodes join (raftdoc serve --join), and create databases with more replicas.",
+            f"The copies on {_names(copying)} have no vote, and do not count. Stop no node until the replicas have "
+            "moved: raftdoc cluster rebalance waits for that."
+            if copying
+            else "Let more nodes join (raftdoc serve --join), and create databases with more replicas.",
         )
 
 

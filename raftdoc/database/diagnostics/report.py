@@ -58,6 +58,8 @@ class Report(Vitals):
     leads: Sequence[GroupId] = ()
     leaderless: Sequence[GroupId] = ()
     """Groups with a replica here that has heard of no leader."""
+    voteless: Sequence[GroupId] = ()
+    """Groups with a replica here that has no vote: it may still be empty."""
     lags: Sequence[Lag] = ()
     """Of the groups that this node leads: replicas that are far behind."""
     ahead: Sequence[tuple[GroupId, int]] = ()
@@ -86,6 +88,7 @@ def report(
         "lost": [member for member in members if member != node.node and node.has_lost(member)],
         "leads": [replica.group for replica in led],
         "leaderless": [replica.group for replica in replicas if replica.core.leader is None],
+        "voteless": [replica.group for replica in replicas if not replica.core.configuration.is_voter(node.node)],
         "lags": [lag for replica in led for lag in _lags(node, replica) if lag[2] >= lag_min],
         "ahead": [
             (replica.group, ms) for replica in led if (ms := replica.machine.log_time_ms - wall_ms) > AHEAD_MS_MIN
