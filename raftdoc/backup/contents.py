@@ -165,8 +165,6 @@ class Contents:
             self._highest = {place: key for place, key in self._highest.items() if place[0] != number}
             return
         key = id_key(check_id(record.id))
-        place = number, record.place
-        self._highest[place] = max(self._highest.get(place, b""), key)
         totals = self.totals.setdefault(name, Totals())
         known = self._store.execute(
             "SELECT share, size FROM documents WHERE collection = ? AND id = ?", (number, key)
@@ -177,6 +175,9 @@ class Contents:
             if known is not None:
                 self._store.execute("DELETE FROM documents WHERE collection = ? AND id = ?", (number, key))
             return
+        # Not for a deletion: it can be far ahead of a snapshot, whose documents would then be added one by one.
+        place = number, record.place
+        self._highest[place] = max(self._highest.get(place, b""), key)
         share = self._share(key, record, record.document)
         self._store.execute(
             "INSERT OR REPLACE INTO documents VALUES (?, ?, ?, ?)",

@@ -1,7 +1,7 @@
 """What documents are at the end of records that are read backwards: what was said last of each one.
 
 So each document is restored once, as it is to be, into a database that does not have it yet. What is remembered is what
-has changed, not what is there: documents that a feed found have nothing before them.
+has changed, not what is there: documents that a feed found have only removals before them.
 """
 
 from __future__ import annotations

@@ -41,8 +41,8 @@ class Record(NamedTuple):
 
     @property
     def is_of_snapshot(self) -> bool:
-        """Whether this is a document as a feed found it. All that the feed tells of it before is nothing; a change
-        may have others before it."""
+        """Whether this is a document as a feed found it. Only removals of it can come before that; a change
+        may have any others before it."""
         return self.position & ORDINAL_MAX == ORDINAL_MAX
 
 

@@ -259,7 +259,7 @@ async def _first_copy(
             # Safety: this ends an earlier attempt that still runs, so it comes before any document is deleted.
             async with new:
                 if left is not None and left.last:
-                    # What was stored behind it may have been deleted since: the feed only tells what is there now.
+                    # The feed tells what is behind it again, so the copy goes back to the documents of its note.
                     await new.cut_back(*left.last)
                 await copy.make_equal()
             return copy
@@ -333,7 +333,7 @@ class Copy:
         end = await self.take_until(await find_end() if self._state.has_all else None, find_end)
         self.progress.say("comparing")
         await self.new.check(checksums)
-        # The feed does not tell of a collection that went before it had come to its documents.
+        # The feed does not tell of a collection that went between the first list and the start of the feed.
         await self.new.drop_others(checksums.keys())
         # The next attempt must not send old documents again: the rules that come now may refuse them.
         await self._note()

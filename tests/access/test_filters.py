@@ -295,6 +295,19 @@ async def test_a_feed_tells_of_ones_own_documents(bobs: Ask) -> None:
     assert refused.status == 403
 
 
+async def test_a_snapshot_tells_only_the_removals_of_ones_own_documents(bobs: Ask) -> None:
+    await bobs("PUT", f"{DOCS}/5", {"customer": "bob"}, by="ada")
+    answer = await bobs("GET", ORDERS + "/changes?snapshot=true", by="bob", Accept="application/json")
+    token = answer.json()["changes"][0]["token"]
+    for number in (2, 3):
+        await bobs("PUT", f"{DOCS}/{number}", {"customer": "kim"}, by="ada")
+    for number in (2, 3, 4, 5):
+        await bobs("DELETE", f"{DOCS}/{number}", by="ada")
+    answer = await bobs("GET", f"{ORDERS}/changes?since={token}", by="bob", Accept="application/json")
+    told = [(change["op"], change.get("_id"), change.get("document")) for change in answer.json()["changes"]]
+    assert told == [("leave", "3", None), ("delete", "5", None), ("ready", None, None)]
+
+
 async def test_only_filters_that_every_node_judges_alike_can_be_granted(locked: Ask) -> None:
     for filter_ in ({"a": {"$regex": "x"}}, {"$expr": {"$eq": [1, 1]}}, {"$nothing": 1}):
         grants = [{"database": "shop", "verbs": {"read": {"filter": filter_}}}]

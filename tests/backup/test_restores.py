@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -16,6 +16,7 @@ from raftdoc.backup.archive import Archive
 from raftdoc.backup.manifest import MANIFEST, ArchiveFault, StoredCollection, shown_time
 from raftdoc.backup.records import Record, parse_record
 from raftdoc.backup.target import Folder
+from raftdoc.backup.verify import verify
 from raftdoc.cli import backup_restoring, copy_database
 from raftdoc.cli.backup_restoring import Restored, restore
 from raftdoc.cli.backup_taking import Taking, follower_of
@@ -478,6 +479,51 @@ def test_a_copy_that_was_broken_off_goes_on(cluster: LocalCluster, client: Clien
     again(COUNT * 9)
     assert _contents(client["live-copy"]) == _contents(live)
     assert sum(new.count for new in counts) < COUNT * 1.2
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+@pytest.mark.parametrize("way", ["backup", "copy"])
+def test_removals_may_come_before_their_documents(
+    cluster: LocalCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str, parts: int
+) -> None:
+    name, url = f"early-{way}{parts}", f"--url={cluster.urls[0]}"
+    shop = client.create_database(name, {"parts": parts})
+    for collection in "abcd":
+        shop[collection].insert_many([{"_id": number} for number in range(6)])
+
+    def remove() -> None:
+        shop["b"].delete_many({"_id": {"$gte": 3}})
+        shop["c"].drop()
+        shop["d"].delete(2)
+        for collection in "bc":
+            shop[collection].insert_one({"_id": 4, "again": True})
+        if parts == 1:
+            shop["d"].rename("e")
+
+    pieces = Taking._pieces
+
+    async def breaking(taking: Taking, until: str, node: str | None) -> AsyncIterator[list[bytes] | None]:
+        """End the first stream after one line."""
+        is_first = not taking.token
+        async with aclosing(pieces(taking, until, None)) as stream:
+            async for lines in stream:
+                if is_first and lines:
+                    await asyncio.to_thread(remove)
+                    yield lines[:1]
+                    return
+                yield lines
+
+    monkeypatch.setattr(Taking, "_pieces", breaking)
+    if way == "copy":
+        assert main(["copy", url, name, f"{name}-new"]) == 0
+    else:
+        assert main(["backup", "create", url, name, str(tmp_path)]) == 0
+        archive = Archive(Folder(tmp_path), name)
+        (chain,) = archive.listing().chains
+        assert sum(each.operation == "delete" for _, records in archive.records(chain) for each in records) == 4
+        verify(archive, chain)
+        _run(cluster, lambda client: restore(archive, None, NewDatabase(client, f"{name}-new"), Progress("records")))
+    assert _contents(client[f"{name}-new"]) == _contents(shop)
 
 
 def test_a_copy_ends_the_earlier_attempt_before_it_deletes_documents(cluster: LocalCluster, client: Client) -> None:

@@ -63,6 +63,12 @@ class ChangeLog:
             documents[to, key[1]] = documents.pop(key)
         self._add(self._position(), "rename_collection", (collection, b""), orjson.dumps({"to": to}), None, 1)
 
+    def align(self, index: int) -> None:
+        """Note that this part is like home was at an index."""
+        self._begin()
+        self._add(self._position(), "align", ("", b""), None, None, 1)
+        self.changes[-1] = self.changes[-1]._replace(revision=index)
+
     def trim(self, first: int) -> None:
         """Forget the changes up to a position."""
         self.first = max(self.first, first)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import dropwhile
 from typing import Any
 
 import orjson
@@ -105,7 +106,8 @@ def test_a_snapshot_and_the_changes_after_it_are_the_collection(
     log = ChangeLog()
     for writes in before:
         log.write(*writes)
-    reader = Reader(scope, Reached(end_of(Index(log.index)), BEGINNING))
+    start = end_of(Index(log.index))
+    reader = Reader(scope, Reached(start, BEGINNING))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(batches, "LOOKED_AT_MAX", full_at)
         for step in steps:
@@ -120,16 +122,20 @@ def test_a_snapshot_and_the_changes_after_it_are_the_collection(
             reader.take(read(log.now(), scope, reader.reached))
     assert reader.copy == wanted_of(log, scope)
     if scope.filter is None:
-        assert_nothing_missing_or_twice(log, reader)
+        assert_nothing_missing_or_twice(log, reader, start)
 
 
-def assert_nothing_missing_or_twice(log: ChangeLog, reader: Reader) -> None:
-    """Each document was told as of some moment, then with every later change of it."""
+def assert_nothing_missing_or_twice(log: ChangeLog, reader: Reader, start: int) -> None:
+    """Each deletion was told. Each document was told as of some moment, then with every later change of it."""
+    deletions = [each for each in log.changes if each.position > start and each.operation == "delete"]
+    deleted = [(each.collection, each.id_key) for each in deletions if reader.scope.hears(each)]
+    assert [key for key, value in reader.seen if value is None] == deleted
     for key in {key for key, _ in reader.seen}:
         values = [
             change.document and orjson.loads(change.document)["n"] for change in log.changes if key == change[2:5:2]
         ]
         seen = [value for its_key, value in reader.seen if its_key == key]
+        seen = list(dropwhile(lambda value: value is None, seen))
         assert seen == values[len(values) - len(seen) :]
 
 
@@ -171,6 +177,16 @@ def test_however_many_parts_there_are_all_together_tell_little_at_once() -> None
         everywhere = tuple([Reached(1 << 40)] * (parts + 1))
         token = encode_token(b"12345678", b"", Joint(0, None, None, everywhere))
         assert 0 < len(batch.events) * (parts + 1) * len(token) < 4 * batches.BATCH_BYTES, parts
+
+
+def test_a_part_that_is_put_off_tells_no_more_deletions_at_once_than_after_the_snapshot() -> None:
+    log, subject = ChangeLog(), Subject("orders", part_count=64)
+    for value in (1, None):
+        for n in range(50):
+            log.write(("orders", str(n), value))
+    start = end_of(Index(50))
+    within = read(log.now(), Scope(subject._replace(is_put_off=True)), Reached(start, BEGINNING))
+    assert told(within) == told(read(log.now(), Scope(subject), Reached(start)))
 
 
 def test_a_replica_that_is_behind_tells_nothing_and_keeps_the_place() -> None:
@@ -365,11 +381,11 @@ def test_a_snapshot_of_one_collection_is_what_has_its_name_when_it_is_ready(step
     ("old", "new", "told"),
     [
         ("a", "b", [("rename", "a", "b")]),
-        ("a", "x", [("drop", "a", "")]),
-        ("m", "x", [("drop", "m", "")]),
-        ("x", "y", []),
+        ("a", "x", [("drop", "x", ""), ("drop", "a", "")]),
+        ("m", "x", [("drop", "x", ""), ("drop", "m", "")]),
+        ("x", "y", [("drop", "x", "")]),
         ("a", "m", [("drop", "m", ""), ("drop", "a", "")]),
-        ("x", "m", [("drop", "m", "")]),
+        ("x", "m", [("drop", "m", ""), ("drop", "x", "")]),
         ("m", "a", None),
         ("x", "a", None),
     ],

@@ -248,6 +248,12 @@ NODES = (
         "(change.collection, change.id_key) >= watermark",
     ),
     Fault(
+        "a snapshot that tells no removals above its watermark",
+        "raftdoc.database.feeds.batches",
+        "(not is_to_come or operation in ABOVE_WATERMARK)",
+        "not is_to_come",
+    ),
+    Fault(
         "a feed that does not say what enters its filter",
         "raftdoc.database.feeds.scope",
         'return operation if change.old is None or self.means(change.old, parse) else "enter"',

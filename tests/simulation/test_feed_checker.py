@@ -148,6 +148,33 @@ def test_what_a_feed_with_documents_must_not_tell(events: list[Told], words: str
     assert any(words in fault for fault in faults(events, has_documents=True))
 
 
+COMINGS = [told("insert", "a", 1), told("insert", "b", 2), told("delete", "b"), told("insert", "b", 3)]
+A, _, B_GONE, B = COMINGS
+
+
+@pytest.mark.parametrize(
+    ("events", "least", "words"),
+    [
+        pytest.param([A, B_GONE, B], 2, None, id="once"),
+        pytest.param([A, B], 2, "was not told delete c/b", id="left out"),
+        pytest.param([A, B_GONE, B_GONE, B], 2, "where nothing comes next", id="doubled"),
+        pytest.param([A, told("delete", "x"), B_GONE, B], 2, "never happened", id="invented"),
+        pytest.param([Told("drop", "x"), A, B_GONE, B], 2, "never happened", id="an invented drop"),
+        pytest.param([A, B_GONE, B], 3, "over before it began", id="of before"),
+        pytest.param([A, B_GONE, COMINGS[1]], 2, "did not come after it", id="too early"),
+    ],
+)
+def test_a_removal_comes_once_also_before_its_document(events: list[Told], least: int, words: str | None) -> None:
+    reading = Reading("r", [*events, READY], has_documents=True, is_through=True, least=least, most=least)
+    found = check_feeds(COMINGS, [reading]).details
+    assert any(words in fault for fault in found) if words else not found
+
+
+def test_a_deletion_does_not_hide_that_its_document_was_left_out() -> None:
+    (fault,) = faults([told("insert", "b", 5), CHANGES[5]], has_documents=True)
+    assert "without the document" in fault
+
+
 def test_documents_are_not_those_of_before_the_reader_began() -> None:
     assert faults([*CHANGES[:2], READY], has_documents=True, least=2) == []
     assert faults([CHANGES[0], READY], has_documents=True, least=3)[0].endswith("which was no longer so when it began")
@@ -179,7 +206,7 @@ def feed_of(random: Random, changes: Sequence[Told]) -> list[Told]:
     while True:
         later = random.randint(done, len(changes))
         for change in changes[done:later]:
-            if change.id <= watermark:
+            if change.id <= watermark or change.document is None:
                 events.append(change)
             if change.document is None:
                 documents.pop(change.id, None)
@@ -212,11 +239,20 @@ def test_an_event_that_is_missing_doubled_or_moved_is_found_in_random_feeds() ->
     for _ in range(300):
         changes = random_changes(random, 30)
         events = feed_of(random, changes)
-        assert check_feeds(changes, [Reading("r", events, has_documents=True, is_through=True)]).details == ()
+        reading = Reading("r", events, has_documents=True, is_through=True, most=0)
+        assert check_feeds(changes, [reading]).details == ()
         at = random.choice([at for at, event in enumerate(events) if event != READY])
-        ways = [[*events[:at], *events[at + 1 :]], [*events[: at + 1], *events[at:]]]
+        ways = [[*events[: at + 1], *events[at:]]]
+        if not is_needless(events, at):
+            ways.append([*events[:at], *events[at + 1 :]])
         for way in ways:
-            assert check_feeds(changes, [Reading("r", way, has_documents=True, is_through=True)]).details != (), (
-                changes,
-                way,
-            )
+            assert check_feeds(changes, [reading._replace(told=way)]).details != (), (changes, way)
+
+
+def is_needless(events: Sequence[Told], at: int) -> bool:
+    """Return whether a feed is also right without a document: it is deleted before the snapshot gets any further."""
+    id = events[at].id
+    following = next((later for later in range(at + 1, len(events)) if events[later].id == id), None)
+    if following is None or events[following].operation != "delete" or READY in events[:following]:
+        return False
+    return [event for event in events[:following] if event.document and event.id >= id] == [events[at]]

@@ -16,7 +16,7 @@ Rules, each with a test:
 4. Whether the position is still there is read in the snapshot that the batch is read from. If it is not, that is said.
 5. A snapshot of the documents pins nothing. It has a watermark in the order of collections and ids: as of one moment,
    what changed at or below it is told, then the next documents above it. So each document comes once, then all its
-   later changes.
+   later changes. Removals are also told above it: a reader that goes back to an older token has documents there.
 6. Nothing is queued for a reader. One who waits is woken with what came; one who does not read holds one batch at most.
 7. New entries are read once for all who wait, and each filter is judged once, however many wait with it.
 8. A token has the time of the last change up to its position. If all disks are put back from images, no node knows that

@@ -1,7 +1,8 @@
 """What comes next in a feed, read from the change log and the documents as of one moment. Pure, and done in steps.
 
 Outside a snapshot these are the changes of the next entries. Within one, at a moment b: what changed in (a, b] at or
-below the watermark w, then the documents in (w, w'] as of b; the feed is at (w', b) then. See rule 5 of the package.
+below the watermark w and what was removed above it, then the documents in (w, w'] as of b; the feed is at (w', b) then.
+See rule 5 of the package.
 """
 
 from __future__ import annotations
@@ -38,6 +39,8 @@ PART_BYTES_MIN: Final = 16 * 1024
 """Of a batch of one part: all parts together have one batch, or this for each."""
 SNAPSHOTS_AT_ONCE: Final = 2
 """How many groups tell their documents at the same time: a token names the last document of each of them."""
+ABOVE_WATERMARK: Final = frozenset({"delete", "leave", "drop"})
+"""What a snapshot also tells above its watermark. A reader that went back to an older token has documents there."""
 UNBOUNDED: Final = 1 << 62
 NOTHING: Final = Index(0)
 EVERYTHING: Final = Index(UNBOUNDED)
@@ -139,7 +142,7 @@ def read_batch(
         yield Batch((), start)
         return
     position, watermark, changed_ms = start
-    writer = _Writer(scope, budget, has_documents=watermark is not None)
+    writer = _Writer(scope, budget, has_documents=watermark is not None and not scope.subject.is_put_off)
     entry = position >> REVISION_ORDINAL_BITS
     for change in _kept(changes, position):
         if change is None:
@@ -242,19 +245,16 @@ class _Writer:
         scope = self._scope
         if not scope.hears(change):
             return
-        # Home tells of all collections, before it comes to their names, because the parts may have sent documents.
-        is_of_document = bool(change.id_key) or not scope.subject.part_count
-        if watermark is not None and is_of_document and (change.collection, change.id_key) > watermark:
-            # The snapshot comes to it.
-            return
         operation = scope.tell(change)
-        if operation is not None:
+        is_to_come = watermark is not None and (change.collection, change.id_key) > watermark
+        if operation is not None and (not is_to_come or operation in ABOVE_WATERMARK):
             self._add(event_of(change, operation, scope, watermark))
 
     def add_rename(self, change: Change, watermark: tuple[str, bytes]) -> tuple[str, bytes]:
         """Tell a rename within a snapshot, in which documents come in the order of the names; return its new watermark.
 
-        The reader has all documents of the collections before that of the watermark, and some of this one.
+        The reader has all documents of the collections before that of the watermark, and some of this one. If it
+        went back to an older token, it may have any others too.
 
         Raises:
             Compacted: the documents would be missing under the new name, and the snapshot is past it.
@@ -262,10 +262,10 @@ class _Writer:
         old, new, reached = change.collection, change.new_name, watermark[0]
         operation = None
         if self._scope.collection == old or (old < reached and new < reached):
-            operation = "rename" if old <= reached else None
+            operation = "rename"
         elif new >= reached:
             # The snapshot comes to them, or begins the collection anew. What had this name was dropped just before.
-            operation = "drop" if old <= reached and self._scope.collection is None else None
+            operation = "drop" if self._scope.collection is None else None
             watermark = (new, b"") if new == reached else watermark
         else:
             detail = f"{old} was renamed to {new} before all its documents were sent: begin again, with snapshot=true"

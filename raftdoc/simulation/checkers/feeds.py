@@ -5,12 +5,13 @@ tells it, once that agrees with what clients wrote.
 
 A reader that begins with changes is told a piece of that list without a gap. One that begins with documents is told
 each of them once, then all its later changes; at `ready` it has the documents of one moment, and what has changed since
-follows.
+follows. It is told every removal since it began, also of a document that has not come yet.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.simulation.checkers.verdict import Report, report
@@ -19,6 +20,7 @@ Key: TypeAlias = "tuple[str, str]"
 
 
 HIDDEN: Final = "hidden"
+REMOVALS: Final = frozenset({"delete", "leave", "drop"})
 
 
 class Told(NamedTuple):
@@ -117,7 +119,10 @@ def _judge(changes: Sequence[Told], reading: Reading) -> Iterator[str]:
         yield from _judge_documents(seen, told if at is None else told[:at], reading)
         if at is not None:
             yield from _judge_ready(seen, told[:at], told[at:], reading)
-        return
+        # The removals alone are a feed without a gap, through the documents and beyond them.
+        seen = [one for one in seen if one.told.operation in REMOVALS]
+        told = [event for event in told if event.operation in REMOVALS]
+        reading = reading._replace(ends=())
     start, faults = _follow(seen, told, reading)
     yield from faults
     if start is None or faults:
@@ -216,9 +221,17 @@ def _judge_documents(seen: Sequence[_Seen], told: Sequence[Told], reading: Readi
         histories.setdefault((one.told.collection, one.told.id), []).append(one)
     drops = [one for one in seen if one.told.operation == "drop"]
     heard: dict[Key, list[Told]] = {}
+    highest = "", ""
     for event in told:
         if event.operation != "drop":
-            heard.setdefault((event.collection, event.id), []).append(event)
+            events = heard.setdefault((event.collection, event.id), [])
+            # Documents come in the order of their ids, and the ids of all workloads are plain texts.
+            rank = event.collection, event.id.strip('"')
+            if event.operation not in REMOVALS:
+                highest = max(highest, rank)
+            elif rank < highest and all(one.operation in REMOVALS for one in events):
+                yield f"was told {event} without the document, although later documents had come"
+            events.append(event)
             continue
         for key, events in heard.items():
             if key[0] == event.collection:
@@ -229,6 +242,10 @@ def _judge_documents(seen: Sequence[_Seen], told: Sequence[Told], reading: Readi
 
 
 def _judge_document(history: Sequence[_Seen], events: Sequence[Told], reading: Reading) -> Iterator[str]:
+    early = list(takewhile(lambda event: event.operation in REMOVALS, events))
+    events = events[len(early) :]
+    if not events:
+        return
     first = events[0]
     starts = [
         at for at, one in enumerate(history) if one.told.document is not None and one.told.version == first.version
@@ -236,6 +253,9 @@ def _judge_document(history: Sequence[_Seen], events: Sequence[Told], reading: R
     if first.operation not in ("insert", "enter") or not starts:
         yield f"was told {first} first, which is no state of the document"
         return
+    removals = [one.told for one in history[: starts[0]] if one.told.operation in REMOVALS]
+    if early and removals[-len(early) :] != early:
+        yield f"was told {early[-1]} before {first}, which did not come after it"
     following = history[starts[0] + 1 :]
     if following and following[0].place <= reading.least:
         yield f"was told {first}, which was no longer so when it began"
