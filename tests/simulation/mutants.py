@@ -252,6 +252,7 @@ NODES = (
         "raftdoc.database.feeds.batches",
         "(not is_to_come or operation in ABOVE_WATERMARK)",
         "not is_to_come",
+        test="database/test_feed_older_tokens.py",
     ),
     Fault(
         "a feed that does not say what enters its filter",
