@@ -23,7 +23,7 @@ from raftdoc.api.protocol.outbox import Outbox
 from raftdoc.errors import MalformedHttp, RaftdocError
 from raftdoc.limits import HTTP_PIPELINE_MAX, LOOP_BLOCK_MS_MAX, NS_PER_MS
 from raftdoc.tls.certificates import common_name
-from raftdoc.tls.progress import acknowledged_bytes
+from raftdoc.tls.progress import acknowledged_bytes, has_ended
 from raftdoc.transport.door import TLS_HANDSHAKE
 from raftdoc.transport.entrance import ClientTls, is_local
 from raftdoc.transport.links import end_with_reset
@@ -275,6 +275,9 @@ class Connection(asyncio.Protocol):
         return True
 
     # What the dispatcher calls ----------------------------------------------------------------------
+
+    def is_given_up(self, call: Call) -> bool:
+        return self._host.standstills.may_have_waited(call.started_ns) and has_ended(self._transport)
 
     def respond(self, call: Call, status: int, fields: str, body: bytes) -> None:
         if self._transport is None:

@@ -56,6 +56,7 @@ from raftdoc.errors import (
     NotReady,
     OutcomeKind,
     RaftdocError,
+    Unavailable,
     UnsupportedMediaType,
     UnsupportedVersion,
     UpgradeUnfinished,
@@ -63,6 +64,7 @@ from raftdoc.errors import (
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.limits import ACCOUNT_BYTES_MAX, HTTP_HEADER_KEPT_BYTES_MAX, NS_PER_MS, OPTIONS_BYTES_MAX
+from raftdoc.transport.standstills import GIVEN_UP
 from raftdoc.wire.http_answers import WITHOUT_BODY
 from raftdoc.wire.http_bodies import NO_BODY
 from raftdoc.wire.http_bodies import Body as Payload
@@ -412,6 +414,9 @@ class Dispatcher:
         return self._handle(call, route)
 
     def _handle(self, call: Call, route: Route) -> Answer:
+        # The route does not tell yet whether a pipeline writes.
+        if call.message.method not in ("GET", "HEAD") and call.channel.is_given_up(call):
+            raise Unavailable(GIVEN_UP)
         if route.level > LEVEL_MIN and self._level() < route.level:
             # A node that is new, or behind, does not know the level of its cluster yet.
             missing = self._readiness()

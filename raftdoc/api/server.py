@@ -128,6 +128,7 @@ class HttpServer:
         loop = asyncio.get_running_loop()
         self.heads.set_time(int(time.time()))
         await self._entrance.open(host, port)
+        self.standstills.watch()
         self._date_answers(loop)
         self._close_idle(loop)
 
@@ -143,6 +144,7 @@ class HttpServer:
         await self.drain(drain_s)
         for timer in self._timers:
             timer.cancel()
+        self.standstills.close()
         await self.dispatcher.close()
         if self.audit is not None:
             await self.audit.close()
@@ -170,7 +172,6 @@ class HttpServer:
     # Timers -----------------------------------------------------------------------------------------
 
     def _date_answers(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.standstills.notice()
         now_s = time.time()
         self.heads.set_time(int(now_s))
         self._again(loop, 1.0 - now_s % 1.0 + 0.001, self._date_answers)

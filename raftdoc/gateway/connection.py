@@ -14,7 +14,7 @@ from raftdoc.gateway.command import Session
 from raftdoc.gateway.framing import HEADER, STREAMED_BYTES_MAX, BadFrame, parse_header, promises_more
 from raftdoc.limits import KIB
 from raftdoc.tls.certificates import common_name
-from raftdoc.tls.progress import limit_read_ahead
+from raftdoc.tls.progress import has_ended, limit_read_ahead
 from raftdoc.transport.door import TLS_HANDSHAKE
 from raftdoc.transport.entrance import is_local
 
@@ -71,6 +71,11 @@ class Connection(asyncio.Protocol):
         self.work: asyncio.Future[Any] | None = None
         """What makes the answer, if it can be given up when the client goes."""
         self.session = Session(id)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the client has closed its side. This asks the system."""
+        return has_ended(self._transport)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast("asyncio.Transport", transport)  # uvloop's is one without saying so

@@ -16,7 +16,7 @@ from bson.timestamp import Timestamp
 
 from raftdoc.database.access.audit import Audit
 from raftdoc.database.database import Database
-from raftdoc.errors import DeadlineExceeded, Fatal, InvalidRequest, OverBudget, RaftdocError, TooLarge
+from raftdoc.errors import DeadlineExceeded, Fatal, InvalidRequest, OverBudget, RaftdocError, TooLarge, Unavailable
 from raftdoc.gateway.command import Answer, Session
 from raftdoc.gateway.compression import Compressor
 from raftdoc.gateway.connection import Connection
@@ -38,7 +38,7 @@ from raftdoc.limits import KIB, MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_S, PARSED_A
 from raftdoc.node.parser import Parser
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.entrance import ClientTls, Entrance
-from raftdoc.transport.standstills import STANDSTILL_NS_MAX, STANDSTILL_S_MAX, STOOD_STILL, Standstills
+from raftdoc.transport.standstills import GIVEN_UP, STANDSTILL_NS_MAX, STANDSTILL_S_MAX, STOOD_STILL, Standstills
 
 log = logging.getLogger("raftdoc.gateway")
 
@@ -113,6 +113,7 @@ class GatewayServer:
             OSError: the address cannot be had.
         """
         await self._entrance.open(host, port)
+        self._standstills.watch()
         self._forget_idle()
 
     async def close(self, drain_s: float = 10.0) -> None:
@@ -125,10 +126,10 @@ class GatewayServer:
             await asyncio.wait(self._work)
         if self._timer is not None:
             self._timer.cancel()
+        self._standstills.close()
         self._parser.close()
 
     def _forget_idle(self) -> None:
-        self._standstills.notice()
         self._dispatcher.transactions.close_old()
         self._dispatcher.cursors.close_idle()
         self._timer = asyncio.get_running_loop().call_later(FORGET_IDLE_S, self._forget_idle)
@@ -175,7 +176,7 @@ class GatewayServer:
         except BadFrame as error:
             connection.refuse(error)
             return
-        answer = self._begin(connection, message, size)
+        answer = self._begin(connection, message, size, self._standstills.awake_ns)
         if isinstance(answer, dict):
             connection.finished(self._encoded(connection, message, answer))
             return
@@ -205,14 +206,23 @@ class GatewayServer:
         work.add_done_callback(partial(self._answered, connection))
         return work
 
-    def _begin(self, connection: Connection, message: Message, size: int) -> Answer:
+    def _begin(self, connection: Connection, message: Message, size: int, came_ns: int) -> Answer:
         """Return the answer to a command, or what will have it."""
+        if self._standstills.may_have_waited(came_ns) and self._is_given_up(connection, message):
+            return describe(Unavailable(GIVEN_UP), message.body)
         try:
             return self._dispatcher.answer(message, connection.session, size)
         except Fatal:
             raise
         except RaftdocError as error:
             return describe(error, message.body)
+
+    def _is_given_up(self, connection: Connection, message: Message) -> bool:
+        """Return whether a message is a write whose client no longer waits for the answer."""
+        if message.body.get("autocommit") is False:
+            # Safety: a transaction must not commit without one of its writes. Its commit finds conflicts by itself.
+            return False
+        return message.is_answered and connection.has_ended and not self._dispatcher.is_read(message)
 
     async def _read(self, connection: Connection, data: bytes, size: int, came_ns: int) -> bytes | None:
         """Answer a message that takes long to read."""
@@ -221,7 +231,7 @@ class GatewayServer:
             raise DeadlineExceeded(f"a message took more than {STANDSTILL_S_MAX} s to be parsed", outcome="not_applied")
         if self._dispatcher.is_read(message):
             connection.work = asyncio.current_task()
-        return await self._finish(connection, message, self._begin(connection, message, size))
+        return await self._finish(connection, message, self._begin(connection, message, size, came_ns))
 
     async def _parse(self, data: bytes, size: int) -> Message:
         """Return what a message says. A large one waits for its turn, because the parser has room for only two.

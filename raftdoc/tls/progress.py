@@ -10,12 +10,24 @@ from typing import Final
 
 BYTES_ACKED: Final = struct.Struct("120xQ")
 """The place of `tcpi_bytes_acked` in Linux's `struct tcp_info`."""
+ESTABLISHED: Final = b"\x01"
+"""The first byte of that struct, `tcpi_state`, while both directions are open."""
 
 
 def limit_read_ahead(transport: asyncio.BaseTransport) -> None:
     """Keep TLS from reading ahead of a slow reader: uvloop drops what it has not decrypted when the socket ends."""
     if hasattr(transport, "set_read_buffer_limits"):
         transport.set_read_buffer_limits(high=1, low=0)
+
+
+def has_ended(transport: asyncio.Transport | None) -> bool:
+    """Return whether the other side sends no more. Linux tells that before its last bytes are read."""
+    if transport is None or transport.is_closing():
+        return True
+    sock = transport.get_extra_info("socket")
+    if sys.platform != "linux" or sock is None:
+        return False
+    return bool(sock.fileno() == -1 or sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != ESTABLISHED)
 
 
 def progress_of(transport: asyncio.Transport) -> int:

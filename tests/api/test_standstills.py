@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 
@@ -12,6 +13,7 @@ import pytest
 from raftdoc.api.server import HttpServer
 from raftdoc.limits import NS_PER_S
 from raftdoc.transport.entrance import ACCEPTS_AT_ONCE_MAX
+from raftdoc.transport.standstills import WATCH_S, Standstills
 
 from .fake_backend import FakeBackend
 from .wire import Wire
@@ -95,7 +97,8 @@ async def test_a_node_without_requests_has_not_stood_still(
 ) -> None:
     for _ in range(60):
         backend.ahead_ns += MINUTE_NS
-        server._date_answers(asyncio.get_running_loop())
+        server.standstills.close()
+        server.standstills.watch()
     await wire.send(WRITE)
     assert (await wire.answer()).status == 201
 
@@ -117,3 +120,44 @@ async def test_a_connection_ends_with_the_stream_that_was_under_way(
     assert answer.lines()[-1]["$end"]["count"] == 1
     with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
         await wire.call("GET", "/livez")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the state of a connection")
+@pytest.mark.parametrize("sent_before", [0, len(WRITE) - 1], ids=["nothing", "the head"])
+async def test_after_a_short_pause_a_write_is_refused_if_its_client_has_closed(
+    server: HttpServer, backend: FakeBackend, wire: Wire, sent_before: int
+) -> None:
+    written = backend.index
+    with socket.create_connection(("127.0.0.1", server.port)) as client:
+        client.sendall(WRITE[:sent_before])
+        for _ in range(8):
+            await asyncio.sleep(0)
+        client.sendall(WRITE[sent_before:])
+        client.shutdown(socket.SHUT_WR)
+        backend.ahead_ns += NS_PER_S
+        answer = await answer_on(client)
+    assert answer.startswith(b"HTTP/1.1 503")
+    assert b'"outcome":"not_applied"' in answer
+    assert backend.index == written
+    await wire.send(WRITE)
+    assert (await wire.answer()).status == 201
+
+
+async def test_after_a_short_pause_a_client_that_closes_its_side_can_read(backend: FakeBackend, wire: Wire) -> None:
+    await wire.send(b"GET /livez HTTP/1.1\r\nHost: t\r\n\r\n")
+    wire.end()
+    backend.ahead_ns += NS_PER_S
+    assert (await wire.answer()).status == 200
+
+
+def test_only_requests_from_around_a_pause_may_have_waited() -> None:
+    now_ns = 0
+    standstills = Standstills(lambda: now_ns, lambda: None)
+    assert not standstills.may_have_waited(0)
+    now_ns += NS_PER_S
+    assert standstills.may_have_waited(now_ns)
+    while now_ns < MINUTE_NS:
+        now_ns += int(WATCH_S * NS_PER_S)
+        standstills.notice()
+    assert standstills.may_have_waited(0)
+    assert not standstills.may_have_waited(now_ns)

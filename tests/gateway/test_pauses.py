@@ -1,8 +1,10 @@
-"""A node that has stood still does not begin a write whose retry the database may have forgotten."""
+"""A node that has stood still does not begin a write whose retry the database may have forgotten, or
+whose client has given up."""
 
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -12,7 +14,7 @@ import pytest_asyncio
 from world import SteadyClock, World
 
 from raftdoc.gateway import server
-from raftdoc.gateway.framing import Message, parse_message
+from raftdoc.gateway.framing import MORE_TO_COME, Message, parse_message
 from raftdoc.gateway.retries import RETENTION_MS
 from raftdoc.gateway.server import LARGE_BYTES_MIN, GatewayServer
 from raftdoc.limits import NS_PER_MS
@@ -125,7 +127,41 @@ async def test_an_idle_connection_to_a_running_node_stays(
 ) -> None:
     for _ in range(60):
         clock.paused_ms += MINUTE_MS
-        assert gateway._timer is not None
-        gateway._timer.cancel()
-        gateway._forget_idle()
+        gateway._standstills.close()
+        gateway._standstills.watch()
     assert (await wire.command(ping=1))["ok"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the state of a connection")
+@pytest.mark.parametrize("padding", [0, LARGE_BYTES_MIN], ids=["small", "large"])
+@pytest.mark.parametrize(("flags", "expected"), [(0, 1), (MORE_TO_COME, 2)], ids=["w=1", "w=0"])
+async def test_after_a_short_pause_the_write_of_a_client_that_is_gone_is_done_only_if_it_wants_no_answer(
+    gateway: GatewayServer, wire: Wire, clock: PausedClock, flags: int, expected: int, padding: int
+) -> None:
+    write = op_msg(section(INCREMENT | {"txnNumber": bson.Int64(2), "comment": "x" * padding}), flags=flags)
+    await wire.send(write)
+    wire.end()
+    clock.paused_ms += 1000
+    await wire.rest()
+    await asyncio.gather(*gateway._work)
+    assert await quantity(gateway) == expected
+
+
+async def test_after_a_short_pause_the_write_of_a_client_that_waits_is_done(wire: Wire, clock: PausedClock) -> None:
+    clock.paused_ms += 1000
+    assert (await wire.command(**INCREMENT | {"txnNumber": bson.Int64(2)}))["nModified"] == 1
+
+
+async def test_after_a_short_pause_a_transaction_lacks_no_write(
+    gateway: GatewayServer, wire: Wire, clock: PausedClock
+) -> None:
+    transaction = {"lsid": INCREMENT["lsid"], "txnNumber": bson.Int64(2), "autocommit": False}
+    await wire.command(**INCREMENT | transaction, startTransaction=True)
+    await wire.send(op_msg(section(INCREMENT | transaction)))
+    wire.end()
+    clock.paused_ms += 1000
+    await wire.rest()
+    other = await Wire.open(gateway.port)
+    await other.command("admin", commitTransaction=1, **transaction)
+    await other.close()
+    assert await quantity(gateway) == 3

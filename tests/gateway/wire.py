@@ -49,6 +49,10 @@ class Wire:
             self._writer.write(data)
             await self._writer.drain()
 
+    def end(self) -> None:
+        """Close this side's direction only."""
+        self._writer.write_eof()
+
     async def answer(self) -> Any:
         """Return an answer, without the time that all have."""
         return answer_in((await self.old_answer())[5:])

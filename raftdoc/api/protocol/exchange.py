@@ -90,6 +90,9 @@ class Channel(Protocol):
     def is_local(self) -> bool:
         """Whether the client is on this machine."""
 
+    def is_given_up(self, call: Call) -> bool:
+        """Return whether the client may have given up a call while this node stood still."""
+
     def respond(self, call: Call, status: int, fields: str, body: bytes) -> None:
         """Send the answer. Exactly once for each call either this, `stream` or `abort` is called."""
 
