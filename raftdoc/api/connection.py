@@ -23,10 +23,9 @@ from raftdoc.api.protocol.outbox import Outbox
 from raftdoc.errors import MalformedHttp, RaftdocError
 from raftdoc.limits import HTTP_PIPELINE_MAX, LOOP_BLOCK_MS_MAX, NS_PER_MS
 from raftdoc.tls.certificates import common_name
-from raftdoc.tls.progress import acknowledged_bytes, has_ended
+from raftdoc.tls.progress import acknowledged_bytes, end_with_reset, has_ended
 from raftdoc.transport.door import TLS_HANDSHAKE
 from raftdoc.transport.entrance import ClientTls, is_local
-from raftdoc.transport.links import end_with_reset
 from raftdoc.transport.standstills import Standstills
 from raftdoc.wire.http_answers import WITHOUT_BODY
 from raftdoc.wire.http_bodies import NO_BODY, Body

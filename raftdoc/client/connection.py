@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, cast
 from raftdoc import errors as protocol_errors
 from raftdoc.client.errors import InvalidAnswer, Lost, RaftdocError
 from raftdoc.client.nodes import stays_here
-from raftdoc.tls.progress import limit_read_ahead, progress_of
+from raftdoc.tls.progress import end_with_reset, limit_read_ahead, progress_of
 from raftdoc.wire.http_answers import AnswerParser
 from raftdoc.wire.http_bodies import NO_BODY, Body
 from raftdoc.wire.http_fields import Fields
@@ -108,6 +108,9 @@ class Connection(asyncio.Protocol):
 
     def abort(self, error: RaftdocError | None = None) -> None:
         """Close the connection now; a call that waits for an answer gets the error."""
+        if self._transport is not None and self._waiter is not None:
+            # Safety: a plain close waits behind a long request, so a frozen node would begin that when it goes on.
+            end_with_reset(self._transport)
         self._fail(error or Lost("the connection was given up"))
         if self._transport is not None:
             self._transport.abort()

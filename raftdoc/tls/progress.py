@@ -1,4 +1,4 @@
-"""How bytes move on a connection: whether the other side takes them, and how far TLS reads ahead."""
+"""How bytes move on a connection: whether the other side takes them, how far TLS reads ahead, and how it ends."""
 
 from __future__ import annotations
 
@@ -18,6 +18,14 @@ def limit_read_ahead(transport: asyncio.BaseTransport) -> None:
     """Keep TLS from reading ahead of a slow reader: uvloop drops what it has not decrypted when the socket ends."""
     if hasattr(transport, "set_read_buffer_limits"):
         transport.set_read_buffer_limits(high=1, low=0)
+
+
+def end_with_reset(transport: asyncio.Transport, *, is_wanted: bool = True) -> None:
+    """Let the other side see an error when the connection ends, also if this process is killed."""
+    sock = transport.get_extra_info("socket")
+    # Below TLS, the socket is closed a turn of the loop before the link learns of it.
+    if sock is not None and sock.fileno() != -1:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_wanted, 0))
 
 
 def has_ended(transport: asyncio.Transport | None) -> bool:

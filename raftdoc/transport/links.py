@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import struct
 from collections.abc import Callable
 from typing import Protocol, cast
 
 from raftdoc.limits import FRAME_BYTES_MAX
-from raftdoc.tls.progress import progress_of
+from raftdoc.tls.progress import end_with_reset, progress_of
 from raftdoc.transport.door import TLS_HANDSHAKE
 from raftdoc.transport.encryption import certified_names
 from raftdoc.transport.handshake import (
@@ -359,14 +358,6 @@ def _certified(transport: asyncio.Transport) -> frozenset[str] | None:
     if transport.get_extra_info("ssl_object") is None:
         return None
     return certified_names(transport.get_extra_info("peercert"))
-
-
-def end_with_reset(transport: asyncio.Transport, *, is_wanted: bool = True) -> None:
-    """Let the other side see an error when the connection ends, also if this process is killed."""
-    sock = transport.get_extra_info("socket")
-    # Below TLS, the socket is closed a turn of the loop before the link learns of it.
-    if sock is not None and sock.fileno() != -1:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_wanted, 0))
 
 
 def configure_socket(transport: asyncio.Transport, settings: TcpSettings) -> None:
