@@ -14,7 +14,7 @@ from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import Joint, encode_token
 from raftdoc.database.requests import Request
 from raftdoc.document.place import part_of
-from raftdoc.errors import NotFound, RaftdocError
+from raftdoc.errors import DatabaseReplaced, NotFound, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.invariants import require
@@ -120,6 +120,8 @@ class PartFeedReader:
         except NotFound:
             # Nobody has created the database yet.
             require(self._reached is None, "I13: a feed is told that its database does not exist", self._name)
+        except DatabaseReplaced:
+            require(False, "I13: a feed is told that its changes were lost, and none were", self._name)
         except (RaftdocError, Refused, Lost, TimeoutError):
             world.count("part_feeds_not_answered")
             await asyncio.sleep(self._random.randrange(2, 100) * NS_PER_MS / NS_PER_S)

@@ -14,7 +14,7 @@ from raftdoc.database.feeds.feeds import Since
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import Joint, Reached, encode_token
 from raftdoc.database.requests import Request
-from raftdoc.errors import Compacted, RaftdocError
+from raftdoc.errors import Compacted, DatabaseReplaced, RaftdocError
 from raftdoc.ids import NodeId
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.invariants import require
@@ -133,6 +133,8 @@ class FeedReader:
                 self._reading.name,
             )
             self._begin(has_documents=True)
+        except DatabaseReplaced:
+            require(False, "I13: a feed is told that its changes were lost, and none were", self._reading.name)
         except (RaftdocError, Refused, Lost, TimeoutError):
             world.count("feeds_not_answered")
             await asyncio.sleep(self._random.randrange(2, 100) * MS / NS_PER_S)
