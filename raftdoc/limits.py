@@ -368,7 +368,7 @@ CLIENT_PROBES_MAX: Final = 9
 HTTP_TLS_HANDSHAKE_S_MAX: Final = 10
 HTTP_LINGER_S_MAX: Final = 2
 """How long a connection that was refused in mid-body is still read, so that the answer arrives."""
-CURSOR_BYTES_MAX: Final = 6144
+CURSOR_BYTES_MAX: Final = 6656
 """Of the token of a feed, which has to fit in a header. The cursor of a list can be longer."""
 
 # MongoDB's protocol -----------------------------------------------------------------------------

@@ -109,12 +109,12 @@ def test_a_token_can_be_sent_back_however_long_ids_are_and_however_many_parts_ha
     key = CursorKey(bytes(32), 2)
     life = bytes(LIFE_BYTES * (PARTS_MAX + 2))
     longest = "n" * NAME_LENGTH_MAX, id_key("\1" * DOCUMENT_ID_BYTES_MAX)
-    reached = [Reached(1 << 60, BEGINNING)] * (PARTS_MAX + 1)
+    reached = [Reached(1 << 60, BEGINNING, 1 << 42)] * (PARTS_MAX + 1)
     while left := [number for number, each in enumerate(reached) if each.watermark is not None]:
         told = [number for number in left if number not in put_off(reached)]
         assert told
         for number in told:
             # It begins, and ends when it is asked again.
-            reached[number] = Reached(1 << 60, longest if reached[number].watermark == BEGINNING else None)
+            reached[number] = Reached(1 << 60, longest if reached[number].watermark == BEGINNING else None, 1 << 42)
             token = encode_token(life, b"12345678", Joint(0, longest, None, tuple(reached)))
             assert len(key.seal(("$changes", "d" * NAME_LENGTH_MAX), token)) <= CURSOR_BYTES_MAX
