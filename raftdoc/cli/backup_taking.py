@@ -226,7 +226,7 @@ class Taking:
         """`is_lazy`: nothing is written if no document has changed."""
         from raftdoc.client.errors import InvalidRequest
 
-        # Safety: if all disks were put back from images, the feed takes the token, and skips the new changes up to it.
+        # Safety: all disks may have been put back from images. The feed cannot tell that from every token.
         if follows is not None and end is not None and _has_gone_back(end, follows):
             detail = f"{self._database} was replaced, or has lost changes that its last backup has"
             raise InvalidRequest(detail, code="database_replaced")

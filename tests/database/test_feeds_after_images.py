@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from copy import deepcopy
 
 import pytest
-from test_part_feeds import Feed, put, shown
-from world import World
+from test_part_feeds import ORDERS, Feed, put, shown
+from world import SteadyClock, World
 
 from raftdoc.errors import DatabaseReplaced
-from raftdoc.ids import NodeId
+from raftdoc.ids import CATALOG_GROUP, NodeId
 
 pytestmark = pytest.mark.parametrize("parts", [1, 4])
 
@@ -80,3 +81,65 @@ async def test_a_snapshot_of_lost_documents_does_not_go_on_in_a_change_log_that_
         for feed in (within, behind):
             with pytest.raises(DatabaseReplaced, match="has lost"):
                 await feed.next("n1")
+
+
+@pytest.mark.parametrize("leases", [True, False])
+async def test_a_token_beyond_the_log_is_refused_to_a_reader_that_does_not_wait(parts: int, leases: bool) -> None:
+    async with World(3, leases=leases) as world:
+        await shop(world, parts)
+        images = await restart(world)
+        await write(world, 20)
+        late = Feed(world)
+        await late.next("n1", 0)
+
+        await restart(world, images)
+        await write(world, 1)
+        # A copy that follows always asks for the changes up to the present state.
+        state = tuple((group, each.machine.applied_index) for group, each in world.node("n1").replicas.items())
+        for node in world.ids:
+            for feed in (Feed(world, ORDERS._replace(until=state), late.since), late):
+                with pytest.raises(DatabaseReplaced, match="has lost"):
+                    await feed.next(node, 0)
+
+
+class PausedClock(SteadyClock):
+    """Of a virtual machine that can be paused with all its clocks. It hardly moves then."""
+
+    is_paused = False
+
+    def now_ns(self) -> int:
+        before_ns = self._ns
+        if super().now_ns() > before_ns and self.is_paused:
+            self._ns = before_ns + 1
+        return self._ns
+
+
+async def test_a_leader_that_was_paused_with_its_clocks_does_not_take_later_changes_for_lost(parts: int) -> None:
+    async with World(3) as world:
+        clocks = {id: PausedClock() for id in world.ids}
+        for id in world.ids:
+            await world.stop(id)
+        for id in world.ids:
+            await world.start(id, clocks[id])
+        await world.until("all are ready", lambda: not any(world.database(id).readiness() for id in world.ids))
+        await shop(world, parts)
+        feed = Feed(world)
+        await feed.next("n1", 0)
+        await put(world, "n1", "a", 0)
+        await read(feed, world.ids[0], 1)
+        changed = [each for each in world.node("n1").replicas.values() if each.group != CATALOG_GROUP]
+        paused = next(each.core.leader for each in changed if each.machine.changes_info().byte_count)
+        others = [id for id in world.ids if id != paused]
+        clocks[paused].is_paused = True
+        for id in others:
+            world.hub.cut(paused, id)
+        replicas = world.node(others[0]).replicas.values()
+        await world.until("others lead", lambda: all(each.core.leader in others for each in replicas))
+        await put(world, others[0], "a", 1)
+        assert shown(await feed.next(others[0])) == [("replace", "a")]
+
+        clocks[paused].is_paused = False
+        asyncio.get_running_loop().call_later(0.05, world.hub.heal)
+        assert await feed.next(paused, 0) == []
+        await put(world, others[0], "a", 2)
+        await read(feed, paused, 1)

@@ -176,7 +176,7 @@ class World:
         fatal = [error for member in self.members.values() for error in member.fatal]
         assert not fatal, fatal
 
-    async def start(self, id: NodeId) -> Process:
+    async def start(self, id: NodeId, clock: Clock | None = None) -> Process:
         """Start a node; one that never ran before is a founder, or begins without a configuration if it is none."""
         process = Process(
             self.members[id],
@@ -186,7 +186,7 @@ class World:
             leases=self._leases,
             flush_bytes=self._flush_bytes,
             log_bytes_max=self._log_bytes_max,
-            clock=self._clock,
+            clock=clock or self._clock,
         )
         self.processes[id] = process
         await process.start()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final, Literal, TypeAlias
 
@@ -48,6 +48,8 @@ MARK_WAIT_S: Final = 10
 
 SILENT_MS_MAX: Final = 10_000
 """How long a node may have heard nothing from the leader, or lack an entry, and still say that nothing has changed."""
+LOSS_CHECK_TIMEOUTS: Final = 3
+"""How many election timeouts a replica may take to find out whether the entries that it lacks for a token were lost."""
 
 Since: TypeAlias = "Literal['now', 'start', 'documents'] | bytes | Reached"
 """Where a feed begins: with what changes from now on, with the oldest change that is kept, or with the documents as
@@ -56,6 +58,10 @@ they are; else behind a token (see `token`), or where a node that follows severa
 
 def has_ended(reached: Reached, end: int) -> bool:
     return reached.watermark is None and reached.position >= end
+
+
+def _lacks(replica: Replica, reached: Reached) -> bool:
+    return reached.position > end_of(replica.machine.applied_index)
 
 
 def _is_limited(request: Request, database: str, scope: Scope) -> bool:
@@ -124,10 +130,7 @@ class Feeds:
         if end is None and scope.subject.until:
             raise InvalidRequest("until must be the Raftdoc-Index of an answer of this database", pointer="/until")
         if end is not None and has_ended(reached, end):
-            if (log := database_machine(replica).change_log) is not None:
-                # The reader will need the log when something has changed.
-                self._mark(replica, log)
-            return Told(life, _ended(scope, self._dated(replica, reached)), EVERYTHING)
+            return Told(life, _ended(scope, await self._stay(replica, reached, end, request.deadline_ns)), EVERYTHING)
         # A peer needs the time for another replica.
         until_ns = self._now_ns() if request.is_sent_on and self.lack_of(replica) else until_ns
         batch = await self._next(replica, scope, reached, until_ns, request.deadline_ns)
@@ -210,7 +213,7 @@ class Feeds:
         tail = self._tail(replica)
         while True:
             # First: a replica that is behind may not know yet that the log is on.
-            if not await self._has_come_to(replica, reached, until_ns):
+            if not await self._has_come_to(replica, reached, until_ns, deadline_ns):
                 return Batch((), reached)
             await self._change_log(replica, scope, deadline_ns)
             reached = self._dated(replica, reached)
@@ -227,6 +230,19 @@ class Feeds:
                 return batch
             assert isinstance(batch.reached, Reached)
             reached = batch.reached
+
+    async def _stay(self, replica: Replica, reached: Reached, end: int, deadline_ns: int) -> Reached:
+        """Return how far a feed is that begins at its end, or behind it.
+
+        Raises:
+            DatabaseReplaced: it has passed changes that were lost.
+        """
+        if reached.position > end and _lacks(replica, reached):
+            await self._check_not_lost(replica, reached, deadline_ns)
+        if (log := database_machine(replica).change_log) is not None:
+            # The reader will need the log when something has changed.
+            self._mark(replica, log)
+        return self._dated(replica, reached)
 
     def _dated(self, replica: Replica, reached: Reached | Joint) -> Reached:
         """Return how far a feed is, with the time of the last change up to there: see rule 8 of the package.
@@ -260,26 +276,44 @@ class Feeds:
     def _stays_behind(self, replica: Replica) -> bool:
         return (self._node.staleness.behind_ms(replica, self._now_ns()) or 0) > SILENT_MS_MAX
 
-    async def _has_come_to(self, replica: Replica, reached: Reached, until_ns: int) -> bool:
+    async def _has_come_to(self, replica: Replica, reached: Reached, until_ns: int, deadline_ns: int) -> bool:
         """Wait until the replica is as far as a feed was elsewhere; return False if it is not in time.
 
         Raises:
             DatabaseReplaced: no replica is that far.
         """
-        index = Index(reached.position >> REVISION_ORDINAL_BITS)
-        if replica.machine.applied_index >= index:
+        if await self._applies(replica, reached, until_ns):
             return True
-        asked_ns = self._now_ns()
-        try:
-            await self._node.wait_applied(replica, index, until_ns)
-        except DeadlineExceeded:
-            now_ns = self._now_ns()
-            age_ms = self._node.staleness.staleness_ms(replica, now_ns)
-            # The entry was committed before the reader asked. So every later state has it, unless it was lost.
-            if age_ms is not None and now_ns - age_ms * NS_PER_MS >= asked_ns and replica.machine.applied_index < index:
-                raise DatabaseReplaced(REPLACED) from None
-            return False
-        return True
+        node, leader, now_ns = self._node, replica.core.leader, self._now_ns()
+        is_led = leader is not None and (leader == node.node or node.answers(leader))
+        # A replica that knows why it lacks entries does not hold the reader up.
+        if is_led and node.staleness.behind_ms(replica, now_ns) is None:
+            patience_ns = LOSS_CHECK_TIMEOUTS * node.election_timeout_ns
+            with suppress(DeadlineExceeded):
+                await self._check_not_lost(replica, reached, min(deadline_ns, now_ns + patience_ns))
+        return not _lacks(replica, reached)
+
+    async def _applies(self, replica: Replica, reached: Reached, until_ns: int) -> bool:
+        """Return whether the replica has the last entry that a feed has passed, or gets it in time."""
+        if _lacks(replica, reached):
+            with suppress(DeadlineExceeded):
+                await self._node.wait_applied(replica, Index(reached.position >> REVISION_ORDINAL_BITS), until_ns)
+        return not _lacks(replica, reached)
+
+    async def _check_not_lost(self, replica: Replica, reached: Reached, deadline_ns: int) -> None:
+        """Wait until the replica has all that is committed.
+
+        Raises:
+            DatabaseReplaced: the feed is further, so it has passed entries that were lost.
+        """
+        replica = await self._router.read_barrier(replica.group, deadline_ns)
+        # Safety: a leader that was paused with its clocks trusts its old lease, but for less than an election timeout.
+        now_ns = self._now_ns()
+        wait_ns = min(self._node.election_timeout_ns, (deadline_ns - now_ns) // 2)
+        if await self._applies(replica, reached, now_ns + wait_ns):
+            return
+        if _lacks(await self._router.read_barrier(replica.group, deadline_ns), reached):
+            raise DatabaseReplaced(REPLACED)
 
     async def _read(self, replica: Replica, scope: Scope, reached: Reached, deadline_ns: int) -> Batch:
         self._reads.check_here(replica)
