@@ -415,7 +415,7 @@ class AsyncClient(NamesElsewhere):
 
         `is_repeatable`: the request names what is to be there afterwards, so it may be sent again after a lost answer.
         """
-        body = b"" if settings is None else encode(dict(settings))
+        body = b"" if settings is None else encode(dict(settings), typed=self._options.typed)
         details: dict[str, Any] = {"body": body, "key": None, "is_repeatable": is_repeatable, "conditions": conditions}
         return await self.call(method, path, self._options, is_write=True, **details)
 

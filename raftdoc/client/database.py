@@ -53,7 +53,7 @@ class AsyncDatabase(NamesElsewhere):
             self._options,
             is_write=True,
             database=self.name,
-            body=encode(options or {}),
+            body=encode(options or {}, typed=self._options.typed),
         )
         return self.collection(name)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from uuid import UUID
 
 import pytest
 
@@ -91,3 +92,25 @@ def test_a_token_is_in_the_result_and_in_no_text(locked: LocalCluster, ada: Clie
 def test_a_name_in_the_place_of_a_list_is_refused(ada: Client) -> None:
     with pytest.raises(errors.InvalidUse, match="roles must be a list of names"):
         ada.create_user("bob", PASSWORD, roles="root")
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_a_uuid_in_a_grant_equals_the_one_in_a_document(locked: LocalCluster, typed: bool) -> None:
+    tenant = UUID(int=7)
+    grants = [{"database": "shop", "verbs": {"read": {"filter": {"tenant": tenant}}}}]
+    with Client(locked.urls, user="ada", password=PASSWORD, typed=typed) as ada:
+        ada["shop"]["bills"].put("1", {"tenant": tenant})
+        ada.create_user("eve", PASSWORD, grants=grants)
+        with Client(locked.urls, user="eve", password=PASSWORD) as eve:
+            count = eve["shop"]["bills"].count_documents({})
+        ada.drop_user("eve")
+    assert count == 1
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_a_uuid_in_the_schema_of_a_new_collection_equals_the_one_in_a_document(ada: Client, typed: bool) -> None:
+    tenant = UUID(int=7)
+    options = {"schema": {"properties": {"tenant": {"enum": [tenant]}}}}
+    rents = ada["shop"].with_options(typed=typed).create_collection("rents", options)
+    assert rents.put("1", {"tenant": tenant}).created
+    rents.drop()
