@@ -595,4 +595,5 @@ async def commit(
     body = encode(members, typed=options.typed)
     path = path_of("dbs", database, "txn")
     done = await caller.call("POST", path, options, is_write=True, database=database, body=body)
-    return done.member("results", list)
+    results: list[Body] = done.member("results", list)
+    return [read_typed(result) for result in results] if options.typed else results

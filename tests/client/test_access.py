@@ -114,3 +114,9 @@ def test_a_uuid_in_the_schema_of_a_new_collection_equals_the_one_in_a_document(a
     rents = ada["shop"].with_options(typed=typed).create_collection("rents", options)
     assert rents.put("1", {"tenant": tenant}).created
     rents.drop()
+
+
+def test_the_commit_of_a_typed_client_returns_ids_as_they_were_sent(ada: Client) -> None:
+    id = UUID(int=7)
+    (result,) = ada["shop"].with_options(typed=True).commit([{"collection": "leases", "insert": {"_id": id}}])
+    assert result["_id"] == id
