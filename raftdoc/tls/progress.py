@@ -6,6 +6,7 @@ import asyncio
 import socket
 import struct
 import sys
+from contextlib import suppress
 from typing import Final
 
 BYTES_ACKED: Final = struct.Struct("120xQ")
@@ -25,7 +26,9 @@ def end_with_reset(transport: asyncio.Transport, *, is_wanted: bool = True) -> N
     sock = transport.get_extra_info("socket")
     # Below TLS, the socket is closed a turn of the loop before the link learns of it.
     if sock is not None and sock.fileno() != -1:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_wanted, 0))
+        # macOS refuses options after the other side has reset the connection.
+        with suppress(OSError):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_wanted, 0))
 
 
 def has_ended(transport: asyncio.Transport | None) -> bool:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 
 import pytest
 
 from raftdoc.client.connection import Connection
+from raftdoc.client.errors import Lost
 
 
 async def test_a_request_that_is_given_up_ends_with_a_reset() -> None:
@@ -21,3 +23,21 @@ async def test_a_request_that_is_given_up_ends_with_a_reset() -> None:
             connection.abort()
             with pytest.raises(ConnectionResetError):
                 await asyncio.wait_for(loop.sock_recv(node, 1), 60)
+
+
+class ResetSocket(socket.socket):
+    """Refuses options as macOS does after the other side has reset the connection."""
+
+    def setsockopt(self, *_: object) -> None:
+        raise OSError(errno.EINVAL, "Invalid argument")
+
+
+async def test_a_request_is_given_up_although_its_socket_takes_no_more_options() -> None:
+    loop = asyncio.get_running_loop()
+    own, node = socket.socketpair()
+    with node:
+        _, connection = await loop.create_connection(lambda: Connection(loop), sock=ResetSocket(fileno=own.detach()))
+        answer = connection.send(b"PUT", has_body=True)
+        connection.abort()
+        assert isinstance(answer.exception(), Lost)
+        await asyncio.sleep(0)
