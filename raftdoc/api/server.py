@@ -127,8 +127,8 @@ class HttpServer:
         assert not self.sockets, "started twice"
         loop = asyncio.get_running_loop()
         self.heads.set_time(int(time.time()))
+        self.standstills.start()
         await self._entrance.open(host, port)
-        self.standstills.watch()
         self._date_answers(loop)
         self._close_idle(loop)
 

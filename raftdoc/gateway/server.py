@@ -112,8 +112,8 @@ class GatewayServer:
         Raises:
             OSError: the address cannot be had.
         """
+        self._standstills.start()
         await self._entrance.open(host, port)
-        self._standstills.watch()
         self._forget_idle()
 
     async def close(self, drain_s: float = 10.0) -> None:

@@ -39,6 +39,11 @@ class Standstills:
         self._caught_up_ns = self.awake_ns
         self._timer: asyncio.TimerHandle | None = None
 
+    def start(self) -> None:
+        """Begin to watch. Call this just before the server listens: no request has waited during the node's start."""
+        self.awake_ns = self._now_ns()
+        self.watch()
+
     def watch(self) -> None:
         """Look at the clock until `close`, so that a time without requests does not count as a standstill."""
         self.notice()

@@ -11,7 +11,9 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from raftdoc.api.server import HttpServer
+from raftdoc.api.settings import HttpSettings
 from raftdoc.limits import NS_PER_S
+from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.entrance import ACCEPTS_AT_ONCE_MAX
 from raftdoc.transport.standstills import WATCH_S, Standstills
 
@@ -161,3 +163,17 @@ def test_only_requests_from_around_a_pause_may_have_waited() -> None:
         standstills.notice()
     assert standstills.may_have_waited(0)
     assert not standstills.may_have_waited(now_ns)
+
+
+async def test_a_slow_start_is_no_standstill(backend: FakeBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A busy machine does not move this clock.
+    monkeypatch.setattr(backend, "now_ns", lambda: backend.ahead_ns)
+    server = HttpServer(backend, HttpSettings(), Registry(), lambda _: None)
+    backend.ahead_ns += MINUTE_NS
+    await server.start("127.0.0.1", 0)
+    with socket.create_connection(("127.0.0.1", server.port)) as client:
+        client.sendall(WRITE)
+        client.shutdown(socket.SHUT_WR)
+        answer = await answer_on(client)
+    await server.close()
+    assert answer.startswith(b"HTTP/1.1 201")
