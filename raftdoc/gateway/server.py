@@ -164,17 +164,18 @@ class GatewayServer:
 
         A task for it would take as long as the read.
         """
+        try:
+            size = self._check_size(connection, data)
+            message = None if size > PARSED_AT_ONCE_BYTES_MAX or is_compressed(data) else parse_message(data)
+        except BadFrame as error:
+            connection.refuse(error)
+            return
+        # Safety: this follows the parsing, because the deadline of a command does not count that time.
         if self._standstills.notice():
             connection.abort()
             return
-        try:
-            size = self._check_size(connection, data)
-            if size > PARSED_AT_ONCE_BYTES_MAX or is_compressed(data):
-                self._work_on(connection, self._read(connection, data, size, self._standstills.awake_ns))
-                return
-            message = parse_message(data)
-        except BadFrame as error:
-            connection.refuse(error)
+        if message is None:
+            self._work_on(connection, self._read(connection, data, size, self._standstills.awake_ns))
             return
         answer = self._begin(connection, message, size, self._standstills.awake_ns)
         if isinstance(answer, dict):

@@ -80,8 +80,9 @@ async def test_a_write_that_has_waited_in_the_socket_is_not_done_again(
     assert await quantity(gateway) == 1
 
 
+@pytest.mark.parametrize("padding", [0, LARGE_BYTES_MIN], ids=["small", "large"])
 async def test_a_write_that_has_waited_in_the_parser_is_not_done_again(
-    gateway: GatewayServer, wire: Wire, clock: PausedClock, monkeypatch: pytest.MonkeyPatch
+    gateway: GatewayServer, wire: Wire, clock: PausedClock, monkeypatch: pytest.MonkeyPatch, padding: int
 ) -> None:
     def parse_with_pause(data: bytes) -> Message:
         clock.paused_ms = RETENTION_MS + MINUTE_MS
@@ -89,7 +90,7 @@ async def test_a_write_that_has_waited_in_the_parser_is_not_done_again(
 
     monkeypatch.setattr(server, "parse_message", parse_with_pause)
     with pytest.raises(asyncio.IncompleteReadError):
-        await wire.command(**INCREMENT, comment="x" * LARGE_BYTES_MIN)
+        await wire.command(**INCREMENT, comment="x" * padding)
     assert await quantity(gateway) == 1
 
 
