@@ -561,6 +561,15 @@ class Taking:
             return answer.member("options", dict)
         return await self._options_of_renamed(collection)
 
+    async def options_in_parts(self, collection: str) -> dict[str, Any]:
+        """Return `options_of` for a copy with parts, where only a `whole` collection can have a unique index."""
+        from raftdoc.client.errors import missing_is_answer
+
+        with missing_is_answer("collection_not_found"):
+            if any(index.get("unique") for index in await self._indexes(collection)):
+                return {"whole": True}
+        return await self.options_of(collection)
+
     async def _options_of_renamed(self, collection: str) -> dict[str, Any]:
         """Read ahead in the feed for what a collection is called now, and return its options; none if it is dropped."""
         answer = await self._get(f"{self._path}/collections", self._options_of_end)

@@ -306,7 +306,7 @@ class Copy:
         from raftdoc.cli.backup_taking import Taking
 
         taking = Taking(self._client, self._state.database, token=self._state.token)
-        self.new.options_of = taking.options_of
+        self.new.options_of = taking.options_in_parts if (self._state.parts or 1) > 1 else taking.options_of
         return taking
 
     async def make_equal(self) -> None:

@@ -481,6 +481,23 @@ def test_a_copy_that_was_broken_off_goes_on(cluster: LocalCluster, client: Clien
     assert sum(new.count for new in counts) < COUNT * 1.2
 
 
+def _after_the_first_line(monkeypatch: pytest.MonkeyPatch, act: Callable[[], Any]) -> None:
+    pieces = Taking._pieces
+
+    async def breaking(taking: Taking, until: str, node: str | None) -> AsyncIterator[list[bytes] | None]:
+        """End the first stream after one line."""
+        is_first = not taking.token
+        async with aclosing(pieces(taking, until, None)) as stream:
+            async for lines in stream:
+                if is_first and lines:
+                    await asyncio.to_thread(act)
+                    yield lines[:1]
+                    return
+                yield lines
+
+    monkeypatch.setattr(Taking, "_pieces", breaking)
+
+
 @pytest.mark.parametrize("parts", [1, 3])
 @pytest.mark.parametrize("way", ["backup", "copy"])
 def test_removals_may_come_before_their_documents(
@@ -500,20 +517,7 @@ def test_removals_may_come_before_their_documents(
         if parts == 1:
             shop["d"].rename("e")
 
-    pieces = Taking._pieces
-
-    async def breaking(taking: Taking, until: str, node: str | None) -> AsyncIterator[list[bytes] | None]:
-        """End the first stream after one line."""
-        is_first = not taking.token
-        async with aclosing(pieces(taking, until, None)) as stream:
-            async for lines in stream:
-                if is_first and lines:
-                    await asyncio.to_thread(remove)
-                    yield lines[:1]
-                    return
-                yield lines
-
-    monkeypatch.setattr(Taking, "_pieces", breaking)
+    _after_the_first_line(monkeypatch, remove)
     if way == "copy":
         assert main(["copy", url, name, f"{name}-new"]) == 0
     else:
@@ -647,6 +651,31 @@ def test_a_copy_has_the_collections_of_its_moment_and_no_others(
     asyncio.run(work())
     assert _contents(client[f"after-{len(mark)}"]) == {"users": [{"_id": 2, "mail": "a@x"}]}
     assert [index["name"] for index in client[f"after-{len(mark)}"]["users"].indexes()] == ["mail_1"]
+
+
+@pytest.mark.parametrize("event", ["broken", "replaced"])
+def test_a_copy_into_parts_goes_on_if_it_creates_a_collection_with_a_unique_index_again(
+    cluster: LocalCluster,
+    client: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    event: str,
+) -> None:
+    shop, name = client.create_database(f"unique-{event}"), f"whole-{event}"
+    shop["orders"].insert_many([{"_id": number} for number in range(250)])
+    for collection in ("staged", "users"):
+        shop[collection].insert_one({"_id": collection, "mail": "a@x"})
+        shop[collection].create_index({"mail": 1}, unique=True)
+
+    if event == "broken":
+        with pytest.raises(BrokenOff):
+            _run(cluster, lambda own: copy_database.fill(own, shop.name, Filled(own, name, 150), Progress(""), 2))
+    else:
+        _after_the_first_line(monkeypatch, lambda: shop["staged"].rename("users", drop_target=True))
+    _run(cluster, lambda own: copy_database.fill(own, shop.name, NewDatabase(own, name), Progress(""), 2))
+    assert capsys.readouterr().err == ""
+    assert _options(client[name]).items() >= {"orders": {}, "users": {"whole": True}}.items()
+    assert _contents(client[name]) == _contents(shop)
 
 
 def test_a_backup_leaves_the_leader_to_its_writers(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
