@@ -95,6 +95,7 @@ class NewDatabase:
         self._path = f"/v1/dbs/{self.stored_name}"
         self._created_ms: int | None = None
         """Known when it was created, or found."""
+        self._has_parts = False
         self._attempt = secrets.token_hex(8)
         self._holder: str | None = None
         """The attempt that had the database when this one last heard of it. Each write names it. None: not known."""
@@ -141,6 +142,7 @@ class NewDatabase:
             answer = await self._client.call("GET", self._path, self._options)
             info = answer.object()
             self._created_ms = info.get("created_ms")
+            self._has_parts = info["options"].get("parts", 1) > 1
             note: dict[str, Any] | None = info["options"].get("restoring")
             if note is None and await self._collections():
                 # Only an empty one can be what an attempt has left that was broken off at once.
@@ -196,13 +198,16 @@ class NewDatabase:
         self._holder = NO_ATTEMPT
         # No attempt goes on from an empty note: its documents would create the missing collections without options.
         await self._send_note({}, above=str(index + 1))
-        self._created_ms = created_ms
+        self._created_ms, self._has_parts = created_ms, parts > 1
         self._made.clear()
         for collection in collections:
-            # Else a unique index is not possible.
-            is_whole = parts > 1 and any(index.get("unique") for index in collection.indexes)
-            await self._make(collection.name, {"whole": True} if is_whole else collection.options)
+            await self._make_like(collection)
         await self._send_note(note)
+
+    async def _make_like(self, collection: StoredCollection) -> None:
+        """Create a collection, if it is not there. With parts, only a `whole` one can have a unique index."""
+        is_whole = self._has_parts and any(index.get("unique") for index in collection.indexes)
+        await self._make(collection.name, {"whole": True} if is_whole else collection.options)
 
     async def _make(self, collection: str, options: Mapping[str, Any]) -> None:
         """Create a collection, if it is not there, with what says how its documents are spread."""
@@ -516,11 +521,11 @@ class NewDatabase:
 
         differing = []
         for collection in collections:
-            await self._make(collection.name, collection.options)
+            await self._make_like(collection)
             path = f"/collections/{collection.name}"
             found = await self._read(self._path + path)
             there = found.member("options", dict)
-            # One may be whole for its unique index: see `create`.
+            # One may be whole for its unique index: see `_make_like`.
             if not there.get("whole") and (
                 collection.options.get("whole") or collection.options.get("near") != there.get("near")
             ):

@@ -678,6 +678,31 @@ def test_a_copy_into_parts_goes_on_if_it_creates_a_collection_with_a_unique_inde
     assert _contents(client[name]) == _contents(shop)
 
 
+@pytest.mark.parametrize("attempt", ["first", "second"])
+def test_a_copy_into_parts_follows_a_collection_that_begins_with_a_unique_index(
+    cluster: LocalCluster, client: Client, attempt: str
+) -> None:
+    shop, name = client.create_database(f"indexed-{attempt}"), f"followed-{attempt}"
+    shop["orders"].insert_many([{"_id": number} for number in range(250)])
+    if attempt == "second":
+        with pytest.raises(BrokenOff):
+            _run(cluster, lambda own: copy_database.fill(own, shop.name, Filled(own, name, 150), Progress(""), 2))
+
+    def create_and_end() -> asyncio.Event:
+        shop["users"].create_index({"mail": 1}, unique=True)
+        ended = asyncio.Event()
+        ended.set()
+        return ended
+
+    async def copy(own: AsyncClient) -> None:
+        new = NewDatabase(own, name)
+        await copy_database.fill(own, shop.name, new, Progress(""), 2, follow_until=create_and_end)
+
+    _run(cluster, copy)
+    assert _options(client[name]) == {"orders": {}, "users": {"whole": True}}
+    assert [index["unique"] for index in client[name]["users"].indexes()] == [True]
+
+
 def test_a_backup_leaves_the_leader_to_its_writers(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     _made(client, "busy")
 
