@@ -7,6 +7,9 @@ is imported again would replace nothing, and double every document. Each id is l
 
 from __future__ import annotations
 
+import base64
+import re
+import uuid
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from itertools import islice, product
@@ -30,6 +33,7 @@ IDS_OF_REQUEST: Final = 1000
 TOO_MUCH: Final = ("too_large", "query_over_budget")
 """The codes for ids that do not fit into a request, and for documents that do not fit into an answer."""
 UUID_SUBTYPES: Final = ("04", "03")
+UUID_TEXT: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 ABSENT: Final = object()
 """Stands for a member that an object does not have."""
 
@@ -46,22 +50,37 @@ def lookalikes(record: Record) -> dict[bytes, DocumentId]:
 
 
 def _values_like(value: Any) -> list[Any]:
-    """Return the values that may have become this one in a table. The value itself is the last."""
+    """Return the values that may have become this one in a table, and the value itself."""
     if value is None or value == "":
         return [ABSENT, "" if value is None else None, value]
     if isinstance(value, str):
-        return [*_written_as(value), value]
+        return [value, _binary_uuid(value)] if UUID_TEXT.fullmatch(value) else [*_written_as(value), value]
     if not isinstance(value, dict):
         return [id_text(value), value]
     tag = tag_of(value)
     if tag == "$binary" and isinstance(value[tag], dict):
         # Parquet has only the bytes.
-        return [*({tag: value[tag] | {"subType": subtype}} for subtype in UUID_SUBTYPES), value]
+        uuids = [{tag: value[tag] | {"subType": subtype}} for subtype in UUID_SUBTYPES]
+        return [*uuids, _uuid_text(value) or value]
     if tag is not None:
         return [value[tag], value] if isinstance(value[tag], str) else [value]
     choices = islice(product(*map(_values_like, value.values())), LOOKALIKES_MAX)
     objects = [{name: each for name, each in zip(value, row, strict=True) if each is not ABSENT} for row in choices]
     return [*(each or ABSENT for each in objects), value]
+
+
+def _binary_uuid(text: str) -> dict[str, Any]:
+    """Return a UUID as a driver or a typed client stores it. Other databases write it into a table as text."""
+    return {"$binary": {"base64": base64.b64encode(uuid.UUID(text).bytes).decode(), "subType": "04"}}
+
+
+def _uuid_text(value: Any) -> str | None:
+    """Return the text of a binary UUID; None for any other value."""
+    match value:
+        case {"$binary": {"base64": str(content), "subType": "04"}}:
+            with suppress(ValueError):
+                return str(uuid.UUID(bytes=base64.b64decode(content)))
+    return None
 
 
 def _written_as(text: str) -> list[Any]:
@@ -133,6 +152,8 @@ def _remedy(record: Record, other: DocumentId) -> str:
         return ""
     if record.id_cell == other:
         return ", or use --type _id:text"
+    if record.id_cell.lower() == _uuid_text(other):
+        return ', or write each UUID as {"$uuid": "..."} and use --infer'
     if record.id_cell == record.id and type(other) in (int, float):
         return ", or use --infer. If the ids stay texts with it, use --type _id:number"
     is_plain = isinstance(other, dict) and record.id_cell in other.values()

@@ -20,6 +20,9 @@ from raftdoc.testing import LocalCluster
 
 pytestmark = pytest.mark.processes
 DATABASE = "advice"
+UUID_TEXT = "e0fc749b-3aab-40fc-9fd7-4a312951ba18"
+UUID_BINARY = {"$binary": {"base64": "4Px0mzqrQPyf10oxKVG6GA==", "subType": "04"}}
+UUID_CELL = f'"{{""$uuid"": ""{UUID_TEXT}""}}"'
 
 
 @dataclass
@@ -89,6 +92,24 @@ def test_the_advice_to_drop_warns_of_older_documents_that_have_the_ids_of_the_fi
     importer.rows.put("a", {"note": "is not in the file"})
     said = importer.run("_id,price\na,3\nb,4\n", name="a.csv")
     assert "--drop deletes the older documents" in said
+
+
+@pytest.mark.parametrize(
+    ("id", "column", "cell", "advice", "right"),
+    [
+        (UUID_BINARY, "_id", UUID_TEXT, '{"$uuid": "..."}', UUID_CELL),
+        (UUID_BINARY, "_id", UUID_TEXT.upper(), '{"$uuid": "..."}', UUID_CELL),
+        ({"user": UUID_BINARY}, "_id.user", UUID_TEXT, "with another type", UUID_CELL),
+        (UUID_TEXT, "_id", UUID_CELL, "with another type", UUID_TEXT),
+    ],
+)
+def test_a_table_doubles_no_document_by_the_form_of_its_uuid(
+    importer: Importer, id: Any, column: str, cell: str, advice: str, right: str
+) -> None:
+    importer.rows.insert_one({"_id": id})
+    assert advice in importer.run(f"{column},n\n{cell},1\n", "--upsert", "--infer", name="a.csv")
+    importer.run(f"{column},n\n{right},2\n", "--upsert", "--infer", name="a.csv")
+    assert importer.rows.find().to_list() == [{"_id": id, "n": 2}]
 
 
 def test_keep_tells_of_lines_whose_id_another_document_has(importer: Importer) -> None:

@@ -3,6 +3,7 @@
 import * as api from "../../core/api.js";
 import { Exact, JsonFault, parse, same, tagOf, write } from "../../core/json.js";
 import { spellsValue } from "../../core/tables.js";
+import { storedUuid } from "../../core/uuid.js";
 
 /** This many of the longest ids fit into the body of a query. */
 const IDS_OF_REQUEST = 1_000;
@@ -88,6 +89,8 @@ async function hasDocuments(place, signal) {
 function valuesLike(cell) {
   if (cell instanceof Map) return objectsLike(cell);
   if (cell === "") return [undefined, null, ""];
+  const uuid = storedUuid(cell);
+  if (uuid) return [cell, uuid];
   const values = [cell, ...PLAIN_FORMS.filter(([, form]) => form.test(cell)).map(([tag]) => new Map([[tag, cell]]))];
   try {
     return spellsValue(cell) || /^[[{]/.test(cell) ? [parse(cell), ...values] : values;
