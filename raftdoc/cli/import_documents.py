@@ -189,7 +189,7 @@ def _show(source: Reading, notes: Notes, skip: int) -> int:
 
 
 def _create(arguments: argparse.Namespace, source: Reading, notes: Notes) -> int:
-    from raftdoc.cli.import_report import advise, ask
+    from raftdoc.cli.import_report import ask
     from raftdoc.cli.import_sending import Tally
     from raftdoc.client.errors import RaftdocError, Unreachable
 
@@ -224,9 +224,19 @@ def _create(arguments: argparse.Namespace, source: Reading, notes: Notes) -> int
         complain(*tally.faults)
     if tally.refused:
         complain(CORRECT_ALONE)
-    advise(notes.hints, "--drop", is_alone=tally.is_alone, has_rules=tally.has_rules)
+    _tell_hints(arguments, notes, tally)
     print(tally.summary())
     return EXIT_BAD_NEWS if tally.refused or tally.is_other else 0
+
+
+def _tell_hints(arguments: argparse.Namespace, notes: Notes, tally: Tally) -> None:
+    from raftdoc.cli.import_report import advise
+
+    if arguments.upsert and not tally.is_alone:
+        # The caller corrects some documents of a collection, and a command with --drop would delete all others.
+        complain(*map(str, notes.hints))
+    else:
+        advise(notes.hints, "--drop", is_alone=tally.is_alone, has_rules=tally.has_rules)
 
 
 def _next_step(arguments: argparse.Namespace, tally: Tally) -> str:

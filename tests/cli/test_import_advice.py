@@ -94,6 +94,13 @@ def test_the_advice_to_drop_warns_of_older_documents_that_have_the_ids_of_the_fi
     assert "--drop deletes the older documents" in said
 
 
+def test_an_upsert_of_some_documents_gets_no_advice_to_drop_the_others(importer: Importer) -> None:
+    importer.rows.insert_many([{"_id": "a"}, {"_id": "b"}])
+    said = importer.run("_id,price\na,3\n", "--upsert", name="a.csv")
+    assert "--infer reads it" in said
+    assert "--drop" not in said
+
+
 @pytest.mark.parametrize(
     ("id", "column", "cell", "advice", "right"),
     [
