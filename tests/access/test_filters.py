@@ -361,6 +361,20 @@ async def test_out_replaces_what_its_sender_may_write_and_leaves_what_he_may_onl
     assert ids(await bobs("GET", DOCS, by="ada")) == ["2", "4", "new"]
 
 
+@pytest.mark.parametrize(
+    ("write", "status"), [({}, 403), ({"filter": {"qty": {"$lt": 4}}}, 403), ({"filter": {"tags": "bob"}}, 200)]
+)
+async def test_out_into_its_source_deletes_nothing_that_it_could_not_read(bobs: Ask, write: Any, status: int) -> None:
+    grants = [{"database": "shop", "collection": "orders", "verbs": {"read": OWN, "write": write}}]
+    assert (await bobs("PATCH", "/v1/users/bob", {"grants": grants}, by="ada")).status == 200
+    body = {"pipeline": [{"$set": {"paid": True}}, {"$out": "orders"}]}
+    answer = await bobs("POST", ORDERS + "/aggregate", body, by="bob")
+    assert ids(await bobs("GET", DOCS, by="ada")) == ["1", "2", "3", "4"]
+    assert answer.status == status, answer.body
+    paid = await bobs("POST", ORDERS + "/query", {"filter": {"paid": True}}, by="ada")
+    assert ids(paid) == (["1", "3"] if status == 200 else [])
+
+
 async def test_no_token_tells_an_id_or_a_value(bobs: Ask) -> None:
     """A list, a query or a feed may stop behind a document that its reader may not see."""
     settings = {"schema": {"properties": {"secret": {"type": "number"}}}, "on_violation": "warn"}

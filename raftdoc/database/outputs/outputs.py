@@ -27,6 +27,7 @@ from raftdoc.database.store import Store
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
 from raftdoc.errors import (
+    AccessDenied,
     DuplicateKey,
     InvalidRequest,
     NotFound,
@@ -217,7 +218,7 @@ async def _made_under_lease(progress: Progress, staging: Staging, make: Make) ->
     try:
         made = await progress.lease.kept_during(make())
         await staging.check_source(len(made))
-    except (InvalidRequest, NotFound, DuplicateKey, UnfinishedOutput):
+    except (InvalidRequest, NotFound, DuplicateKey, UnfinishedOutput, AccessDenied):
         # The writes of another attempt may be the cause.
         await progress.find()
         if progress.place != ALL:

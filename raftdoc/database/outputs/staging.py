@@ -14,15 +14,15 @@ from typing import Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.access.staging import EVERYTHING, Staged, parse_staged, scope_of
-from raftdoc.database.access.permits import filter_of
+from raftdoc.database.access.permits import filter_of, reads_what_he_writes
 from raftdoc.database.outcomes import error_of, not_applied
 from raftdoc.database.outputs.asked import Output
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
 from raftdoc.database.store import Store, unless_missing
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
-from raftdoc.document import id_text
-from raftdoc.errors import InvalidName, RaftdocError, TooLarge, UnfinishedOutput
+from raftdoc.document import JsonValue, id_text
+from raftdoc.errors import AccessDenied, InvalidName, RaftdocError, TooLarge, UnfinishedOutput
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, NAME_LENGTH_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
@@ -50,6 +50,7 @@ class Staging:
 
         Raises:
             UnfinishedOutput: it may have.
+            AccessDenied: it could not read some of the documents that its result would replace.
         """
         if self._output.finishes is not None:
             self._check_saved(self._output.finishes, document_count)
@@ -71,6 +72,7 @@ class Staging:
                     f"an earlier $out may have left {target} with old and new documents. Its result is saved in "
                     f"{info.name}: $out from there into {target}, or drop it to keep {target} as it is"
                 )
+        await self._check_sight()
 
     async def save(self, put: Sequence[BulkItem]) -> None:
         """Write the result, and tell other attempts that the target changes from now on. The caller has the lease.
@@ -120,6 +122,19 @@ class Staging:
             progress.saved = None
         await self._drop(self._own)
 
+    async def _check_sight(self) -> None:
+        """Safety: the result lacks the documents that a grant hides from the pipeline, so they would be deleted."""
+        request, database, target = self._progress.step(), self._output.database, self._output.collection
+        if reads_what_he_writes(request, database, target):
+            return
+        writable = filter_of(request, Verb.WRITE, database, target) or {}
+        hidden: JsonValue = {"$and": [writable], "$nor": [filter_of(request, Verb.READ, database, target)]}
+        if await self._progress.lease.kept_during(self._count(target, hidden)):
+            raise AccessDenied(
+                f"this $out would delete documents of {target} that you may write but not read. Use $merge or an "
+                "update, or send it as a user who may read them"
+            )
+
     def _check_saved(self, name: str, document_count: int) -> None:
         staged = parse_staged(name)
         assert staged is not None
@@ -137,9 +152,9 @@ class Staging:
     def _scope(self) -> str:
         return scope_of(filter_of(self._progress.step(), Verb.WRITE, self._output.database, self._output.collection))
 
-    async def _count(self, name: str) -> int:
+    async def _count(self, name: str, filter: JsonValue = None) -> int:
         request = self._progress.own_step()
-        work = Asked.of(requests.parse_count({}), answers.count_work)
+        work = Asked.of(requests.parse_count({"filter": filter}), answers.count_work)
         with unless_missing():
             answer = await self._store.run_query(request, self._output.database, name, work, max_time_ms=None)
             return int(answer.members["count"])
