@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 
 from raftdoc.cli.files.bad_file import Record
+from raftdoc.cli.files.extended_json import plain
 from raftdoc.cli.files.table_output import PLAIN_TAGS
 from raftdoc.cli.import_runs import CannotGoOn
 from raftdoc.document import DocumentId, can_be_id, id_key, id_text, parse_json
@@ -89,8 +90,9 @@ def _written_as(text: str) -> list[Any]:
     with suppress(orjson.JSONDecodeError, InvalidRequest):
         # Most texts are not JSON, and `parse_json` takes long to say why.
         orjson.loads(text)
+        value = parse_json(plain(text.encode()))
         # A decimal is the same id as the integer with its digits: one of them is enough.
-        found = [parse_json(text.encode()), *(each for each in found if "$oid" in each or not text.isdecimal())]
+        found = [value, *(each for each in found if "$oid" in each or not text.isdecimal())]
     return found
 
 

@@ -119,6 +119,14 @@ def test_a_table_doubles_no_document_by_the_form_of_its_uuid(
     assert importer.rows.find().to_list() == [{"_id": id, "n": 2}]
 
 
+@pytest.mark.parametrize(("id", "cell"), [(UUID_BINARY, UUID_CELL), (7, '"{""$numberLong"": ""7""}"')])
+def test_an_id_in_extended_json_doubles_no_document_without_infer(importer: Importer, id: Any, cell: str) -> None:
+    importer.rows.insert_one({"_id": id})
+    assert ", or use --infer" in importer.run(f"_id,n\n{cell},1\n", "--upsert", name="a.csv")
+    importer.run(f"_id,n\n{cell},2\n", "--upsert", "--infer", name="a.csv")
+    assert importer.rows.find().to_list() == [{"_id": id, "n": 2}]
+
+
 def test_keep_tells_of_lines_whose_id_another_document_has(importer: Importer) -> None:
     importer.rows.insert_many([{"_id": "old", "n": 1}, {"_id": "other"}])
     importer.run(numbered("_id") + "{")

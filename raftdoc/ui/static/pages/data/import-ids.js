@@ -9,6 +9,8 @@ import { storedUuid } from "../../core/uuid.js";
 const IDS_OF_REQUEST = 1_000;
 /** Of one id: those of an object multiply with its members. */
 const LOOKALIKES_MAX = 64;
+/** A cell that `raftdoc import --infer` reads as a binary UUID. */
+const TAGGED_UUID = /^\{\s*"\$uuid"\s*:\s*"(.*)"\s*\}$/;
 /** What `raftdoc export --plain` writes without its tag. A decimal with up to 18 digits and no fraction equals an integer. */
 const PLAIN_FORMS = Object.entries({
   $date: /^\d{4}-\d\d-\d\dT\d\d:\d\d(?::\d\d(?:\.\d{1,9})?)?(?:Z|[+-]\d\d:?(?:\d\d)?)$/,
@@ -89,7 +91,7 @@ async function hasDocuments(place, signal) {
 function valuesLike(cell) {
   if (cell instanceof Map) return objectsLike(cell);
   if (cell === "") return [undefined, null, ""];
-  const uuid = storedUuid(cell);
+  const uuid = storedUuid(TAGGED_UUID.exec(cell)?.[1] ?? cell);
   if (uuid) return [cell, uuid];
   const values = [cell, ...PLAIN_FORMS.filter(([, form]) => form.test(cell)).map(([tag]) => new Map([[tag, cell]]))];
   try {
