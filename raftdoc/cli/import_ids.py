@@ -105,8 +105,12 @@ async def may_have_lookalikes(collection: AsyncCollection[Any]) -> bool:
     return False
 
 
-async def check_id_types(collection: AsyncCollection[Any], batch: Sequence[Record]) -> None:
+async def check_id_types(
+    collection: AsyncCollection[Any], batch: Sequence[Record], id_source: str | None = None
+) -> None:
     """Refuse a batch with an id that the collection does not have, if it has one that looks the same.
+
+    `id_source`: what `--id` names.
 
     Raises:
         CannotGoOn: it says how the caller decides.
@@ -117,11 +121,14 @@ async def check_id_types(collection: AsyncCollection[Any], batch: Sequence[Recor
     replaced = await _existing(collection, [id for _, id, _ in doubtful])
     for record, id, other in doubtful:
         if id_key(id) not in replaced:
+            remedy = f"Export as NDJSON, which keeps all types{_remedy(record, other)}"
+            if id_source is not None:
+                remedy = f"Rename {id_source} to _id in the file, and leave out --id, which makes texts"
             raise CannotGoOn(
                 f"{record.place}: {collection.name} has the _id {orjson.dumps(other).decode()}, which the file has "
                 f"with another type: such documents would be there twice, so nothing from {batch[0].place} on was "
-                f"created. Export as NDJSON, which keeps all types{_remedy(record, other)}. If the file has other "
-                "documents, --id _id imports them without this check, and makes texts of ids that are numbers"
+                f"created. {remedy}. If the file has other documents, --id _id imports them without this check, and "
+                "makes texts of ids that are numbers"
             )
 
 

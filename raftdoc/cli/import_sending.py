@@ -158,6 +158,7 @@ class Import:
         self._is_catching_up = False
         """What is sent was done before: a change of the file is to be found before anything behind it is created."""
         self._checks_ids = False
+        self._id_source: str | None = None
         self._runs = Runs(client, database, collection)
 
     async def run(self, source: Reading, place: str | None, *, skip: int, old_keys: Sequence[str] = ()) -> None:
@@ -184,7 +185,8 @@ class Import:
             await self._create_database()
             if self._is_drop:
                 await self._drop()
-            elif source.are_ids_guessed:
+            elif source.are_ids_guessed or source.id_source not in (None, "_id"):
+                self._id_source = source.id_source
                 self._checks_ids = await may_have_lookalikes(self._client.database(self._database)[self._collection])
             await self._check_ids(first)
             known_by = source_of(self._collection, place or new_key(), [record.text for record in first])
@@ -224,7 +226,7 @@ class Import:
 
     async def _check_ids(self, batch: Sequence[Record]) -> None:
         if self._checks_ids:
-            await check_id_types(self._client.database(self._database)[self._collection], batch)
+            await check_id_types(self._client.database(self._database)[self._collection], batch, self._id_source)
 
     async def _create_database(self) -> None:
         """Create the database, unless it exists with any options, such as parts."""

@@ -127,6 +127,17 @@ def test_an_id_in_extended_json_doubles_no_document_without_infer(importer: Impo
     assert importer.rows.find().to_list() == [{"_id": id, "n": 2}]
 
 
+@pytest.mark.parametrize(("id", "cell"), [(UUID_BINARY, UUID_TEXT), (7, "7")])
+@pytest.mark.parametrize(("name", "form"), [("a.csv", "key,n\n%s,1\n"), ("a.ndjson", '{"key":"%s","n":1}\n')])
+def test_an_id_from_another_column_doubles_no_document(
+    importer: Importer, id: Any, cell: str, name: str, form: str
+) -> None:
+    importer.rows.insert_one({"_id": id})
+    assert "Rename key to _id in the file" in importer.run(form % cell, "--upsert", "--id", "key", name=name)
+    assert importer.rows.find().to_list() == [{"_id": id}]
+    assert "1 created" in importer.run(form % "8", "--upsert", "--id", "key", name=name)
+
+
 def test_keep_tells_of_lines_whose_id_another_document_has(importer: Importer) -> None:
     importer.rows.insert_many([{"_id": "old", "n": 1}, {"_id": "other"}])
     importer.run(numbered("_id") + "{")

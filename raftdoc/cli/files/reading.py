@@ -79,6 +79,8 @@ class Reading(NamedTuple):
     """Neither the format nor the caller says which type the ids have."""
     largest: Record | None = None
     """Known only with `checks_all_first`."""
+    id_source: str | None = None
+    """The column or member whose values become the ids, as texts."""
 
 
 @contextmanager
@@ -100,7 +102,7 @@ def open_documents(
                 _check_options(kind, options)
                 # Documents may come one by one, for hours.
                 records = _without_look(source.file, kind, options, notes)
-                yield Reading(with_ids_of(records, options.id, notes), source.share)
+                yield Reading(with_ids_of(records, options.id, notes), source.share, id_source=options.id)
                 return
             with kept(source.file) as store:
                 yield from _opened([Path(store)], options, notes, look, kind=kind)
@@ -125,7 +127,8 @@ def _opened(
     with closing(files.records()) as records:
         # The import itself advises the type text, and other ids of the same table may be numbers.
         is_said = options.id is not None or options.table.types.get("_id", "text") != "text"
-        yield Reading(with_ids_of(records, options.id, notes), files.share, files.has_table() and not is_said, largest)
+        are_guessed = files.has_table() and not is_said
+        yield Reading(with_ids_of(records, options.id, notes), files.share, are_guessed, largest, options.id)
 
 
 def with_ids_of(records: Iterator[Record], name: str | None, notes: Notes) -> Iterator[Record]:
