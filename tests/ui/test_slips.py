@@ -158,3 +158,56 @@ def test_the_list_shows_what_a_conflict_has_found(look: Look, raftdoc_database: 
     press(page, button)
     expect(page.get_by_text("Somebody else")).to_be_visible()
     assert "Quill" in page.get_by_role("row", name="pen").inner_text()
+
+
+def test_a_document_of_a_renamed_collection_is_not_told_as_deleted(
+    look: Look, raftdoc_database: Any, goods: Any
+) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    press(page, "pen")
+    text = page.get_by_label("Document as JSON")
+    text.fill("{stock: 1}")
+    goods.rename("wares")
+    press(page, "Save")
+    assert "renamed or deleted the collection goods" in page.get_by_text("Somebody else").inner_text()
+    assert page.get_by_role("dialog").count() == 0
+    assert text.input_value() == "{stock: 1}"
+
+
+def test_a_deleted_document_can_be_brought_back_after_renames(look: Look, raftdoc_database: Any) -> None:
+    def rename(to: str) -> None:
+        page.get_by_label("New name").fill(to)
+        press(page, "Rename")
+        expect(page.get_by_role("heading", name=to, exact=True)).to_be_visible()
+
+    def rename_database(name: str, to: str) -> None:
+        press(look.at(f"data/{name}"), "Rename")
+        rename(to)
+
+    name = raftdoc_database.name
+    page = look.at(f"data/{name}/goods")
+    press(page, "pen")
+    press(page, "Delete")
+    expect(page.get_by_role("button", name="pen")).to_have_count(0)
+    choose(page, "Rename the collection")
+    rename("wares")
+    rename_database(name, f"{name}-b")
+    press(look.at(f"data/{name}-b/wares"), "More")
+    assert "Bring back pen" in page.get_by_role("menu").inner_text()
+    page.get_by_role("menuitem", name="Bring back pen").click()
+    expect(page.get_by_role("button", name="pen")).to_be_visible()
+    rename_database(f"{name}-b", name)
+    assert raftdoc_database.collection("wares").get("pen")["stock"] == 7
+
+
+def test_a_document_that_is_not_found_may_only_be_hidden(look: Look, raftdoc_database: Any, goods: Any) -> None:
+    """The page gets the same answers for a document that has left the filter of a grant."""
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    press(page, "pen")
+    page.get_by_label("Document as JSON").fill("{stock: 1}")
+    goods.delete("pen")
+    press(page, "Save")
+    assert "you may not read it" in page.get_by_role("dialog").inner_text()
+    press(page, "Write it again")
+    expect(page.get_by_text("Saved", exact=True)).to_be_visible()
+    assert goods.get("pen") == {"_id": "pen", "stock": 1}

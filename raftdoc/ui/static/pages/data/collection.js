@@ -9,6 +9,7 @@ import { askForNewName } from "./databases.js";
 import { openDocuments } from "./documents.js";
 import { openIndexes } from "./indexes.js";
 import { openRules } from "./rules.js";
+import { followRename } from "./undo.js";
 
 const TABS = /** @type {const} */ ([
   ["", "Documents", openDocuments],
@@ -45,7 +46,7 @@ export async function openCollection(view, signal, database, name, address) {
     database,
     name,
     actions,
-    rename: () => askForNewName(api.collectionPath(database, name), name, (to) => link("data", [database, to])),
+    rename: () => askForNewName(api.collectionPath(database, name), name, (to) => link("data", [database, to]), (to) => followRename(database, name, to)),
     drop: () => dropCollection(database, name, signal),
     refreshSize: async () => {
       const found = await api.get(api.collectionPath(database, name), { signal });

@@ -13,7 +13,7 @@ const VALUE_WIDTH_CH = 32;
  *
  * @param {Map<string, any>} before as it was when the editing began
  * @param {Map<string, any>} mine
- * @param {Map<string, any> | null} theirs null: deleted
+ * @param {Map<string, any> | null} theirs null: deleted, or hidden by the filter of a grant
  * @returns {Promise<null | "theirs" | {document: Map<string, any>}>}
  */
 export function askAboutConflict(before, mine, theirs) {
@@ -25,7 +25,7 @@ export function askAboutConflict(before, mine, theirs) {
       dialog.close();
     };
     const content = theirs ? changedContent(before, mine, theirs, choose) : deletedContent(mine, choose);
-    const title = theirs ? "Somebody else has changed this document" : "Somebody else has deleted this document";
+    const title = theirs ? "Somebody else has changed this document" : "This document is no longer found";
     const dialog = openDialog(title, content, { isWide: theirs !== null, onclose: () => resolve(choice) });
     closeOnLeave(dialog);
   });
@@ -93,11 +93,11 @@ function deletedContent(mine, choose) {
   return h(
     "div",
     { class: "prose" },
-    h("p", null, "You can write it again with your changes, or leave it deleted."),
+    h("p", null, "Somebody else has deleted it, or you may not read it any more. Only a deleted document can be written again with your changes."),
     h(
       "footer",
       { class: "buttons" },
-      h("button", { type: "button", onclick: choose("theirs") }, "Leave it deleted"),
+      h("button", { type: "button", onclick: choose("theirs") }, "Discard your changes"),
       h("button", { type: "button", class: "main", onclick: choose({ document: mine }) }, "Write it again"),
     ),
   );

@@ -6,6 +6,7 @@ import { freshId, h, show } from "../../core/dom.js";
 import { bytes, count, date, things } from "../../core/format.js";
 import { go, link } from "../../core/router.js";
 import { confirm, note, noteProblem, openForm } from "../../widgets/dialog.js";
+import { followRename } from "./undo.js";
 
 const NAME = "[A-Za-z0-9_][A-Za-z0-9_.\\-]{0,119}";
 
@@ -94,7 +95,7 @@ export async function openDatabase(view, signal, name) {
       h(
         "div",
         { class: "buttons" },
-        h("button", { type: "button", onclick: () => askForNewName(api.path("dbs", name), name, (to) => link("data", [to])) }, "Rename"),
+        h("button", { type: "button", onclick: () => askForNewName(api.path("dbs", name), name, (to) => link("data", [to]), (to) => followRename(name, null, to)) }, "Rename"),
         h("button", { type: "button", class: "danger", onclick: () => dropDatabase(name, signal).catch(noteProblem) }, "Delete"),
         create,
       ),
@@ -150,8 +151,9 @@ function askForCollection(database) {
  * @param {string} path of a database or a collection
  * @param {string} present
  * @param {(name: string) => string} linkTo its page under another name
+ * @param {(name: string) => void} [onRenamed]
  */
-export function askForNewName(path, present, linkTo) {
+export function askForNewName(path, present, linkTo, onRenamed) {
   const name = h("input", { id: freshId("name"), required: true, pattern: NAME, autofocus: true, autocapitalize: "none", spellcheck: "false" });
   name.value = present;
   // Safety: with a new key, a second attempt would rename whatever has got the old name since the first one.
@@ -169,6 +171,7 @@ export function askForNewName(path, present, linkTo) {
         if (error instanceof api.Problem && api.isRemembered(error)) keys.delete(to);
         throw error;
       });
+      onRenamed?.(to);
       go(linkTo(to));
     },
   });

@@ -283,7 +283,10 @@ export class DocumentPanel {
     try {
       now = await this.fetch();
     } catch (error) {
-      if (!(error instanceof api.Problem) || error.status !== 404) throw error;
+      if (!(error instanceof api.Problem)) throw error;
+      // Safety: another write would create the collection again, with a second copy of the document.
+      if (error.code === "collection_not_found") throw new Error(`Somebody else has renamed or deleted the collection ${this.place.name}. Your change is not saved: copy it before you leave.`);
+      if (error.code !== "document_not_found") throw error;
     }
     // Each way on from here replaces the text, and knows only what was sent.
     if (this.field.text !== this.sent) throw new Error("Somebody else has changed this document, so yours is not saved. Save again to compare it with all that you have typed.");

@@ -15,6 +15,22 @@ export function rememberDeleted({ database, name }, id, text) {
   return deleted;
 }
 
+/**
+ * Let deleted documents come back under the new name of their database or collection.
+ *
+ * @param {string} database
+ * @param {string | null} collection null: the database was renamed
+ * @param {string} to
+ */
+export function followRename(database, collection, to) {
+  // In place, because the button Undo of a note holds the same object.
+  for (const deleted of store.get().deleted) {
+    if (deleted.database !== database) continue;
+    if (collection === null) deleted.database = to;
+    else if (deleted.collection === collection) deleted.collection = to;
+  }
+}
+
 /** Write a deleted document again, unless there is another one with its id by now. @param {store.Deleted} deleted */
 export async function undoDelete(deleted) {
   const path = api.documentPath(deleted.database, deleted.collection, deleted.id);
