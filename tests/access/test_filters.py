@@ -11,6 +11,7 @@ import pytest_asyncio
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
+from raftdoc.database.outputs.outputs import Outputs
 from raftdoc.query.reads import by_index
 from raftdoc.query.reads.asked import KINDS
 
@@ -373,6 +374,34 @@ async def test_out_into_its_source_deletes_nothing_that_it_could_not_read(bobs: 
     assert answer.status == status, answer.body
     paid = await bobs("POST", ORDERS + "/query", {"filter": {"paid": True}}, by="ada")
     assert ids(paid) == (["1", "3"] if status == 200 else [])
+
+
+@pytest.mark.parametrize("node_count", [3])
+@pytest.mark.parametrize(("before", "after"), [("eve", "bob"), ("bob", "eve")])
+async def test_out_into_its_source_keeps_a_document_that_changes_its_owner_meanwhile(
+    bobs: Ask, monkeypatch: pytest.MonkeyPatch, before: str, after: str
+) -> None:
+    async def give_to(customer: str) -> None:
+        assert (await bobs("PUT", DOCS + "/2", {"customer": customer, "qty": 2}, by="ada", on="n2")).status == 200
+
+    async def write(self: Outputs, request: Any, output: Any, pipeline: Any, **options: Any) -> Any:
+        async def while_hidden() -> Any:
+            await give_to("eve")
+            documents = await pipeline()
+            await give_to(after)
+            return documents
+
+        return await original(self, request, output, while_hidden, **options)
+
+    original = Outputs.write
+    monkeypatch.setattr(Outputs, "write", write)
+    verbs = {"read": OWN, "write": {"filter": {"qty": {"$lt": 4}}}}
+    grants = [{"database": "shop", "collection": "orders", "verbs": verbs}]
+    assert (await bobs("PATCH", "/v1/users/bob", {"grants": grants}, by="ada")).status == 200
+    await give_to(before)
+    answer = await bobs("POST", ORDERS + "/aggregate", {"pipeline": [{"$out": "orders"}]}, by="bob")
+    assert ids(await bobs("GET", DOCS, by="ada")) == ["1", "2", "3", "4"]
+    assert answer.status == 403
 
 
 async def test_no_token_tells_an_id_or_a_value(bobs: Ask) -> None:

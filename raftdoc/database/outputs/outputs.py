@@ -216,8 +216,9 @@ class Outputs:
 async def _made_under_lease(progress: Progress, staging: Staging, make: Make) -> list[Made]:
     """Return the documents to write, unless another attempt has done all: it shares the lease."""
     try:
+        had_hidden = await staging.has_hidden()
         made = await progress.lease.kept_during(make())
-        await staging.check_source(len(made))
+        await staging.check_source(len(made), had_hidden=had_hidden)
     except (InvalidRequest, NotFound, DuplicateKey, UnfinishedOutput, AccessDenied):
         # The writes of another attempt may be the cause.
         await progress.find()

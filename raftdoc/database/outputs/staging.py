@@ -45,8 +45,19 @@ class Staging:
         self._bytes_max = bytes_max
         self._own: str | None = None
 
-    async def check_source(self, document_count: int) -> None:
+    async def has_hidden(self) -> bool:
+        """Return whether a grant hides documents from the pipeline that its result would replace."""
+        request, database, target = self._progress.step(), self._output.database, self._output.collection
+        if not self._output.is_fed_back or reads_what_he_writes(request, database, target):
+            return False
+        writable = filter_of(request, Verb.WRITE, database, target) or {}
+        hidden: JsonValue = {"$and": [writable], "$nor": [filter_of(request, Verb.READ, database, target)]}
+        return await self._progress.lease.kept_during(self._count(target, hidden)) > 0
+
+    async def check_source(self, document_count: int, *, had_hidden: bool) -> None:
         """Make sure that the pipeline has read nothing that an earlier `$out` left half done. The caller has the lease.
+
+        `had_hidden`: what `has_hidden` returned before the pipeline ran.
 
         Raises:
             UnfinishedOutput: it may have.
@@ -72,7 +83,12 @@ class Staging:
                     f"an earlier $out may have left {target} with old and new documents. Its result is saved in "
                     f"{info.name}: $out from there into {target}, or drop it to keep {target} as it is"
                 )
-        await self._check_sight()
+        # Safety: another client may hide a document just before the pipeline reads, or show one just after that.
+        if had_hidden or await self.has_hidden():
+            raise AccessDenied(
+                f"this $out would delete documents of {target} that you may write but not read. Use $merge or an "
+                "update, or send it as a user who may read them"
+            )
 
     async def save(self, put: Sequence[BulkItem]) -> None:
         """Write the result, and tell other attempts that the target changes from now on. The caller has the lease.
@@ -121,19 +137,6 @@ class Staging:
                 return
             progress.saved = None
         await self._drop(self._own)
-
-    async def _check_sight(self) -> None:
-        """Safety: the result lacks the documents that a grant hides from the pipeline, so they would be deleted."""
-        request, database, target = self._progress.step(), self._output.database, self._output.collection
-        if reads_what_he_writes(request, database, target):
-            return
-        writable = filter_of(request, Verb.WRITE, database, target) or {}
-        hidden: JsonValue = {"$and": [writable], "$nor": [filter_of(request, Verb.READ, database, target)]}
-        if await self._progress.lease.kept_during(self._count(target, hidden)):
-            raise AccessDenied(
-                f"this $out would delete documents of {target} that you may write but not read. Use $merge or an "
-                "update, or send it as a user who may read them"
-            )
 
     def _check_saved(self, name: str, document_count: int) -> None:
         staged = parse_staged(name)
