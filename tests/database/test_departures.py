@@ -269,13 +269,12 @@ async def test_a_feed_misses_no_change_because_its_replica_leaves(monkeypatch: p
     async def lose_state_after_first(
         feeds: Feeds, replica: Replica, scope: Scope, reached: Reached, deadline_ns: int
     ) -> Batch:
-        if not replica_at(world, N3):
-            with pytest.raises(RaftdocError) as refused:
-                await read(feeds, replica, scope, reached, deadline_ns)
-            errors.append(refused.type)
-            monkeypatch.undo()
-            raise refused.value
         await lose_state(world)
+        with pytest.raises(RaftdocError) as refused:
+            await read(feeds, replica, scope, reached, deadline_ns)
+        errors.append(refused.type)
+        monkeypatch.undo()
+        # The feed has to notice by itself that the replica has left.
         return Batch((), reached)
 
     async with World() as world:
