@@ -158,8 +158,10 @@ class _Planner:
     def _cost(self, plan: Plan, matches: int) -> float:
         keys = float(plan.estimated_keys)
         if plan.sort != "memory" and self._wanted.row_count is not None and keys:
-            share_max = 1.0 if self._is_next_page(plan) else MATCHED_SHARE
-            share = 1.0 if plan.is_exact else max(min(share_max, matches / keys), 1 / keys)
+            share = 1.0
+            if not plan.is_exact:
+                share_max = 1.0 if self._is_next_page(plan) else MATCHED_SHARE
+                share = max(min(share_max, matches / keys), 1 / keys)
             keys = min(keys, self._wanted.row_count / share)
         if plan.group == 0:
             return plan.estimated_keys * (COST_OF_KEY + COST_OF_ID) + keys * COST_OF_FETCH
