@@ -204,7 +204,7 @@ def _replace(arguments: argparse.Namespace) -> int:
     if arguments.old == arguments.node:
         # It is a member, so it would be removed at once, and nothing would take its place.
         arguments.command_parser.error(f"{arguments.old} cannot replace itself: NEW needs a name that no node ever had")
-    # Safety: a removal does not wait for a node that is down. The replicas of the old node would go nowhere.
+    # Safety: a removal does not wait long for a node that is down. The replicas of the old node would go nowhere.
     if code := _until_member(arguments, arguments.node, must_answer=True):
         complain(f"this command has not begun to remove {arguments.old}: run it again when the new node is there")
         return code

@@ -2,7 +2,7 @@
 
 1. Replicas leave nodes that are drained or are leaving, and nodes that did not take them before they died or filled.
 2. A group has as many replicas as it is to have, or as there are nodes. If only nodes that are down or joining could
-   take a replica, it stays where it is, except on a node that is leaving.
+   take a replica, it stays where it is. On a node that is leaving, it only waits for a restart.
 3. The replicas of a group are on different hosts if there are enough hosts.
 4. Nodes have about the same number of replicas, the same bytes, and the same work with them (`sharding.balance`).
 
@@ -21,6 +21,7 @@ from raftdoc.sharding.balance import Balance, of_replicas
 from raftdoc.sharding.view import GroupView, Load, Move, NodeView, View
 
 CATALOG_VOTERS_MAX: Final = 5
+FAULT_TOLERANT_MIN: Final = 3
 NO_LOAD: Final = Load()
 
 
@@ -66,7 +67,7 @@ def target(view: View, group: GroupView, loads: Mapping[NodeId, int]) -> tuple[N
 
 
 def awaited(view: View, node: NodeId) -> list[NodeId]:
-    """Return the nodes, down or joining, that the replicas of a drained node wait for, sorted."""
+    """Return the nodes, down or joining, that the replicas of a drained or leaving node wait for, sorted."""
     loads = view.loads()
     found: set[NodeId] = set()
     for group in view.groups:
@@ -105,7 +106,12 @@ def catalog_voters(view: View, current: Collection[NodeId]) -> tuple[NodeId, ...
     kept.sort(key=lambda id_: (not view.nodes[id_].is_alive, view.nodes[id_].is_full, id_))
     no_loads = dict.fromkeys(view.nodes, 0)
     wanted = _fill(view, kept[:count], count, no_loads)
-    return tuple(sorted(_with_waiting(view, wanted, current, count) if wanted else current))
+    voters = _with_waiting(view, wanted, current, count) if wanted else list(current)
+    if len(voters) == FAULT_TOLERANT_MIN - 1:
+        # Only the catalog can send a replica elsewhere if its new node dies, and two voters survive no failure.
+        hosts = {node for group in view.groups for node in group.settled}
+        voters += sorted(hosts.intersection(current).difference(voters))[:1]
+    return tuple(sorted(voters))
 
 
 def _may_stay(view: View, group: GroupView, node: NodeId) -> bool:
@@ -145,12 +151,18 @@ def _fill(
 def _with_waiting(view: View, chosen: list[NodeId], present: Iterable[NodeId], count: int) -> list[NodeId]:
     """Return `chosen` with nodes of `present` added until they are `count`, if absent nodes could take their place.
 
-    A node that is leaving does not wait: until it has left, no other node can join, and no dead one can be removed.
+    A node that is leaving waits only while it lives, and only for a restart: until it has left, no other node can join,
+    and no dead one can be removed.
     """
-    if len(chosen) >= count or not _absent(view, chosen):
+    if len(chosen) >= count or not (absent := _absent(view, chosen)):
         return chosen
+    may_return = any(view.nodes[node].is_suspect for node in absent)
     others = [view.nodes[node] for node in present if node in view.nodes and node not in chosen]
-    waiting = sorted((not node.is_alive, node.id) for node in others if node.state in ("member", "draining"))
+    waiting = sorted(
+        (not node.is_alive, node.id)
+        for node in others
+        if node.state in ("member", "draining") or (node.state == "leaving" and node.is_alive and may_return)
+    )
     return [*chosen, *(node for _, node in waiting[: count - len(chosen)])]
 
 

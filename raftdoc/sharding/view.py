@@ -40,6 +40,8 @@ class NodeView(NamedTuple):
     """Its clock is right, and its disk takes writes. Else it hands over every leadership that it gets."""
     had_room: bool = False
     """Its disk has taken entries recently. If it does not now, that may be a short stall."""
+    is_suspect: bool = False
+    """It is down, but perhaps only for a restart."""
 
     @property
     def is_full(self) -> bool:

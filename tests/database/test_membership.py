@@ -225,11 +225,29 @@ async def test_a_drain_waits_for_the_only_free_node_and_names_it(monkeypatch: py
         assert (operation.state, operation.detail) == ("done", "node n3 is draining; 0 replicas are still on it")
 
 
+async def test_a_replaced_node_stays_while_the_new_one_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conductor, "ALIVE_GRACE_NS", 500 * NS_PER_MS)
+    async with World() as world:
+        await world.create()
+        await world.join("n4")
+        await world.kill(NodeId("n4"))
+        database, before = world.database("n1"), record(world)
+        await database.remove_member(world.request(), NodeId("n3"))
+        command = commands.place_group(before.group, before.generation, [NodeId(name) for name in ("n1", "n2", "n4")])
+        await world.router("n1").write(CATALOG_GROUP, command, world.request().deadline_ns, has_key=True)
+        await world.until("the move ends", lambda: record(world).generation > before.generation and is_settled(world))
+        assert voters(world) == {"n1", "n2", "n3"}
+        assert "it waits up to 5 minutes for n4" in (await database.operation(world.request(), "remove-n3")).detail
+        await world.start(NodeId("n4"))
+        await world.until("it has moved", lambda: is_settled(world, "n1", "n2", "n4"))
+
+
 async def test_a_group_on_its_way_to_a_dead_node_goes_elsewhere_while_no_other_group_may_begin(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(conductor, "MOVES_MAX", 0)
     monkeypatch.setattr(conductor, "ALIVE_GRACE_NS", 500 * NS_PER_MS)
+    monkeypatch.setattr(conductor, "SUSPECT_NS", 500 * NS_PER_MS)
     async with World() as world:
         await world.create("first")
         await world.create()

@@ -254,3 +254,22 @@ def test_a_short_stall_of_a_disk_does_not_send_a_replica_elsewhere() -> None:
     moving = (group(1, 2, 3, 4)._replace(settled=group(1, 1, 2, 3).settled),)
     stalled = node(4)._replace(free_bytes=0, had_room=True)
     assert plan(view_of(node(1, "leaving"), node(2), node(3), stalled, node(5), groups=moving)) == []
+
+
+def test_a_living_node_that_leaves_keeps_its_replicas_while_the_only_free_node_may_be_restarting() -> None:
+    suspect = node(4, is_alive=False)._replace(is_suspect=True)
+    groups = (group(1, 1, 2, 4)._replace(settled=group(1, 1, 2, 3).settled), group(2, 1, 2, 3))
+    view = view_of(node(1), node(2), node(3, "leaving"), suspect, groups=groups)
+    assert plan(view) == [Move(GroupId(1), groups[0].settled)]
+    view = view_of(node(1), node(2), node(3, "leaving", is_alive=False), suspect, groups=groups)
+    assert [move.replicas for move in plan(view)] == [("n1", "n2")] * 2
+
+
+@pytest.mark.parametrize("state", ["leaving", "draining"])
+def test_the_third_voter_of_the_catalog_stays_until_its_replicas_have_moved(state: str) -> None:
+    nodes, current = (node(1), node(2), node(3, state)), group(0, 1, 2, 3).replicas
+    moved = group(1, 2, count=1)
+    moving = moved._replace(settled=(NodeId("n3"),))
+    assert catalog_voters(view_of(*nodes, groups=(moving,)), current) == current
+    assert catalog_voters(view_of(*nodes, groups=(moved,)), current) == ("n1", "n2")
+    assert catalog_voters(view_of(*nodes[1:], groups=(moving,)), current[1:]) == ("n2",)

@@ -55,6 +55,9 @@ MOVES_MAX: Final = 4
 """Maximum number of groups that move at the same time."""
 ALIVE_GRACE_NS: Final = 3 * NS_PER_S
 """How long a node still counts as alive after its link broke, or it fell silent."""
+SUSPECT_MINUTES: Final = 5
+SUSPECT_NS: Final = SUSPECT_MINUTES * 60 * NS_PER_S
+"""How long a node that is down may only be restarting. So long, a removal gives up no healthy replica because of it."""
 ROOM_GRACE_NS: Final = 60 * NS_PER_S
 """How long a move waits for a disk that is full or hangs. The copy itself can stall a disk, and would begin anew."""
 UNSEEN_RETRY_NS: Final = 5 * NS_PER_S
@@ -117,7 +120,7 @@ class Conductor:
         # Only now: the wait for silent hosts can outlast a sign of life, and then every node would count as dead.
         self._look_for_life()
         view = self._views.view(settled=known, is_alive=self._is_alive, left=self._left(), chosen=self._chosen())
-        view = view._replace(nodes={id: self._note_room(node) for id, node in view.nodes.items()})
+        view = view._replace(nodes={id: self._with_past(node) for id, node in view.nodes.items()})
         await self._conduct_catalog(view)
         if self._pass.take_up(self._directory.catalog.rebalancing):
             # An operator asks for it now: nothing is put off any longer.
@@ -337,12 +340,15 @@ class Conductor:
     def _is_alive(self, node: NodeId) -> bool:
         return self._node.clock.now_ns() - self._seen_ns.get(node, 0) < ALIVE_GRACE_NS
 
-    def _note_room(self, node: NodeView) -> NodeView:
-        """Return a node with `had_room`. A node that this conductor has not checked yet has had room."""
+    def _with_past(self, node: NodeView) -> NodeView:
+        """Return a node with `had_room` and `is_suspect`. One that this conductor has not checked yet has had room."""
         now_ns = self._node.clock.now_ns()
         if not node.is_full or node.id not in self._room_ns:
             self._room_ns[node.id] = now_ns
-        return node._replace(had_room=now_ns - self._room_ns[node.id] < ROOM_GRACE_NS)
+        return node._replace(
+            had_room=now_ns - self._room_ns[node.id] < ROOM_GRACE_NS,
+            is_suspect=not node.is_alive and now_ns - self._seen_ns[node.id] < SUSPECT_NS,
+        )
 
     def _living(self, view: View) -> list[NodeId]:
         """Return the nodes that can help to commit a change."""

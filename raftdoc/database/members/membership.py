@@ -14,6 +14,7 @@ from typing import Final
 from raftdoc.cluster.directory import Directory
 from raftdoc.cluster.group_calls import CATCH_UP_WAIT_NS, NOT_CAUGHT_UP, NOT_LEADER, OK, GroupCalls
 from raftdoc.cluster.view import ClusterView
+from raftdoc.database.members.conductor import SUSPECT_MINUTES
 from raftdoc.database.members.status import Status
 from raftdoc.database.outcomes import applied, result_of
 from raftdoc.database.requests import JoiningNode, MembershipInfo, OperationInfo, Request
@@ -311,6 +312,14 @@ def _shortages(view: View, record: NodeRecord) -> list[str]:
             f"it waits for {' or '.join(absent)}, because no other node can take a replica: start or remove a node "
             "that is down, or add a new one"
         )
+    if record.state == "leaving":
+        # Only the conductor knows for how long a node has been down.
+        nodes = {id: node._replace(is_suspect=not node.is_alive) for id, node in view.nodes.items()}
+        if absent := awaited(view._replace(nodes=nodes), record.id):
+            found.append(
+                f"it waits up to {SUSPECT_MINUTES} minutes for {' or '.join(absent)}, because no other node can take a "
+                "replica: start a node that is down, or drain it to go on without it"
+            )
     few = sum(len(group.replicas) < group.replica_count for group in view.groups)
     if few:
         groups = "1 group has fewer replicas than it" if few == 1 else f"{few} groups have fewer replicas than they"
