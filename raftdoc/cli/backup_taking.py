@@ -24,7 +24,7 @@ from raftdoc.cli.commands import complain
 from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.document.place import spans
 from raftdoc.ids import REVISION_ORDINAL_BITS
-from raftdoc.query.rules.rules import SPREADING
+from raftdoc.query.rules.rules import SPREADING, needs_whole
 
 if TYPE_CHECKING:
     from raftdoc.client.call import Answer
@@ -566,7 +566,7 @@ class Taking:
         from raftdoc.client.errors import missing_is_answer
 
         with missing_is_answer("collection_not_found"):
-            if any(index.get("unique") for index in await self._indexes(collection)):
+            if needs_whole(await self._indexes(collection)):
                 return {"whole": True}
         return await self.options_of(collection)
 

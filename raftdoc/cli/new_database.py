@@ -30,7 +30,7 @@ from raftdoc.client.options import CallOptions
 from raftdoc.document import check_id, id_key, is_same_json
 from raftdoc.errors import DuplicateKey, TooLarge
 from raftdoc.limits import NAME_LENGTH_MAX
-from raftdoc.query.rules.rules import SPREADING
+from raftdoc.query.rules.rules import SPREADING, needs_whole
 from raftdoc.statemachine.catalog_records import ATTEMPT, NO_ATTEMPT, attempt_of
 from raftdoc.statemachine.checksum import Checksum
 
@@ -206,7 +206,7 @@ class NewDatabase:
 
     async def _make_like(self, collection: StoredCollection) -> None:
         """Create a collection, if it is not there. With parts, only a `whole` one can have a unique index."""
-        is_whole = self._has_parts and any(index.get("unique") for index in collection.indexes)
+        is_whole = self._has_parts and needs_whole(collection.indexes)
         await self._make(collection.name, {"whole": True} if is_whole else collection.options)
 
     async def _make(self, collection: str, options: Mapping[str, Any]) -> None:

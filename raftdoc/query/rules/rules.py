@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from string import punctuation
 from typing import Any, Final
 
@@ -142,3 +142,8 @@ def merged_options(options: Mapping[str, Any], changes: Mapping[str, Any]) -> di
     if "on_violation" in changes:
         raise InvalidRequest("on_violation can only be used with a schema", pointer="/on_violation")
     return spreading
+
+
+def needs_whole(indexes: Iterable[Mapping[str, Any]]) -> bool:
+    """Return whether a collection with these indexes has to be `whole` in a database with parts."""
+    return any(index.get("unique") for index in indexes)
