@@ -521,6 +521,11 @@ def guarded(command: bytes, guard: Callable[[str], bytes | None]) -> bytes:
     return encoded
 
 
+def unguarded(command: bytes) -> bytes:
+    """Return the command inside a guarded one, without its idempotency key."""
+    return command[_behind(command, 4).tell() :]
+
+
 def fenced(command: bytes, attempt: str) -> bytes:
     """Return a command that a group does only while this attempt at a restore has its database.
 
@@ -1043,10 +1048,8 @@ def batch(commands: Sequence[bytes], level: int = LEVEL_MAX) -> bytes:
 
 def bulk_size(command: bytes) -> tuple[Sequence[str], int]:
     """Return the collections of a command that writes many documents, and their number. Decodes no document."""
-    parts = msgpack.Unpacker(max_buffer_size=len(command))
-    parts.feed(command)
-    parts.read_array_header()
-    op, _, _, name = (parts.unpack() for _ in range(4))
+    parts = _behind(command, 3)
+    op, name = command[1], parts.unpack()
     if op == Op.CREATE_MANY:
         return (name,), parts.read_array_header() // 2
     parts.skip()
@@ -1054,6 +1057,21 @@ def bulk_size(command: bytes) -> tuple[Sequence[str], int]:
         return (name,), parts.read_array_header()
     parts.skip()
     return name, parts.read_array_header()
+
+
+def change_count(command: bytes) -> int:
+    """Return the number of updates and filters in a WRITE_MANY; 0 for any other command."""
+    return _behind(command, 4).read_array_header() if command[1] == Op.WRITE_MANY else 0
+
+
+def _behind(command: bytes, field_count: int) -> msgpack.Unpacker:
+    """Return a reader of a command that has skipped its first fields."""
+    parts = msgpack.Unpacker(max_buffer_size=len(command))
+    parts.feed(command)
+    parts.read_array_header()
+    for _ in range(field_count):
+        parts.skip()
+    return parts
 
 
 def is_known(command: bytes) -> bool:

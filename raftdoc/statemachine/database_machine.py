@@ -22,7 +22,7 @@ from raftdoc.statemachine.change_log import DEFAULT_BOUNDS as DEFAULT_CHANGE_BOU
 from raftdoc.statemachine.change_log import ChangeBounds, ChangeLog, end_of, is_overdue, load_log, log_digest
 from raftdoc.statemachine.changes import ChangeView, last_change_ms
 from raftdoc.statemachine.collection import Collection, load_collections, stored_document
-from raftdoc.statemachine.commands import Described, Op, bulk_size, unfenced
+from raftdoc.statemachine.commands import Described, Op, bulk_size, change_count, unfenced, unguarded
 from raftdoc.statemachine.database_commands import handlers_of
 from raftdoc.statemachine.database_slice import (
     ANEW_NAME,
@@ -38,7 +38,16 @@ from raftdoc.statemachine.depth import reserve_stack
 from raftdoc.statemachine.digest import CHANGES, changes_digest, index_digest_name, machine_digest
 from raftdoc.statemachine.dispatch import apply_commands, holds_commands
 from raftdoc.statemachine.draft import Draft, DraftSlice
-from raftdoc.statemachine.effort import CHANGE, DOCUMENT, ENDLESS, INDEX_ENTRY, JUDGEMENT, TakesLong
+from raftdoc.statemachine.effort import (
+    BYTES_PER_US,
+    CHANGE,
+    DOCUMENT,
+    ENDLESS,
+    INDEX_ENTRY,
+    JUDGEMENT,
+    PARSED_UPDATE,
+    TakesLong,
+)
 from raftdoc.statemachine.index_reads import (
     Build,
     ExpiryOutlook,
@@ -89,6 +98,18 @@ _WITH_OLD: Final = frozenset((Op.PUT, Op.PUT_IF, Op.DELETE))
 _FINISH_WEIGHT_MIN: Final = ENTRY_BYTES_MAX * 2 * ATOMIC_STEPS_MAX >> REVISION_ORDINAL_BITS
 """With this weight, the FINISH commands of an entry use at most half of its positions in the change log. It does not
 depend on the transaction, because a new leader may not have applied the PREPARE yet."""
+
+
+def _effort_in(collection: Collection, command: bytes, document_count: int) -> int:
+    """Return the effort of a bulk for indexes, rules and updates, if its documents are like the stored ones."""
+    stored_count = max(1, collection.document_count)
+    entry_count = document_count * sum([max(1, index.entry_count // stored_count) for index in collection.indexes])
+    if collection.indexes and not collection.document_count and b'":[' in command:
+        # No document tells yet whether these arrays are in an index.
+        entry_count += command.count(b",")
+    judging = 0 if collection.rules is None else document_count * JUDGEMENT
+    updating = change_count(command) * (PARSED_UPDATE + collection.document_bytes // stored_count // BYTES_PER_US)
+    return entry_count * INDEX_ENTRY + judging + updating
 
 
 class DatabaseMachine:
@@ -261,14 +282,15 @@ class DatabaseMachine:
 
     def estimate(self, command: bytes) -> int:
         """Return the effort of a bulk that takes long to apply (see `effort`), or 0 for any other command."""
+        if command[1] == Op.GUARDED:
+            return self.estimate(unguarded(command))
         if command[1] not in _WITH_SIZE:
             return self.estimate(unfenced(command)) if command[1] == Op.FENCED else 0
         names, document_count = bulk_size(command)
         collections = [self._collections[name] for name in names if name in self._collections]
-        index_count = max([len(collection.indexes) for collection in collections], default=0)
-        judgement = JUDGEMENT if any(collection.rules is not None for collection in collections) else 0
         logging = 0 if self._log is None else CHANGE
-        effort = document_count * (DOCUMENT + INDEX_ENTRY * index_count + judgement + logging)
+        effort = document_count * (DOCUMENT + logging)
+        effort += max([_effort_in(collection, command, document_count) for collection in collections], default=0)
         return effort if effort > LONG_COMMAND_US else 0
 
     def prepare(self, entry: Entry) -> None:

@@ -25,6 +25,8 @@ TESTS_PER_US: Final = 4
 """Conditions or operators on one element of an array, per microsecond."""
 PARSED_VALUE: Final = 5
 """Parsing one more condition of a filter, or one more value of its lists."""
+PARSED_UPDATE: Final = 20
+"""Parsing the update or the filter of one line of a bulk."""
 JUDGEMENT: Final = 20
 """Checking an ordinary document against a schema."""
 RULE_STEP: Final = 2

@@ -102,6 +102,8 @@ def _carry_out(staged: Staged, collection: Collection, id_key: bytes, plan: _Pla
     key_count = len(plan.removed) + len(plan.made.entries)
     staged.work_keys += key_count
     if key_count > 1:
+        # `_effort` has counted one entry of the old document, and one of the new.
+        staged.spend(INDEX_ENTRY * (key_count - 2))
         count_entries(staged, id_key, plan.removed)
         count_entries(staged, id_key, plan.made.entries)
     plan.index.remove_entries(staged, id_key, plan.removed)
