@@ -45,8 +45,8 @@ from raftdoc.statemachine.effort import (
     ENDLESS,
     INDEX_ENTRY,
     JUDGEMENT,
-    PARSED_UPDATE,
     TakesLong,
+    effort_of_updates,
 )
 from raftdoc.statemachine.index_reads import (
     Build,
@@ -108,7 +108,7 @@ def _effort_in(collection: Collection, command: bytes, document_count: int) -> i
         # No document tells yet whether these arrays are in an index.
         entry_count += command.count(b",")
     judging = 0 if collection.rules is None else document_count * JUDGEMENT
-    updating = change_count(command) * (PARSED_UPDATE + collection.document_bytes // stored_count // BYTES_PER_US)
+    updating = change_count(command) * (collection.document_bytes // stored_count // BYTES_PER_US)
     return entry_count * INDEX_ENTRY + judging + updating
 
 
@@ -289,7 +289,7 @@ class DatabaseMachine:
         names, document_count = bulk_size(command)
         collections = [self._collections[name] for name in names if name in self._collections]
         logging = 0 if self._log is None else CHANGE
-        effort = document_count * (DOCUMENT + logging)
+        effort = document_count * (DOCUMENT + logging) + effort_of_updates(change_count(command), command)
         effort += max([_effort_in(collection, command, document_count) for collection in collections], default=0)
         return effort if effort > LONG_COMMAND_US else 0
 

@@ -26,7 +26,7 @@ TESTS_PER_US: Final = 4
 PARSED_VALUE: Final = 5
 """Parsing one more condition of a filter, or one more value of its lists."""
 PARSED_UPDATE: Final = 20
-"""Parsing the update or the filter of one line of a bulk."""
+"""Parsing the update or the filter of one line of a bulk, besides its members."""
 JUDGEMENT: Final = 20
 """Checking an ordinary document against a schema."""
 RULE_STEP: Final = 2
@@ -44,6 +44,11 @@ class TakesLong(Exception):
 def effort_of_parsing(*conditions: bytes | None) -> int:
     """Return the effort to parse conditions, which are given as JSON."""
     return PARSED_VALUE * sum([text.count(b",") for text in conditions if text])
+
+
+def effort_of_updates(count: int, texts: bytes) -> int:
+    """Return the effort to parse so many updates of a bulk. `texts` contains their JSON."""
+    return count * PARSED_UPDATE + texts.count(b'":') * PARSED_VALUE if count else 0
 
 
 def effort_of_change(change: EncodedChange, stored: bytes) -> int:

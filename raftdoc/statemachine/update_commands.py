@@ -17,7 +17,7 @@ from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.document_writes import check_room, delete_document, write_document
-from raftdoc.statemachine.effort import ENDLESS, PARSED_UPDATE, effort_of_change, effort_of_parsing
+from raftdoc.statemachine.effort import ENDLESS, effort_of_change, effort_of_parsing, effort_of_updates
 from raftdoc.statemachine.index_room import check_index_room, has_index_room
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Refused, Undecided
@@ -319,7 +319,7 @@ def _created_id(target: DatabaseSlice, fields: Modify) -> bytes:
 
 def write_many(target: DatabaseSlice, command: Command) -> Outcome:
     fields = WriteMany(*command)
-    target.staged.spend(PARSED_UPDATE * len(fields.changes))
+    target.staged.spend(effort_of_updates(len(fields.changes), b"".join([body for _, body, _, _ in fields.changes])))
     time_ms = target.staged.time_ms
     run = Run(target, fields.collection, fields.changes, bytes_max=fields.bytes_max)
     steps = [(run, step) for step in fields.steps]

@@ -71,3 +71,13 @@ def test_thousands_of_index_entries_are_not_made_on_the_loop() -> None:
 
 def test_a_slice_ends_after_a_chunk_of_different_updates() -> None:
     assert len(machine_after(inserts(STEPS_MAX)).apply([entry(2, [UPDATES]), entry(3, [UPDATES])])) == 1
+
+
+def test_updates_count_with_the_fields_that_they_set() -> None:
+    wide = update_steps.change(ChangeKind.UPDATE, {"$set": {f"f{number}": 1 for number in NUMBERS}})
+    steps = [update_steps.update(id_key(id), change=id) for id in range(50)]
+    bulk = commands.write_many("c", steps, [wide] * 50, mode=Mode.UNORDERED)
+    machine = machine_after(inserts(50))
+    assert machine.estimate(bulk) > LONG_IN_FLIGHT_US_MAX
+    with pytest.raises(TakesLong):
+        machine.apply([entry(2, [bulk])])
