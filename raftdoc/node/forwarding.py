@@ -1,6 +1,6 @@
 """Commands sent on to the leader of their group, and commands that peers sent on to this node.
 
-One hop, batched: all commands of one turn for one group travel in one message. The answer is matched by a
+One hop, batched: small writes of one turn for one group travel in one message. The answer is matched by a
 request id that starts at a random number at each boot, so an answer to an earlier life matches nothing.
 When the link breaks, or the leader hangs and has a successor, what was sent is unknown at once; nobody waits for the
 deadline.
@@ -9,7 +9,7 @@ deadline.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgpack
 
@@ -23,16 +23,19 @@ from raftdoc.errors import (
     Unavailable,
 )
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.limits import ENTRY_BYTES_MAX, NS_PER_MS
+from raftdoc.limits import ENTRY_BYTES_MAX, KIB, NS_PER_MS
 from raftdoc.node.admission import admit
 from raftdoc.node.proposals import Proposal, Waiter, cut
 from raftdoc.node.replica import Replica
-from raftdoc.statemachine.commands import Op, is_known
+from raftdoc.statemachine.commands import Op, bulk_size, is_known, unguarded
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_commands import Modify
 from raftdoc.wire.messages import Forward, Forwarded
 
 Answer = Callable[[NodeId, GroupId, Forwarded], None]
+
+SMALL_WRITE_BYTES_MAX: Final = 16 * KIB
+"""A bulk of one document travels with other writes up to this size."""
 
 
 class Sent(NamedTuple):
@@ -132,14 +135,16 @@ def _weight(command: bytes) -> int:
     """Return what a command counts where messages are cut, in bytes.
 
     One that answers with a document has a message of its own: the answers to a message have to fit into one frame.
+    So has a chunk of a bulk: it may wait for its turn at the leader, and the answers to a message leave together.
     """
     size = len(command)
-    if size >= ENTRY_BYTES_MAX or command[1] not in (Op.MODIFY, Op.GUARDED):
+    if size >= ENTRY_BYTES_MAX:
         return size
-    fields = msgpack.unpackb(command)
-    if fields[0] == Op.GUARDED:
-        fields = fields[-1]
-    return ENTRY_BYTES_MAX if fields[0] == Op.MODIFY and Modify(*fields).answer else size
+    if command[1] == Op.GUARDED:
+        command = unguarded(command)
+    if command[1] in (Op.CREATE_MANY, Op.WRITE_MANY):
+        return ENTRY_BYTES_MAX if size > SMALL_WRITE_BYTES_MAX or bulk_size(command)[1] > 1 else size
+    return ENTRY_BYTES_MAX if command[1] == Op.MODIFY and Modify(*msgpack.unpackb(command)).answer else size
 
 
 OUTCOME, ERROR = 0, 1

@@ -170,3 +170,21 @@ def test_closing_says_what_never_left_and_what_is_unknown() -> None:
     forwarding.close(Draining("stops"))
     assert isinstance(sent.answer, OutcomeUnknown)
     assert isinstance(queued.answer, Draining)
+
+
+@pytest.mark.parametrize("guard", [None, b"{}"])
+@pytest.mark.parametrize(
+    "bulk",
+    [
+        commands.create_many("c", [(1, b"{}"), (2, b"{}")], atomic=False),
+        commands.create_many("c", [(1, b'{"a":"%b"}' % (b"x" * 40_000))], atomic=False),
+        commands.write_many("c", [update_steps.delete(id_key(1))] * 2, mode=update_steps.Mode.UNORDERED),
+    ],
+    ids=["inserts", "large insert", "deletions"],
+)
+def test_the_answer_to_a_small_write_does_not_wait_for_a_bulk(bulk: bytes, guard: bytes | None) -> None:
+    small = commands.create_many("c", [(3, b"{}")], atomic=False)
+    forwarding = Forwarding(1)
+    for command in (small, bulk, small, small):
+        forwarding.add(LEADER, GROUP, Proposal(commands.guarded(command, lambda _: guard), Recorded(), 10))
+    assert [len(message.commands) for _, _, message in forwarding.take(0)] == [1, 1, 2]
