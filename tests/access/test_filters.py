@@ -636,3 +636,46 @@ async def test_the_name_of_the_user_is_the_only_variable_of_a_grant(locked: Ask)
         assert answer.json()["errors"][0]["pointer"] == f"/grants/0/verbs/read/filter{place}"
     grants = [{"database": "shop", "verbs": {"read": {"filter": {"tag": {"$in": ["$user.name", "$5"]}}}}}]
     assert (await locked("PUT", "/v1/roles/own", {"grants": grants}, by="ada")).status == 201
+
+
+@pytest.mark.parametrize("options", [{}, {"parts": 2}])
+async def test_a_transaction_overwrites_no_hidden_document_that_it_takes_for_missing(locked: Ask, options: Any) -> None:
+    orders = "/v1/dbs/mall/collections/orders"
+    grants = [{"database": "mall", "verbs": {"read": OWN, "write": {}}}]
+    await locked("PUT", "/v1/users/bob", {"password": PASSWORD, "grants": grants}, by="ada")
+    await locked("PUT", "/v1/dbs/mall", options, by="ada")
+    for name in ("bob", "eve"):
+        await locked("PUT", f"{orders}/docs/{name}", {"customer": name, "n": 1}, by="ada")
+
+    def put(id: str, **document: Any) -> dict[str, Any]:
+        return {"collection": "orders", "replace": {"_id": id, "document": document, "upsert": True}}
+
+    async def commit(check: dict[str, Any], *writes: Any, **headers: str) -> Any:
+        body = {"checks": [{"collection": "orders", **check}], "writes": writes}
+        return await locked("POST", "/v1/dbs/mall/txn", body, by="bob", **headers)
+
+    async def stored(id: str) -> Any:
+        return (await locked("GET", f"{orders}/docs/{id}", by="ada")).json()
+
+    async def queried() -> dict[str, Any]:
+        return {"filter": {}, "since": (await locked("POST", f"{orders}/query", {}, by="bob"))["Raftdoc-Index"]}
+
+    # A database refuses its first check of a query, and stores its changes from then on.
+    await commit(await queried())
+    query = await queried()
+    update = {"collection": "orders", "update": {"_id": "eve", "update": {"$set": {"n": 2}}, "upsert": True}}
+    for check in ({"id": "eve", "absent": True}, query):
+        for kind, write in (("replace", put("eve", customer="bob")), ("update", update)):
+            told = (await commit(check, write)).json()
+            assert told.get("code") == "duplicate_key"
+            assert told["errors"][0]["pointer"] == f"/writes/0/{kind}"
+    assert await stored("eve") == {"_id": "eve", "customer": "eve", "n": 1}
+
+    assert (await commit(query, put("bob", customer="bob", n=1.0), put("empty"))).status == 200
+    assert type((await stored("bob"))["n"]) is float
+    assert await stored("empty") == {"_id": "empty"}
+    # What it has hidden itself stops neither its next write nor its retry.
+    for _ in range(2):
+        done = await commit({"id": "new", "absent": True}, put("new", n=1), put("new", n=2), Idempotency_Key="once")
+        assert done.status == 200
+    assert (await commit({"id": "other", "absent": True}, put("eve"))).status == 200

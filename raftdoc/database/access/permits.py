@@ -105,6 +105,11 @@ def judged(request: Request, database: str, collection: str, change: EncodedChan
     """
     if reads_all(request, database, collection) or not has_conditions(change):
         return change
+    return within_sight(request, database, collection, change)
+
+
+def within_sight(request: Request, database: str, collection: str, change: EncodedChange) -> EncodedChange:
+    """Return a change that means only the documents that the caller may read. His right `read` has a filter."""
     kind, body, array_filters, guard = change
     readable = filter_of(request, Verb.READ, database, collection)
     if is_narrowed_by(guard, readable):

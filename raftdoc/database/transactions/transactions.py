@@ -9,7 +9,15 @@ from typing import Final
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.database.access.permits import as_told, filter_of, is_narrowed_by, sees, sight_of
+from raftdoc.database.access.permits import (
+    as_told,
+    filter_of,
+    is_narrowed_by,
+    reads_what_he_writes,
+    sees,
+    sight_of,
+    within_sight,
+)
 from raftdoc.database.outcomes import error_of, refusal_at
 from raftdoc.database.places import Places
 from raftdoc.database.reads import Reads
@@ -21,14 +29,14 @@ from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.writes.bulk import check_atomic
 from raftdoc.database.writes.bulk_writes import BulkResult, encode_items, permitted_items
 from raftdoc.database.writes.writes import Writes
-from raftdoc.document import encode_json, id_text
+from raftdoc.document import encode_json, id_text, with_id
 from raftdoc.errors import InvalidRequest, NotFound, RaftdocError, TransactionConflict
 from raftdoc.ids import CATALOG_GROUP
-from raftdoc.statemachine import commands
+from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.checks import CheckKind
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transaction_commands import CONFLICT
-from raftdoc.statemachine.update_steps import StepKind, decode_results
+from raftdoc.statemachine.update_steps import ChangeKind, StepKind, creates_document, decode_results
 
 READ_AT_ONCE: Final = 64
 """Documents that a grant may hide. Each can be large, and come from another node."""
@@ -71,6 +79,7 @@ class Transactions:
         self._refuse_strange_tokens(request, database, checks)
         refusal = partial(_refusal, request, database, checks, writes)
         if request.caller is not None and request.caller.rights.has_filters:
+            writes = _sparing_hidden(request, database, checks, writes)
             checks = await self._all_as_seen(request, database, checks, writes)
         if await self._places.has_parts(database, request.deadline_ns):
             outcome = await self._over_groups.commit(
@@ -156,6 +165,43 @@ def _permitted_write(request: Request, database: str, write: TransactionWrite) -
     filter_of(request, Verb.WRITE, database, write.collection)
     (item,) = permitted_items(request, database, write.collection, [write.item])
     return write._replace(item=item)
+
+
+def _sparing_hidden(
+    request: Request, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
+) -> list[TransactionWrite]:
+    """Return the writes so that no upsert changes a hidden document that a check has taken for missing."""
+    queried = {name for name, _, (kind, _, _) in checks if kind == CheckKind.SINCE}
+    absent = {(name, key) for name, _, (kind, key, revision) in checks if kind == CheckKind.REVISION and not revision}
+    written = set[tuple[str, bytes]]()
+    spared = []
+    for write in writes:
+        place = write.collection, write.item.step[1]
+        # A later write meets what the transaction itself has stored, which may be hidden too.
+        may_be_misled = place not in written and (place in absent or write.collection in queried)
+        spared.append(_upsert_within_sight(request, database, write) if may_be_misled else write)
+        written.add(place)
+    return spared
+
+
+def _upsert_within_sight(request: Request, database: str, write: TransactionWrite) -> TransactionWrite:
+    """Return an upsert that is a duplicate if a hidden document has its id. Other writes stay as they are.
+
+    Safety: apply decides. This node could not tell another user's document from that of an earlier attempt.
+    """
+    collection, (id, step, change, _) = write
+    if step[0] == StepKind.INSERT or not creates_document(step) or reads_what_he_writes(request, database, collection):
+        return write
+    if change is None:
+        # A REPLACE has no guard, but an update can be a whole document too.
+        _, key, expected, document, _ = step
+        step = update_steps.update(key, expected=expected, base=with_id(b"{}", id))
+        change = int(ChangeKind.UPDATE), document, None, None
+    elif update_steps.has_conditions(change):
+        # `_permitted_write` has given it the filter.
+        return write
+    change = within_sight(request, database, collection, change)
+    return write._replace(item=write.item._replace(step=step, change=change))
 
 
 def encode_transaction(
