@@ -942,6 +942,21 @@ async def test_a_version_that_its_reader_may_not_write_is_refused_as_a_missing_r
     await files.delete(request, "shop", "own")
 
 
+async def test_an_upload_does_not_take_the_place_of_a_hidden_file(world: World) -> None:
+    files = world.database("n1").files
+    await put(world, "other", SMALL)
+    request = await request_with_grants(world, {"*": ["write"], "fs.*": {"read": {"filter": {"filename": "own"}}}})
+
+    async def upload(name: str, **options: Any) -> Written:
+        return await files.write(replace(request), "shop", name, pieces(b"new"), media_type="text/plain", **options)
+
+    with pytest.raises(AccessDenied, match="other is taken"):
+        await upload("other")
+    assert [(await upload("own")).is_new for _ in range(2)] == [True, False]
+    for is_retry in (False, True):
+        assert (await upload("free", identify=lambda digest: Idempotency("once", digest[:16]))).replayed == is_retry
+
+
 async def test_a_filter_that_hides_chunks_is_named_and_stops_no_change(world: World) -> None:
     files = world.database("n1").files
     await put(world, "own", SMALL)

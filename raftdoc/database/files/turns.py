@@ -157,6 +157,20 @@ class Turns:
         found, is_more = await find_files(self._store, request, database, body)
         return [each.file for each in found if each.file is not None], is_more or len(found) == limit
 
+    async def _check_not_hidden(self, request: Request, database: str, name: str) -> None:
+        """Safety: for all who see both, a new version would take the place of one that its sender does not know of.
+
+        Raises:
+            AccessDenied: a grant hides a version of this name from the caller.
+        """
+        readable = filter_of(request, Verb.READ, database, FILES)
+        if readable is None:
+            return
+        body = {"filter": {"filename": name, "$nor": [readable]}, "projection": {"_id": 1}, "limit": 1}
+        hidden, _ = await find(self._store, self._store.own_step(request), database, FILES, body)
+        if hidden:
+            raise AccessDenied(f"the name {name} is taken by a file that you may not read: choose another name")
+
     async def change(
         self,
         request: Request,
@@ -173,6 +187,7 @@ class Turns:
         Raises:
             NotFound: it has no version that could be deleted.
             PreconditionFailed: see `Condition`.
+            AccessDenied: the caller may not replace or delete one of its versions.
         """
         once = partial(self._attempt, request, database, name, file, condition, own)
         # Safety: another database that gets the name can have the same turn, but other versions of the file.
@@ -193,7 +208,7 @@ class Turns:
                 return done
             try:
                 return await once(keyed)
-            except (PreconditionFailed, NotFound) as error:
+            except (PreconditionFailed, NotFound, AccessDenied) as error:
                 if error.outcome != "not_applied":
                     # Safety: the next look could fail as `not_applied`, and all would begin again in another database.
                     raise
@@ -281,6 +296,7 @@ class Turns:
             ended += await self._end(request, database, old)
         writes = [self._take_turn(number, turn), *(await own() if own else ()), *ended]
         if file is not None:
+            await self._check_not_hidden(request, database, name)
             writes.append(insert(FILES, file.id, file.document()))
         answer = OWN_ANSWER + b'{"is_new":%b,"file":%b}' % (
             b"false" if present else b"true",
