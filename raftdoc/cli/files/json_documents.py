@@ -39,6 +39,8 @@ COUCHDB_ADVICE: Final = (
     "It looks like an answer of CouchDB, whose rows only wrap the documents. Fetch it with include_docs=true, "
     "and import the member 'doc' of each row: docs/client.md shows how"
 )
+_COUCHBACKUP_HEADER: Final = re.compile(rb'\{"name": ?"@cloudant/couchbackup", ?"version": ?"[^"]*", ?"mode":')
+_COUCHBACKUP_RESUMED: Final = b'{"marker":"@cloudant/couchbackup:resume"}'
 ONE_OBJECT: Final = (
     "read a file that is one object as one document. If it is a table, write it as a list of its rows "
     '(in pandas, with orient="records")'
@@ -82,6 +84,9 @@ def read_json(
         return _Values(b"", file, 1).read_member(member)
     start, line = _first_line(file)
     records = _records(start, file, line)
+    if _COUCHBACKUP_HEADER.match(start):
+        notes.guess("left out the header of couchbackup. Revisions with _deleted become ordinary documents")
+        return (record for record in records if record.line != line and record.text != _COUCHBACKUP_RESUMED)
     if not is_array_expected or start.lstrip().startswith(b"["):
         return records
     first = next(records, None)

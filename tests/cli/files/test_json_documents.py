@@ -99,6 +99,14 @@ def test_the_rows_of_couchdb_are_not_offered_as_documents(tmp_path: Path, text_b
     assert "--member" not in str(raised.value)
 
 
+@pytest.mark.parametrize("name", ["a.json", "a.txt"])
+def test_the_own_lines_of_couchbackup_are_not_documents(tmp_path: Path, name: str) -> None:
+    package = {"name": "@cloudant/couchbackup", "version": "2.10.0"}
+    lines = [package | {"mode": "full"}, [{"_id": "a"}], {"marker": "@cloudant/couchbackup:resume"}, [{"_id": "b"}]]
+    assert read(written(tmp_path, name, "\n".join(map(json.dumps, lines)))) == [{"_id": "a"}, {"_id": "b"}]
+    assert read(written(tmp_path, name, json.dumps(package))) == [package]
+
+
 def test_other_rows_are_offered_as_documents(tmp_path: Path) -> None:
     with pytest.raises(Unclear, match="--member rows"):
         read(written(tmp_path, "a.json", '{"total_rows": 1, "offset": 0, "rows": [{"id": "a", "name": "Ada"}]}'))
