@@ -7,6 +7,7 @@ import asyncio
 import socket
 import sys
 from contextlib import ExitStack
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -256,8 +257,8 @@ async def _send(arguments: argparse.Namespace, source: Reading, tally: Tally) ->
     from raftdoc.cli.telling_client import TellingClient
     from raftdoc.client.options import CallOptions
 
-    old_keys = first_keys(
-        arguments.database, arguments.collection, arguments.file, infer=arguments.infer, skip=arguments.skip
+    old_keys = partial(
+        first_keys, arguments.database, arguments.collection, arguments.file, infer=arguments.infer, skip=arguments.skip
     )
     async with TellingClient(urls_of(arguments), options_of(arguments), CallOptions(timeout_s=60)) as client:
         work = Import(

@@ -7,7 +7,7 @@ the cluster remembers them.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -37,15 +37,18 @@ def first_keys(database: str, collection: str, name: str, *, infer: bool, skip: 
 
 
 async def check_not_begun(
-    client: AsyncClient, database: str, collection: str, source: Source, keys: Sequence[str]
+    client: AsyncClient, database: str, collection: str, source: Source, keys: Callable[[], Sequence[str]]
 ) -> None:
-    """Raise CannotGoOn if the collection has documents that were sent under one of these keys."""
+    """Raise CannotGoOn if the collection has documents that were sent under one of the keys.
+
+    `keys` reads the file, which most imports do not need.
+    """
     infos = await client.database(database).collections()
     target = next((info for info in infos if info.name == collection), None)
     # With an open run, the user has chosen --restart already.
     if target is None or not target.document_count or open_run(infos, collection, source, Policy.KEEP):
         return
-    for key in keys:
+    for key in keys():
         record = await client.request_outcome(key, database=database)
         if record is not None and record["time_ms"] >= target.created_ms:
             raise CannotGoOn(

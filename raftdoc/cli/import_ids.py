@@ -1,13 +1,12 @@
-"""Notices that a collection has the documents of a table already, under ids of another type.
+"""Notices that a collection has the documents of a file already, under ids of another type.
 
 A cell does not tell the text "7" from the number 7, nor an ObjectId from its digits. So a table that was exported and
 is imported again would replace nothing, and double every document. Each id is looked at: among the texts "a7" and
-"12", only the second becomes a number.
+"12", only the second becomes a number. In JSON, only a UUID or an ObjectId is in doubt.
 """
 
 from __future__ import annotations
 
-import base64
 import re
 import uuid
 from collections.abc import AsyncIterator, Sequence
@@ -19,8 +18,10 @@ import orjson
 
 from raftdoc.cli.files.bad_file import Record
 from raftdoc.cli.files.extended_json import plain
+from raftdoc.cli.files.reading import IdDoubt
 from raftdoc.cli.files.table_output import PLAIN_TAGS
 from raftdoc.cli.import_runs import CannotGoOn
+from raftdoc.client.typed import read_typed, with_tagged_uuids
 from raftdoc.document import DocumentId, can_be_id, id_key, id_text, parse_json
 from raftdoc.document.tagged import tag_of
 from raftdoc.errors import InvalidRequest
@@ -35,14 +36,15 @@ TOO_MUCH: Final = ("too_large", "query_over_budget")
 """The codes for ids that do not fit into a request, and for documents that do not fit into an answer."""
 UUID_SUBTYPES: Final = ("04", "03")
 UUID_TEXT: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+OBJECT_ID_TEXT: Final = re.compile(r"[0-9a-f]{24}", re.IGNORECASE)
 ABSENT: Final = object()
 """Stands for a member that an object does not have."""
 
 
-def lookalikes(record: Record) -> dict[bytes, DocumentId]:
-    """Return the other ids that a table shows as it shows the id of a document, by their keys."""
+def lookalikes(record: Record, doubt: IdDoubt = IdDoubt.TYPE) -> dict[bytes, DocumentId]:
+    """Return the other ids that a file shows as it shows the id of a document, by their keys."""
     assert record.id is not None, record
-    values = _values_like(record.id)
+    values = _values_like(record.id) if doubt == IdDoubt.TYPE else _forms_of(record.id)
     if record.id_cell not in (None, record.id):
         values += _values_like(record.id_cell)
     found = {id_key(value): value for value in values if value is not ABSENT and can_be_id(value)}
@@ -55,7 +57,7 @@ def _values_like(value: Any) -> list[Any]:
     if value is None or value == "":
         return [ABSENT, "" if value is None else None, value]
     if isinstance(value, str):
-        return [value, _binary_uuid(value)] if UUID_TEXT.fullmatch(value) else [*_written_as(value), value]
+        return _forms_of(value) if UUID_TEXT.fullmatch(value) else [*_written_as(value), value]
     if not isinstance(value, dict):
         return [id_text(value), value]
     tag = tag_of(value)
@@ -70,18 +72,27 @@ def _values_like(value: Any) -> list[Any]:
     return [*(each or ABSENT for each in objects), value]
 
 
-def _binary_uuid(text: str) -> dict[str, Any]:
-    """Return a UUID as a driver or a typed client stores it. Other databases write it into a table as text."""
-    return {"$binary": {"base64": base64.b64encode(uuid.UUID(text).bytes).decode(), "subType": "04"}}
+def _forms_of(value: Any) -> list[Any]:
+    """Return a value with each UUID and ObjectId in it as a text, and as a driver or a typed client stores it."""
+    match value:
+        case str() if UUID_TEXT.fullmatch(value):
+            return [value, with_tagged_uuids(uuid.UUID(value))]
+        case str() if OBJECT_ID_TEXT.fullmatch(value):
+            return [value, {"$oid": value}]
+        case {"$oid": text}:
+            return [value, text]
+        case {"$binary": _}:
+            return [value, _uuid_text(value) or value]
+        case dict() if tag_of(value) is None:
+            choices = islice(product(*map(_forms_of, value.values())), LOOKALIKES_MAX)
+            return [dict(zip(value, row, strict=True)) for row in choices]
+    return [value]
 
 
 def _uuid_text(value: Any) -> str | None:
     """Return the text of a binary UUID; None for any other value."""
-    match value:
-        case {"$binary": {"base64": str(content), "subType": "04"}}:
-            with suppress(ValueError):
-                return str(uuid.UUID(bytes=base64.b64decode(content)))
-    return None
+    typed = read_typed(value)
+    return str(typed) if isinstance(typed, uuid.UUID) else None
 
 
 def _written_as(text: str) -> list[Any]:
@@ -106,7 +117,7 @@ async def may_have_lookalikes(collection: AsyncCollection[Any]) -> bool:
 
 
 async def check_id_types(
-    collection: AsyncCollection[Any], batch: Sequence[Record], id_source: str | None = None
+    collection: AsyncCollection[Any], batch: Sequence[Record], doubt: IdDoubt, id_source: str | None
 ) -> None:
     """Refuse a batch with an id that the collection does not have, if it has one that looks the same.
 
@@ -115,7 +126,7 @@ async def check_id_types(
     Raises:
         CannotGoOn: it says how the caller decides.
     """
-    pairs = [(record, record.id, lookalikes(record)) for record in batch if record.id is not None]
+    pairs = [(record, record.id, lookalikes(record, doubt)) for record in batch if record.id is not None]
     found = await _existing(collection, [id for _, _, others in pairs for id in others.values()])
     doubtful = [(record, id, found[key]) for record, id, others in pairs for key in others if key in found]
     replaced = await _existing(collection, [id for _, id, _ in doubtful])
@@ -124,6 +135,8 @@ async def check_id_types(
             remedy = f"Export as NDJSON, which keeps all types{_remedy(record, other)}"
             if id_source is not None:
                 remedy = f"Rename {id_source} to _id in the file, and leave out --id, which makes texts"
+            elif doubt == IdDoubt.TAG:
+                remedy = 'Write the ids as the collection has them; {"$uuid": "..."} is a binary UUID'
             raise CannotGoOn(
                 f"{record.place}: {collection.name} has the _id {orjson.dumps(other).decode()}, which the file has "
                 f"with another type: such documents would be there twice, so nothing from {batch[0].place} on was "

@@ -171,7 +171,7 @@ class Runs:
         """Return the run that this import belongs to, or start one.
 
         Raises:
-            CannotGoOn: see `open_run`.
+            CannotGoOn: see `open_run`; or the user may not create the mark.
             RaftdocError: of the client.
         """
         from raftdoc.client.errors import AccessDenied
@@ -190,7 +190,13 @@ class Runs:
         if all(info.name != self._target for info in infos):
             await self._database.create_collection(self._target)
         name = mark_of(self._target, source)
-        await self._database.create_collection(name)
+        try:
+            await self._database.create_collection(name)
+        except AccessDenied as error:
+            raise CannotGoOn(
+                "an import creates a collection beside its target, so that it can continue after an interruption. For "
+                f"that, its user needs the grant schema@{self._database.name}/{name.rpartition(MARK)[0]}{MARK}*"
+            ) from error
         created_ms = next(info.created_ms for info in await self._database.collections() if info.name == name)
         # The filter of a grant may refuse this document. Only a copy of the database needs it.
         with suppress(AccessDenied):

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from raftdoc.cli.access.grants import covers_all
+from raftdoc.cli.access.grants import covers_only_some
 from raftdoc.cli.commands import complain, first_fault
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Hint, Notes
-from raftdoc.cli.files.reading import Reading
+from raftdoc.cli.files.reading import IdDoubt, Reading
 from raftdoc.cli.import_first_release import check_not_begun
 from raftdoc.cli.import_ids import check_id_types, may_have_lookalikes, stored_documents
 from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
@@ -159,9 +159,12 @@ class Import:
         """What is sent was done before: a change of the file is to be found before anything behind it is created."""
         self._checks_ids = False
         self._id_source: str | None = None
+        self._id_doubt = IdDoubt.TYPE
         self._runs = Runs(client, database, collection)
 
-    async def run(self, source: Reading, place: str | None, *, skip: int, old_keys: Sequence[str] = ()) -> None:
+    async def run(
+        self, source: Reading, place: str | None, *, skip: int, old_keys: Callable[[], Sequence[str]] = tuple
+    ) -> None:
         """Create the documents of a file, or of all files in a folder. `place`: where it is, if it can be read again.
 
         `old_keys`: see `import_first_release`.
@@ -185,12 +188,12 @@ class Import:
             await self._create_database()
             if self._is_drop:
                 await self._drop()
-            elif source.are_ids_guessed or source.id_source not in (None, "_id"):
-                self._id_source = source.id_source
+            elif source.id_doubt is not None:
+                self._id_source, self._id_doubt = source.id_source, source.id_doubt
                 self._checks_ids = await may_have_lookalikes(self._client.database(self._database)[self._collection])
             await self._check_ids(first)
             known_by = source_of(self._collection, place or new_key(), [record.text for record in first])
-            if old_keys and self._policy != Policy.RESTART and any(record.id is None for record in first):
+            if self._policy != Policy.RESTART and any(record.id is None for record in first):
                 await check_not_begun(self._client, self._database, self._collection, known_by, old_keys)
             run = await self._runs.begin(known_by, self._policy)
             self._tally.has_begun = True
@@ -226,16 +229,21 @@ class Import:
 
     async def _check_ids(self, batch: Sequence[Record]) -> None:
         if self._checks_ids:
-            await check_id_types(self._client.database(self._database)[self._collection], batch, self._id_source)
+            collection = self._client.database(self._database)[self._collection]
+            await check_id_types(collection, batch, self._id_doubt, self._id_source)
 
     async def _create_database(self) -> None:
         """Create the database, unless it exists with any options, such as parts."""
-        from raftdoc.client.errors import Conflict
+        from raftdoc.client.errors import AccessDenied, Conflict
 
         try:
             await self._client.create_database(self._database)
         except Conflict as error:
             if error.code != "conflict":
+                raise
+        except AccessDenied:
+            # Safety: after a drop, it would be too late to learn that the user may not create the mark.
+            if self._is_drop or all(info.name != self._database for info in await self._client.databases()):
                 raise
 
     async def _drop(self) -> None:
@@ -244,13 +252,13 @@ class Import:
 
         database = self._client.database(self._database)
         options = next((info.options for info in await database.collections() if info.name == self._collection), {})
-        await self._check_may_write_all()
+        await self._check_may_replace_all()
         await database.drop_collection(self._collection)
         if placement := {name: options[name] for name in SPREADING if name in options}:
             await database.create_collection(self._collection, placement)
 
-    async def _check_may_write_all(self) -> None:
-        """Safety: a user may have the right to drop, but not to write what comes in the place of the documents."""
+    async def _check_may_replace_all(self) -> None:
+        """Safety: a user may have the right to drop, but not to write all new documents, or to export all old ones."""
         from raftdoc.client.call import new_key
         from raftdoc.client.errors import NotFound
 
@@ -261,11 +269,12 @@ class Import:
         except NotFound:
             # A node of release 0.1.0 has no users.
             return
-        if not covers_all(me, "write", self._database, self._collection):
-            raise CannotGoOn(
-                f"{self._collection} was not dropped, because {me['user']} may write only those of its documents "
-                "that match a filter. Use --upsert instead of --drop, or a user who may write all documents"
-            )
+        for verb in ("write", "read"):
+            if covers_only_some(me, verb, self._database, self._collection):
+                raise CannotGoOn(
+                    f"{self._collection} was not dropped, because {me['user']} may {verb} only those of its documents "
+                    f"that match a filter. Use --upsert instead of --drop, or a user who may {verb} all documents"
+                )
 
     def _take_nothing(self, skip: int) -> None:
         """Note that there is nothing to create. A file that was to be dumped, and was not, is no reason to delete."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from raftdoc.cli.files.outputs import write_documents
 from raftdoc.cli.import_runs import Run, Runs
 from raftdoc.cli.import_sending import Import, _reason
 from raftdoc.cli.main import main
@@ -136,6 +138,31 @@ def test_an_id_from_another_column_doubles_no_document(
     assert "Rename key to _id in the file" in importer.run(form % cell, "--upsert", "--id", "key", name=name)
     assert importer.rows.find().to_list() == [{"_id": id}]
     assert "1 created" in importer.run(form % "8", "--upsert", "--id", "key", name=name)
+
+
+@pytest.mark.parametrize(
+    ("id", "written"),
+    [
+        (UUID_BINARY, UUID_TEXT),
+        (UUID_TEXT, {"$uuid": UUID_TEXT}),
+        ({"user": UUID_BINARY, "n": 7}, {"user": UUID_TEXT, "n": 7}),
+        ({"$oid": "a" * 24}, "a" * 24),
+        ("a" * 24, {"$oid": "a" * 24}),
+    ],
+)
+def test_json_doubles_no_document_by_the_form_of_its_id(importer: Importer, id: Any, written: Any) -> None:
+    importer.rows.insert_many([{"_id": id}, {"_id": 7}])
+    assert "Write the ids as the collection has them" in importer.run(json.dumps({"_id": written}), "--upsert")
+    assert "1 created, 1 replaced" in importer.run(json.dumps([{"_id": id}, {"_id": "7"}]), "--upsert")
+    assert "1 created" in importer.run(json.dumps({"_id": written}), "--id", "_id")
+
+
+def test_parquet_with_uuids_as_text_doubles_no_document(importer: Importer) -> None:
+    importer.rows.insert_one({"_id": UUID_BINARY})
+    with (importer.folder / "a.parquet").open("wb") as file:
+        write_documents(file, "parquet", [{"_id": UUID_TEXT}], ["_id"], plain=False)
+    assert main(["import", "--url", importer.url, DATABASE, "rows", file.name, "--upsert"]) == 2
+    assert importer.rows.count_documents({}) == 1
 
 
 def test_keep_tells_of_lines_whose_id_another_document_has(importer: Importer) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+from collections.abc import Iterator
 from typing import Any
 
 from raftdoc.cli.commands import complain, whole_object
@@ -50,15 +51,25 @@ def short_form(grant: dict[str, Any]) -> str:
 
 def covers_all(me: dict[str, Any], verb: str, database: str, collection: str) -> bool:
     """Return whether the caller that `whoami` describes may use a verb for all documents of a collection."""
+    from raftdoc.access.rights import EVERYTHING
+
+    return all(permit is EVERYTHING for permit in _permits(me, verb, database, collection))
+
+
+def covers_only_some(me: dict[str, Any], verb: str, database: str, collection: str) -> bool:
+    """Return whether that caller has the right, but with a filter."""
+    return None not in _permits(me, verb, database, collection) and not covers_all(me, verb, database, collection)
+
+
+def _permits(me: dict[str, Any], verb: str, database: str, collection: str) -> Iterator[object]:
+    """Yield what the caller's own grants allow, and for a token with roles, what those of its user allow."""
     from raftdoc.access.grants import Verb, parse_grants
-    from raftdoc.access.rights import EVERYTHING, Rights
+    from raftdoc.access.rights import Rights
 
     for grants in filter(None, (me["grants"], me.get("within"))):
         # One by one: all roles together may have more grants than one list can.
         rights = Rights(me["user"], [grant for each in grants for grant in parse_grants([each])])
-        if rights.permit(Verb(verb), database, collection) is not EVERYTHING:
-            return False
-    return True
+        yield rights.permit(Verb(verb), database, collection)
 
 
 def tell_hidden(arguments: argparse.Namespace, collection: str, things: str, effect: str) -> None:

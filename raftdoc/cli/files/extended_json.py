@@ -8,7 +8,6 @@ Source: MongoDB Extended JSON v2, and the legacy forms of `$date` and `$binary`.
 
 from __future__ import annotations
 
-import base64
 import math
 import re
 import uuid
@@ -17,6 +16,7 @@ from typing import Any, Final
 
 import orjson
 
+from raftdoc.client.typed import with_tagged_uuids
 from raftdoc.document import parse_json
 from raftdoc.errors import InvalidDocument, shown
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
@@ -82,12 +82,11 @@ def _binary(value: dict[str, Any]) -> dict[str, Any]:
     return {"$binary": {"base64": content, "subType": kind}} if isinstance(content, str) else value
 
 
-def _uuid(value: dict[str, Any]) -> dict[str, Any]:
+def _uuid(value: dict[str, Any]) -> Any:
     try:
-        content = uuid.UUID(value["$uuid"]).bytes
+        return with_tagged_uuids(uuid.UUID(value["$uuid"]))
     except (ValueError, AttributeError, TypeError):
         raise InvalidDocument(f"$uuid must be a UUID as a string, not {shown(value['$uuid'])}") from None
-    return {"$binary": {"base64": base64.b64encode(content).decode(), "subType": "04"}}
 
 
 _READERS: Final[dict[str, Callable[[dict[str, Any]], Any]]] = {

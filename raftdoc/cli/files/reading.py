@@ -6,6 +6,7 @@ import io
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -69,14 +70,23 @@ class ReadOptions:
     """With `checks_all_first`: the ids must differ from the document at this offset on. None: they may repeat."""
 
 
+class IdDoubt(Enum):
+    """What the ids may have lost on their way into a file, or out of it."""
+
+    TYPE = auto()
+    """A table, or `--id`, does not tell the number 7 from the text."""
+    TAG = auto()
+    """JSON does, but most programs write a UUID or an ObjectId into it as a text."""
+
+
 class Reading(NamedTuple):
     """Documents that are being read."""
 
     records: Iterator[Record]
     share: Callable[[], float | None]
     """How much has been read, from 0 to 1; None: the size is not known."""
-    are_ids_guessed: bool = False
-    """Neither the format nor the caller says which type the ids have."""
+    id_doubt: IdDoubt | None = None
+    """None: the caller has said which type the ids have."""
     largest: Record | None = None
     """Known only with `checks_all_first`."""
     id_source: str | None = None
@@ -102,7 +112,8 @@ def open_documents(
                 _check_options(kind, options)
                 # Documents may come one by one, for hours.
                 records = _without_look(source.file, kind, options, notes)
-                yield Reading(with_ids_of(records, options.id, notes), source.share, id_source=options.id)
+                doubt = _id_doubt(options, has_table=kind == "parquet")
+                yield Reading(with_ids_of(records, options.id, notes), source.share, doubt, id_source=options.id)
                 return
             with kept(source.file) as store:
                 yield from _opened([Path(store)], options, notes, look, kind=kind)
@@ -125,10 +136,17 @@ def _opened(
     files.look_over(look, kind)
     largest = files.check(look) if options.checks_all_first else None
     with closing(files.records()) as records:
-        # The import itself advises the type text, and other ids of the same table may be numbers.
-        is_said = options.id is not None or options.table.types.get("_id", "text") != "text"
-        are_guessed = files.has_table() and not is_said
-        yield Reading(with_ids_of(records, options.id, notes), files.share, are_guessed, largest, options.id)
+        doubt = _id_doubt(options, has_table=files.has_table())
+        yield Reading(with_ids_of(records, options.id, notes), files.share, doubt, largest, options.id)
+
+
+def _id_doubt(options: ReadOptions, *, has_table: bool) -> IdDoubt | None:
+    if options.id is not None:
+        return None if options.id == ID else IdDoubt.TYPE
+    # The import itself advises the type text, and other ids of the same table may be numbers.
+    if options.table.types.get(ID, "text") != "text":
+        return None
+    return IdDoubt.TYPE if has_table else IdDoubt.TAG
 
 
 def with_ids_of(records: Iterator[Record], name: str | None, notes: Notes) -> Iterator[Record]:

@@ -121,11 +121,12 @@ def test_an_import_drops_nothing_if_its_user_may_not_write(ada: Terminal) -> Non
 
 
 @pytest.mark.parametrize("roles", [None, ["owner@shop"]], ids=["own-grant", "token-within-it"])
-def test_an_import_drops_nothing_if_its_user_may_write_only_some_documents(
-    cluster: LocalCluster, terminal: Terminal, roles: list[str] | None
+@pytest.mark.parametrize("verb", ["write", "read"])
+def test_an_import_drops_nothing_if_its_user_may_use_only_some_documents(
+    cluster: LocalCluster, terminal: Terminal, roles: list[str] | None, verb: str
 ) -> None:
     (terminal.home / "some.ndjson").write_text('{"_id": "new"}\n')
-    verbs = {"read": {}, "schema": {}, "write": {"filter": {"by": "$user.name"}}}
+    verbs = {"read": {}, "schema": {}, "write": {}, verb: {"filter": {"by": "$user.name"}}}
     with Client(cluster.urls, user="ada", password=PASSWORD) as client:
         docs = client["shop"]["some"]
         docs.put("old", {})
@@ -135,6 +136,27 @@ def test_an_import_drops_nothing_if_its_user_may_write_only_some_documents(
         client.drop_user("clerk")
         assert docs.find().to_list() == [{"_id": "old"}]
     assert (refused.code, "some was not dropped" in refused.errors) == (2, True), refused.errors
+
+
+def test_an_import_into_a_collection_needs_the_right_schema_only_for_its_mark(
+    cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def run(collection: str, *options: str) -> int:
+        grant = {"database": "shop", "collection": collection, "verbs": ["schema"]}
+        client.create_user("loader", roles=["write@shop"], grants=[grant])
+        monkeypatch.setenv("RAFTDOC_TOKEN", client.create_token("loader", user="loader").token)
+        code = main(["import", "shop", "loaded", str(tmp_path / "a.ndjson"), "--url", cluster.urls[0], *options])
+        client.drop_user("loader")
+        return code
+
+    (tmp_path / "a.ndjson").write_text('{"_id": "new"}\n')
+    with Client(cluster.urls, user="ada", password=PASSWORD) as client:
+        client["shop"]["loaded"].put("old", {})
+        assert run("loaded", "--drop") != 0
+        assert run("other") != 0
+        assert "loaded.importing-*" in capsys.readouterr().err
+        assert run("loaded.importing-*") == 0
+        assert client["shop"]["loaded"].count_documents({}) == 2
 
 
 def test_an_export_says_if_its_user_may_read_only_some_documents(
