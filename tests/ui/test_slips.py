@@ -211,3 +211,59 @@ def test_a_document_that_is_not_found_may_only_be_hidden(look: Look, raftdoc_dat
     press(page, "Write it again")
     expect(page.get_by_text("Saved", exact=True)).to_be_visible()
     assert goods.get("pen") == {"_id": "pen", "stock": 1}
+
+
+def offer_file(page: Page, text: str) -> None:
+    with page.expect_file_chooser() as chooser:
+        press(page, "Import")
+    chooser.value.set_files({"name": "a.ndjson", "mimeType": "application/x-ndjson", "buffer": text.encode()})
+    expect(page.get_by_role("dialog")).to_be_visible()
+
+
+@pytest.mark.parametrize("act", ["Undo", "Create", "Import", "Write it again", "index"])
+def test_the_page_does_not_create_a_renamed_collection_again(
+    look: Look, raftdoc_database: Any, goods: Any, act: str
+) -> None:
+    page = look.at(f"data/{raftdoc_database.name}/goods" + ("?tab=indexes" if act == "index" else ""))
+    expect(page.get_by_text("2 documents, ")).to_be_visible()
+    if act == "Undo":
+        press(page, "pen")
+        press(page, "Delete")
+    elif act == "Create":
+        press(page, "New document")
+        page.get_by_label("Document as JSON").fill("{stock: 1}")
+    elif act == "Import":
+        offer_file(page, "{}")
+    elif act == "index":
+        press(page, "New index")
+        page.get_by_label("Fields").fill("stock")
+    else:
+        press(page, "pen")
+        page.get_by_label("Document as JSON").fill("{stock: 1}")
+        goods.delete("pen")
+        press(page, "Save")
+    button = page.get_by_role("button", name="Create" if act == "index" else act, exact=True).last
+    expect(button).to_be_visible()
+    goods.rename("wares")
+    button.click()
+    expect(page.get_by_text("goods was renamed or deleted")).to_be_visible()
+    assert "goods" not in [info.name for info in raftdoc_database.collections()]
+
+
+@pytest.mark.parametrize(
+    ("line", "told"),
+    [
+        ('{"price": {"$numberDouble": "1.5"}}', "does not convert $numberDouble"),
+        ('{"_id": {"$numberInt": "1"}}', "does not convert $numberInt"),
+        ('{"_id": "00000000-0000-0000-0000-000000000000"}', "with another type"),
+    ],
+)
+def test_an_import_says_which_form_of_json_it_cannot_take(
+    look: Look, raftdoc_database: Any, goods: Any, line: str, told: str
+) -> None:
+    goods.insert_one({"_id": {"$binary": {"base64": "A" * 22 + "==", "subType": "04"}}})
+    page = look.at(f"data/{raftdoc_database.name}/goods")
+    offer_file(page, line)
+    press(page, "Import")
+    expect(page.get_by_text(told)).to_be_visible()
+    assert goods.count_documents({}) == 3

@@ -250,6 +250,25 @@ def test_an_export_says_that_a_grant_has_narrowed_it(browser: Browser, locked: L
     assert look.faults == []
 
 
+def test_the_page_offers_only_once_to_write_a_hidden_document_again(browser: Browser, locked: LocalCluster) -> None:
+    grant = {"database": "shop", "verbs": {"read": {"filter": {"of": "$user.name"}}, "write": {}}}
+    with Client(locked.urls, user="ada", password="correct horse") as client:
+        client.create_user("wes", password="battery staple", grants=[grant])
+        tasks = client["shop"]["tasks"]
+        tasks.put("sweep", {"of": "wes"})
+        page = look_at(browser, locked.urls[0]).at("data/shop/tasks")
+        log_in(page, "battery staple", "wes")
+        page.get_by_role("button", name="sweep").click()
+        page.get_by_label("Document as JSON").fill("{done: true}")
+        tasks.put("sweep", {"of": "eve"})
+        for name in ("Save", "Write it again"):
+            page.get_by_role("button", name=name, exact=True).click()
+        expect(page.get_by_text("exists, but you may not read it")).to_be_visible()
+        assert tasks.get("sweep") == {"_id": "sweep", "of": "eve"}
+        client["shop"].drop_collection("tasks")
+    page.context.close()
+
+
 def test_who_may_see_no_data_is_not_told_that_there_is_none(browser: Browser, locked: LocalCluster) -> None:
     with Client(locked.urls, user="ada", password="correct horse") as client:
         client.create_user("mia", password="battery staple", roles=["monitor"])

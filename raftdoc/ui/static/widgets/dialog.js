@@ -166,10 +166,16 @@ export function problemBox(error) {
   return h(
     "div",
     { class: "problem" },
-    h("p", null, error.message),
+    h("p", null, inPageWords(error.message)),
     places.length > 0 && h("ul", null, places.map((each) => h("li", null, each.pointer || each.line ? h("code", null, each.pointer ?? `line ${each.line}`) : null, " ", each.detail))),
     help && h("p", { class: "muted" }, help),
   );
+}
+
+/** A node says what it keeps a name of Extended JSON for, such as NaN. Most files mean an ordinary value by it. @param {string} detail */
+export function inPageWords(detail) {
+  const tag = /'(\$(?:number(?:Int|Long|Double)|uuid))' is reserved/.exec(detail)?.[1];
+  return tag ? `This page does not convert ${tag} of Extended JSON. Write ${tag === "$uuid" ? "$binary" : "a plain, finite number"}, or use raftdoc import.` : detail;
 }
 
 const MAY_BE_DONE = "It may have been done all the same: look before you try again.";

@@ -46,16 +46,19 @@ export async function openCollection(view, signal, database, name, address) {
     database,
     name,
     actions,
+    wasMissing: false,
     rename: () => askForNewName(api.collectionPath(database, name), name, (to) => link("data", [database, to]), (to) => followRename(database, name, to)),
     drop: () => dropCollection(database, name, signal),
     refreshSize: async () => {
       const found = await api.get(api.collectionPath(database, name), { signal });
+      place.wasMissing = false;
       show(size, `${things(found.document_count, "document")}, ${bytes(found.document_bytes)}`);
       return found;
     },
   };
-  place.refreshSize().catch(() => {
+  place.refreshSize().catch((error) => {
     // The list below says what is wrong.
+    place.wasMissing = error.code === "collection_not_found";
   });
   await tab[2](content, signal, place, address);
 }
@@ -65,6 +68,7 @@ export async function openCollection(view, signal, database, name, address) {
  * @property {string} database
  * @property {string} name
  * @property {HTMLElement} actions where buttons for the whole collection go
+ * @property {boolean} wasMissing the user has opened a collection that does not exist, so a write may create it
  * @property {() => void} rename
  * @property {() => Promise<void>} drop
  * @property {() => Promise<any>} refreshSize

@@ -9,6 +9,7 @@ import { confirm, note, problemBox } from "../../widgets/dialog.js";
 import { icon } from "../../core/icons.js";
 import { JsonField } from "../../widgets/json-text.js";
 import { askAboutConflict } from "./conflict.js";
+import { checkStillThere } from "./presence.js";
 import { rememberDeleted, undoDelete } from "./undo.js";
 
 /**
@@ -226,6 +227,7 @@ export class DocumentPanel {
 
   /** @param {Map<string, any>} document */
   async insert(document) {
+    await checkStillThere(this.place);
     const path = api.collectionPath(this.place.database, this.place.name, "docs");
     const body = write(document);
     const key = this.unsettled?.body === body ? this.unsettled.key : api.freshKey();
@@ -251,7 +253,7 @@ export class DocumentPanel {
       await this.saved(answer, document, { isNew: answer.status === 201 });
     } catch (error) {
       if (!(error instanceof api.Problem) || error.status !== 412) throw error;
-      await this.settle(document);
+      await this.settle(document, { isTaken: "If-None-Match" in condition });
     }
   }
 
@@ -275,8 +277,13 @@ export class DocumentPanel {
     this.onChange({ id: this.id, document: parse(this.stored), isNew });
   }
 
-  /** Somebody else has changed the document: let the user decide. @param {Map<string, any>} mine */
-  async settle(mine) {
+  /**
+   * Somebody else has changed the document: let the user decide.
+   *
+   * @param {Map<string, any>} mine
+   * @param {{isTaken: boolean}} refusal whether it has said that a document has this id
+   */
+  async settle(mine, { isTaken }) {
     this.status.textContent = "";
     const before = parse(this.stored);
     let now = null;
@@ -287,6 +294,7 @@ export class DocumentPanel {
       // Safety: another write would create the collection again, with a second copy of the document.
       if (error.code === "collection_not_found") throw new Error(`Somebody else has renamed or deleted the collection ${this.place.name}. Your change is not saved: copy it before you leave.`);
       if (error.code !== "document_not_found") throw error;
+      if (isTaken) throw new Error("This document exists, but you may not read it any more. Your change is not saved: copy it before you leave.");
     }
     // Each way on from here replaces the text, and knows only what was sent.
     if (this.field.text !== this.sent) throw new Error("Somebody else has changed this document, so yours is not saved. Save again to compare it with all that you have typed.");
@@ -311,6 +319,7 @@ export class DocumentPanel {
     if (now) this.take(now);
     this.sent = this.field.text = pretty(choice.document);
     this.status.textContent = "Saving…";
+    if (!now) await checkStillThere(this.place);
     await this.replace(choice.document, now ? { "If-Match": now.etag } : { "If-None-Match": "*" });
   }
 

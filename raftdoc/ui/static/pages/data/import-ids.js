@@ -3,40 +3,42 @@
 import * as api from "../../core/api.js";
 import { Exact, JsonFault, parse, same, tagOf, write } from "../../core/json.js";
 import { spellsValue } from "../../core/tables.js";
-import { storedUuid } from "../../core/uuid.js";
+import { storedUuid, uuidText } from "../../core/uuid.js";
 
 /** This many of the longest ids fit into the body of a query. */
 const IDS_OF_REQUEST = 1_000;
 /** Of one id: those of an object multiply with its members. */
 const LOOKALIKES_MAX = 64;
+const OBJECT_ID = /^[0-9a-f]{24}$/i;
 /** A cell that `raftdoc import --infer` reads as a binary UUID. */
 const TAGGED_UUID = /^\{\s*"\$uuid"\s*:\s*"(.*)"\s*\}$/;
 /** What `raftdoc export --plain` writes without its tag. A decimal with up to 18 digits and no fraction equals an integer. */
 const PLAIN_FORMS = Object.entries({
   $date: /^\d{4}-\d\d-\d\dT\d\d:\d\d(?::\d\d(?:\.\d{1,9})?)?(?:Z|[+-]\d\d:?(?:\d\d)?)$/,
-  $oid: /^[0-9a-f]{24}$/i,
+  $oid: OBJECT_ID,
   $numberDecimal: /^-?(?!\d{1,18}$|0\d|[0.]*[1-9](?:\.?\d){34})\d+(?:\.\d+)?(?:e[+-]\d{1,3})?$/i,
 });
 
 /**
- * Refuse a table with an id that the collection does not have, if it has one that differs only by its type.
+ * Refuse a file with an id that the collection does not have, if it has one that differs only by its type.
  * A cell does not tell the text "7" from the number 7, so a table that was exported could double its documents.
+ * In JSON, only a UUID or an ObjectId is in doubt.
  *
  * @param {import("./collection.js").Place} place
- * @param {string[]} lines the documents of the table
- * @param {any[]} cells their ids, as `idCellsOf` gives them
+ * @param {string[]} lines the documents of the file
+ * @param {any[] | null} cells their ids, as `idCellsOf` gives them; null: the file is JSON
  * @param {AbortSignal} signal
  */
 export async function checkIdTypes(place, lines, cells, signal) {
   // An object has many lookalikes. They do not matter in an empty collection, nor if the id itself is there.
-  const areObjects = cells[0] instanceof Map;
-  if (areObjects && !(await hasDocuments(place, signal))) return;
+  const areObjects = cells?.[0] instanceof Map;
+  if ((areObjects || !cells) && !(await hasDocuments(place, signal))) return;
   for (let begin = 0; begin < lines.length; begin += IDS_OF_REQUEST) {
-    const ids = lines.slice(begin, begin + IDS_OF_REQUEST).map((line) => parse(line).get("_id"));
+    const ids = lines.slice(begin, begin + IDS_OF_REQUEST).map(idOf);
     const known = await existing(place, areObjects ? ids.filter(mayBeId) : [], signal);
     const pairs = ids.flatMap((id, index) => {
       if (id !== undefined && known.has(keyOf(id))) return [];
-      return valuesLike(cells[begin + index]).filter((other) => mayBeId(other) && !same(id, other)).map((other) => ({ id, other }));
+      return (cells ? valuesLike(cells[begin + index]) : formsOf(id)).filter((other) => mayBeId(other) && !same(id, other)).map((other) => ({ id, other }));
     });
     const others = await existing(place, pairs.map(({ other }) => other), signal);
     const doubtful = pairs.filter(({ other }) => others.has(keyOf(other)));
@@ -44,8 +46,9 @@ export async function checkIdTypes(place, lines, cells, signal) {
     const twice = doubtful.find(({ id }) => !replaced.has(keyOf(id)));
     if (!twice) continue;
     const stored = others.get(keyOf(twice.other));
-    const remedy = typeof stored === "string" ? "read numbers as texts" : "use raftdoc import";
-    throw new Error(`Nothing was imported: ${place.name} has the _id ${write(stored)}, which the file has with another type. Such documents would be there twice. Import NDJSON, which keeps all types, or ${remedy}.`);
+    const other = cells && typeof stored === "string" ? "read numbers as texts" : "use raftdoc import";
+    const remedy = cells ? "Import NDJSON, which keeps all types" : "Write the ids as the collection has them";
+    throw new Error(`Nothing was imported: ${place.name} has the _id ${write(stored)}, which the file has with another type. Such documents would be there twice. ${remedy}, or ${other}.`);
   }
 }
 
@@ -89,7 +92,7 @@ async function hasDocuments(place, signal) {
  * @returns {any[]}
  */
 function valuesLike(cell) {
-  if (cell instanceof Map) return objectsLike(cell);
+  if (cell instanceof Map) return objectsLike(cell, valuesLike);
   if (cell === "") return [undefined, null, ""];
   const uuid = storedUuid(TAGGED_UUID.exec(cell)?.[1] ?? cell);
   if (uuid) return [cell, uuid];
@@ -102,11 +105,20 @@ function valuesLike(cell) {
   }
 }
 
-/** @param {Map<string, any>} cells */
-function objectsLike(cells) {
+/** Return a value with each UUID and ObjectId in it as a text, and with its tag. @param {any} value @returns {any[]} */
+function formsOf(value) {
+  if (value instanceof Map && !tagOf(value)) return objectsLike(value, formsOf);
+  let other = null;
+  if (typeof value === "string") other = OBJECT_ID.test(value) ? new Map([["$oid", value]]) : storedUuid(value);
+  else if (value instanceof Map) other = value.get("$binary") instanceof Map ? uuidText(value.get("$binary")) : value.get("$oid");
+  return other ? [value, other] : [value];
+}
+
+/** @param {Map<string, any>} cells @param {(cell: any) => any[]} like */
+function objectsLike(cells, like) {
   let objects = [new Map()];
   for (const [name, cell] of cells) {
-    const values = valuesLike(cell);
+    const values = like(cell);
     objects = objects.flatMap((object) => values.map((value) => (value === undefined ? object : new Map(object).set(name, value)))).slice(0, LOOKALIKES_MAX);
   }
   return objects.flatMap((object) => (object.size ? [object] : [undefined, null]));
@@ -148,11 +160,17 @@ async function existing(place, ids, signal) {
  * @returns {string | null} null: the line has no id, or cannot be read
  */
 export function idKeyOf(line) {
+  const id = idOf(line);
+  return id === undefined ? null : keyOf(id);
+}
+
+/** @param {string} line @returns {any} undefined: the line has no id, or cannot be read */
+function idOf(line) {
   try {
     const document = parse(line);
-    return document instanceof Map && document.has("_id") ? keyOf(document.get("_id")) : null;
+    return document instanceof Map ? document.get("_id") : undefined;
   } catch (error) {
-    if (error instanceof JsonFault) return null;
+    if (error instanceof JsonFault) return undefined;
     throw error;
   }
 }

@@ -7,9 +7,10 @@ import { checkEncoding, ENCODINGS, tellingWord, textIn, unicodeText } from "../.
 import { bytes, count, things } from "../../core/format.js";
 import { idText, parse, plain, write } from "../../core/json.js";
 import { documentsOf, idCellsOf, joinedLineOf, readRows, textsAmongNumbers } from "../../core/tables.js";
-import { closeOnLeave, note, noteProblem, openDialog, problemBox } from "../../widgets/dialog.js";
+import { closeOnLeave, inPageWords, note, noteProblem, openDialog, problemBox } from "../../widgets/dialog.js";
 import { jsonView } from "../../widgets/json-text.js";
 import { checkIdTypes, idKeyOf } from "./import-ids.js";
+import { checkStillThere } from "./presence.js";
 
 /** Above this, the command is the better way: it needs no memory for the whole file. */
 const FILE_MAX = 256 * 1024 * 1024;
@@ -123,7 +124,7 @@ async function offerFile(place, file, done) {
         for (const control of controls) control.disabled = true;
         trouble.replaceChildren();
         try {
-          if (isTable) await checkIdTypes(place, lines, idCells, stopping.signal);
+          await checkIdTypes(place, lines, isTable ? idCells : null, stopping.signal);
         } catch (error) {
           trouble.replaceChildren(problemBox(error));
           for (const control of controls) control.disabled = false;
@@ -188,6 +189,7 @@ async function send(place, lines, replaces, signal, tell) {
   while (begin < lines.length && !signal.aborted) {
     const chunk = chunkFrom(lines, begin, replaces);
     try {
+      await checkStillThere(place);
       const answer = replaces
         ? await api.send("POST", `${api.collectionPath(place.database, place.name, "bulk")}?ordered=false`, { body: chunk.map((line, index) => asReplacement(line, begin + index + 1)).join("\n"), type: "application/x-ndjson", once: true, isPartial, signal })
         : await api.send("POST", api.collectionPath(place.database, place.name, "docs"), { body: chunk.join("\n"), type: "application/x-ndjson", once: true, isPartial, signal });
@@ -282,7 +284,7 @@ function problemText(error, begin) {
   const place = error instanceof api.Problem ? error.places[0] : undefined;
   // The lines of a request are not those of the file, which can have empty ones, a head, or a list.
   const where = place?.line ? `Document ${count(begin + place.line)}: ` : "";
-  return where + (place?.detail ?? (error instanceof Error ? error.message : String(error)));
+  return where + inPageWords(place?.detail ?? (error instanceof Error ? error.message : String(error)));
 }
 
 /**

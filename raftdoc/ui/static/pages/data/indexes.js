@@ -6,6 +6,7 @@ import { ago, bytes, count } from "../../core/format.js";
 import { write } from "../../core/json.js";
 import { readNames } from "../../core/names.js";
 import { confirm, noteProblem, openForm } from "../../widgets/dialog.js";
+import { checkStillThere } from "./presence.js";
 
 const LOOK_MS = 2_000;
 
@@ -129,6 +130,7 @@ function askForIndex(place, done) {
         unique: unique.checked || undefined,
         expire_after_s: expire.value ? Number(expire.value) : undefined,
       };
+      await checkStillThere(place);
       await api.change("POST", api.collectionPath(place.database, place.name, "indexes"), body);
       done();
     },

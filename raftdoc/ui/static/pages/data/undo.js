@@ -2,6 +2,7 @@
 
 import * as api from "../../core/api.js";
 import * as store from "../../core/store.js";
+import { checkStillThere } from "./presence.js";
 
 /**
  * @param {import("./collection.js").Place} place
@@ -34,6 +35,7 @@ export function followRename(database, collection, to) {
 /** Write a deleted document again, unless there is another one with its id by now. @param {store.Deleted} deleted */
 export async function undoDelete(deleted) {
   const path = api.documentPath(deleted.database, deleted.collection, deleted.id);
+  await checkStillThere({ database: deleted.database, name: deleted.collection });
   try {
     await api.send("PUT", path, { body: deleted.text, headers: { "If-None-Match": "*" }, once: true });
   } catch (error) {
