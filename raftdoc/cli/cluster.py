@@ -183,7 +183,8 @@ def _until_member(arguments: argparse.Namespace, node: str, *, must_answer: bool
             if state == UNKNOWN:
                 complain(
                     "waiting for it: start it with the cluster_id and the secret of the cluster, an empty data "
-                    "directory, addresses of its own, and the URL of any node as join"
+                    "directory, addresses of its own, and the URL of any node as join. If it runs, its log says why "
+                    "it waits"
                 )
         return state not in (UNKNOWN, "joining", DOWN)
 

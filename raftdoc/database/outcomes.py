@@ -10,6 +10,7 @@ from raftdoc.document import DocumentId, id_text
 from raftdoc.errors import (
     CATALOGUE,
     MISSING,
+    ChangePending,
     Conflict,
     DuplicateKey,
     KeyExpired,
@@ -149,6 +150,8 @@ def error_of(code: str, names: dict[str, str], data: Any = None) -> RaftdocError
         return StateCorrupt(f"apply answered an unknown code {code!r}")
     if cls is LimitReached:
         return LimitReached(_limit_of(names))
+    if cls is ChangePending:
+        names = {**names, "pending": data}
     return cls(DETAILS.get(code, Conflict.title).format_map(_Names(names)))
 
 
@@ -225,7 +228,10 @@ DETAILS = {
     "conflict": "it already exists with other options",
     "other_cluster": "the node belongs to another cluster",
     "node_id_used": "the id {node} belongs, or belonged, to another node: the id of a node is never used again",
-    "change_pending": "another node is joining or leaving; wait until that is done, or remove that node",
+    "change_pending": (
+        "node {pending} is joining or leaving, and only one node can at a time: wait until that is done. "
+        "If it does not end, see `raftdoc diagnostics health`"
+    ),
     "quorum_at_risk": "node {node} is the only one: it cannot be removed",
     "last_administrator": (
         "then nobody could administrate the cluster: the first user has to have the role root and a password, and the "

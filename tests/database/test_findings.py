@@ -271,6 +271,13 @@ def test_the_link_to_a_node_that_is_gone_is_not_called_broken() -> None:
     assert [finding.code for finding in findings(cluster)] == ["node_gone"]
 
 
+def test_a_removal_is_not_said_to_go_on_while_another_member_does_not_answer() -> None:
+    members = (*WELL.members[:2], Member(N3, "leaving"))
+    for gone, words in ((N2, "/v1/operations/remove-n3 shows what it waits for"), (N3, "goes on by itself")):
+        helps = {found.code: found.help for found in findings(replace(without(gone), members=members))}
+        assert words in helps["node_leaving"]
+
+
 def test_a_join_is_not_said_to_go_on_while_its_node_does_not_answer() -> None:
     (found,) = findings(replace(WELL, members=(*WELL.members, Member(NodeId("n4"), "joining"))))
     assert found.text == "n4 is joining the cluster, but does not answer."

@@ -242,6 +242,23 @@ async def test_a_replaced_node_stays_while_the_new_one_restarts(monkeypatch: pyt
         await world.until("it has moved", lambda: is_settled(world, "n1", "n2", "n4"))
 
 
+async def test_a_removal_names_the_dead_node_that_the_rest_needs_for_a_majority() -> None:
+    async with World() as world:
+        await world.create()
+        await world.stop(NodeId("n3"))
+        transport = world.processes[NodeId("n1")].transport
+        await world.until("its link is down", lambda: not transport.connected(NodeId("n3")))
+        # As if n3 had died just after the removal was allowed.
+        command = commands.set_node_state(NodeId("n2"), "leaving")
+        await world.router("n1").write(CATALOG_GROUP, command, world.request().deadline_ns, has_key=True)
+        database = world.database("n1")
+        detail = (await database.operation(world.request(), "remove-n2")).detail
+        assert "it waits for n3" in detail
+        assert "drain it to go on with n1 alone" in detail
+        await database.drain_member(world.request(), NodeId("n3"), undo=False)
+        await world.until("n2 has left", lambda: world.state_of("n2") == "removed")
+
+
 async def test_a_group_on_its_way_to_a_dead_node_goes_elsewhere_while_no_other_group_may_begin(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -363,7 +380,7 @@ async def test_refusals_change_nothing() -> None:
         assert (outcome.created, member.state) == (True, "joining")
         with pytest.raises(ChangePending):
             await database.add_member(world.request(), joining._replace(id=NodeId("n8")))
-        with pytest.raises(ChangePending):
+        with pytest.raises(ChangePending, match="node n9 is joining or leaving"):
             await database.remove_member(world.request(), NodeId("n3"))
         await database.remove_member(world.request(), NodeId("n9"))
         await world.until("it is gone", lambda: world.state_of("n9") == "removed")

@@ -289,6 +289,13 @@ def _node_moves(cluster: Cluster) -> Iterator[Finding]:
                     "No other node can join or leave meanwhile. If this stays, start it, or read its log. To give it "
                     f"up: raftdoc cluster remove {member.id}"
                 )
+            if member.state == "leaving" and any(
+                other.state == "member" and other.id not in cluster.reports for other in cluster.members
+            ):
+                help = (
+                    f"No other node can join or leave meanwhile. If this stays, GET /v1/operations/remove-{member.id} "
+                    "shows what it waits for."
+                )
             if member.state == "draining":
                 help = f"GET /v1/operations/drain-{member.id} shows how far it is, and what it waits for."
                 if not any(member.id in group.replicas for group in cluster.groups if group.id != CATALOG_GROUP):

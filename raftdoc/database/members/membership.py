@@ -313,12 +313,19 @@ def _shortages(view: View, record: NodeRecord) -> list[str]:
             "that is down, or add a new one"
         )
     if record.state == "leaving":
+        living = [node.id for node in view.members() if node.is_alive]
+        down = [node.id for node in view.members() if not node.is_alive]
         # Only the conductor knows for how long a node has been down.
         nodes = {id: node._replace(is_suspect=not node.is_alive) for id, node in view.nodes.items()}
         if absent := awaited(view._replace(nodes=nodes), record.id):
             found.append(
                 f"it waits up to {SUSPECT_MINUTES} minutes for {' or '.join(absent)}, because no other node can take a "
                 "replica: start a node that is down, or drain it to go on without it"
+            )
+        elif len(living) == 1 and down:
+            found.append(
+                f"it waits for {' or '.join(down)}, because the nodes that stay have no living majority: start a node "
+                f"that is down. If it is lost for good, drain it to go on with {living[0]} alone"
             )
     few = sum(len(group.replicas) < group.replica_count for group in view.groups)
     if few:
