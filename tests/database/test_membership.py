@@ -252,11 +252,28 @@ async def test_a_removal_names_the_dead_node_that_the_rest_needs_for_a_majority(
         command = commands.set_node_state(NodeId("n2"), "leaving")
         await world.router("n1").write(CATALOG_GROUP, command, world.request().deadline_ns, has_key=True)
         database = world.database("n1")
+        # A refusal of the repeated command would say that the node stays.
+        assert (await database.remove_member(world.request(), NodeId("n2"))).state == "leaving"
         detail = (await database.operation(world.request(), "remove-n2")).detail
         assert "it waits for n3" in detail
         assert "drain it to go on with n1 alone" in detail
         await database.drain_member(world.request(), NodeId("n3"), undo=False)
         await world.until("n2 has left", lambda: world.state_of("n2") == "removed")
+
+
+async def test_a_finished_removal_says_that_a_missing_replica_is_still_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World() as world:
+        await world.create()
+        database = world.database("n1")
+        await database.remove_member(world.request(), NodeId("n3"))
+        await world.until("n3 has left", lambda: world.state_of("n3") == "removed")
+        with monkeypatch.context() as held:
+            held.setattr(conductor.Conductor, "_conduct", lambda *_: asyncio.sleep(0))
+            await world.join("n4")
+            await world.until("the copy begins", lambda: "n4" in record(world).wanted)
+            assert "stop no node" in (await database.operation(world.request(), "remove-n3")).detail
+        await world.until("it has moved", lambda: is_settled(world, "n1", "n2", "n4"))
+        assert "stop no node" not in (await database.operation(world.request(), "remove-n3")).detail
 
 
 async def test_a_group_on_its_way_to_a_dead_node_goes_elsewhere_while_no_other_group_may_begin(

@@ -126,7 +126,7 @@ class Membership:
             NoLeader: a group that would be changed has no leader now.
         """
         await self._router.catalog_barrier(request)
-        if self._record(node).state != "removed":
+        if self._record(node).state not in ("leaving", "removed"):
             await self._check_quorums(node, request.deadline_ns)
         return await self._set_state(request, node, "leaving")
 
@@ -151,7 +151,12 @@ class Membership:
         if kind == "drain" and left and record.state == "member":
             # The drain never began, or was undone.
             raise NotFound("operation", id)
-        return _progress(id, kind, record, left, self._notes(), self._views.view())
+        progress = _progress(id, kind, record, left, self._notes(), self._views.view())
+        if kind != "join" and not left and self._has_growing_group():
+            # A node without replicas is replaced at once, long before the new one has the missing copies.
+            advice = "missing replicas are still being copied: stop no node until `raftdoc cluster rebalance` has ended"
+            return progress._replace(detail=f"{progress.detail}; {advice}")
+        return progress
 
     async def transfer(self, group: GroupId, target: NodeId | None, deadline_ns: int | None) -> None:
         """Begin to hand the leadership of a group over, wherever its leader is. It stays there for a while.
@@ -269,6 +274,10 @@ class Membership:
     def _groups_of(self, node: NodeId) -> tuple[GroupId, ...]:
         records = self._directory.catalog.groups.values()
         return tuple(sorted(record.group for record in records if node in record.replicas))
+
+    def _has_growing_group(self) -> bool:
+        """Return whether a group gets a replica, and gives up none for it."""
+        return any({*record.wanted} == {*record.replicas} for record in self._directory.catalog.groups.values())
 
     def _notes(self) -> list[str]:
         return [record.note for record in self._directory.catalog.groups.values() if record.note]
