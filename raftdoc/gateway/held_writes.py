@@ -190,7 +190,7 @@ def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem], l
     items, written, changes = [], [], plan.changes()
     if len(found) > 1 and changes and sum(len(text or b"") for text in changes[0][1:]) > REPEATED_BYTES_MAX:
         changes = []
-    shown, byte_count = b"null", 0
+    shown, document, byte_count = b"null", None, 0
     for before in found:
         document = orjson.loads(before)
         id, after = document["_id"], b"null"
@@ -213,5 +213,5 @@ def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem], l
         written.append(Versions(id_key(changed.upserted_id), None, made))
         shown = made if wanted.answer == Answer.AFTER else b"null"
     if wanted.answer != Answer.NONE and shown != b"null":
-        changed.document = plan.shown(shown)
+        changed.document = plan.shown(shown, before=document)
     return changed, items, written

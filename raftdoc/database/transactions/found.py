@@ -247,7 +247,8 @@ def _answers(plan: Plan, found: Found | None, id: DocumentId, after: bytes) -> t
     kept: dict[str, JsonValue] = {"id": id} if found is None else {}
     if plan.wanted.answer is not Answer.NONE:
         before = NOTHING if found is None else encode_json(found.document)
-        kept["document"] = orjson.loads(plan.shown(before if plan.wanted.answer is Answer.BEFORE else after))
+        shown = before if plan.wanted.answer is Answer.BEFORE else after
+        kept["document"] = orjson.loads(plan.shown(shown, before=None if found is None else found.document))
     answer = OWN_ANSWER + encode_json(kept)
     if len(answer) <= TRANSACTION_ANSWER_BYTES_MAX:
         return answer, answer

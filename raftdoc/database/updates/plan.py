@@ -191,16 +191,22 @@ class Plan:
         """Return whether a document sorts behind the version of it that a query has returned as the first."""
         return self.sort is not None and self.sort.key(document) > self.sort.key(orjson.loads(queried))
 
-    def shown(self, document: bytes) -> bytes:
+    def shown(self, document: bytes, *, before: dict[str, JsonValue] | None = None) -> bytes:
         """Return what the answer shows of a document (JSON, or null).
 
+        Ahead of the write, pass the version that the filter has matched as `before`.
+
         Raises:
-            InvalidQuery: an expression of the projection cannot take a value of the document.
+            InvalidQuery: an expression of the projection cannot take a value of the document, or its positional `$`
+                would show another element than the one that matched.
         """
         if self._projection is None or document == b"null":
             return document
         self.rest()
-        return encode_json(self._projection.apply(orjson.loads(document), self._placing, self.context))
+        decoded = orjson.loads(document)
+        if before is not None and self.wanted.answer is Answer.AFTER:
+            self._projection.check_same_element(before, decoded, self._placing, self.context)
+        return encode_json(self._projection.apply(decoded, self._placing, self.context))
 
     @property
     def has_to_be_shown_first(self) -> bool:
@@ -217,8 +223,10 @@ class Plan:
         """
         if self.wanted.answer is Answer.BEFORE:
             self.shown(b"null" if found is None else encode_json(found.document))
+        elif found is None:
+            self.shown(self.created()[1])
         else:
-            self.shown(self.created()[1] if found is None else self.changed(found.document))
+            self.shown(self.changed(found.document), before=found.document)
 
     def changes(self) -> list[EncodedChange]:
         """Return the changes that the steps of this plan refer to."""

@@ -10,12 +10,13 @@ the order of the projection. The document itself never changes, but the result m
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import assert_never
+from typing import NamedTuple, assert_never
 
 from raftdoc.document.path import MISSING, Missing, Path
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
+from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.computed import Elements, computed
 from raftdoc.query.expressions.scope import Reading
@@ -55,6 +56,11 @@ def parse_projection(
     check_spec_size(spec, pointer)
     mode, root = ProjectionParser(variables, reading or Reading(), is_stage=is_stage).parse(spec, pointer)
     return Projection(mode, root, pointer)
+
+
+class _Element(NamedTuple):
+    place: int
+    value: JsonValue
 
 
 class Projection:
@@ -110,6 +116,19 @@ class Projection:
                 pointer=self._pointer,
                 mongo_code=224,
             )
+
+    def check_same_element(self, before: Document, after: Document, filter: Filter, context: Context) -> None:
+        """Check that an update has not passed the positional `$` on to another element.
+
+        Raises:
+            InvalidQuery: both the position and the value of the element differ.
+        """
+        if self._positional is None:
+            return
+        old, new = (self._take_position(dict(each), each, filter, context) for each in (before, after))
+        if old is not None and new is not None and old.place != new.place and old.value != new.value:
+            detail = "after the update, the filter matches another element: ask for the document before the update"
+            raise self._no_position(detail, BAD_VALUE)
 
     def apply(self, document: Document, filter: Filter | None, context: Context) -> Document:
         """Return the projected document. The document has matched `filter`.
@@ -188,8 +207,10 @@ class Projection:
             case _:
                 assert_never(leaf)
 
-    def _take_position(self, projected: Document, document: Document, filter: Filter | None, context: Context) -> None:
-        """Reduce the first array on the path to the element that made the filter match."""
+    def _take_position(
+        self, projected: Document, document: Document, filter: Filter | None, context: Context
+    ) -> _Element | None:
+        """Reduce the first array on the path to the element that made the filter match, and return that element."""
         path = self._positional
         assert path is not None
         parent = projected
@@ -202,10 +223,11 @@ class Projection:
                 if place >= len(value):
                     raise self._no_position("the element that matched is not in this array", 51247)
                 parent[name] = [value[place]]
-                return
+                return _Element(place, value[place])
             if not isinstance(value, dict) or tag_of(value) is not None:
-                return
+                break
             parent[name] = parent = dict(value)
+        return None
 
     def _no_position(self, detail: str, mongo_code: int) -> InvalidQuery:
         return InvalidQuery(f"positional projection: {detail}", pointer=self._pointer, mongo_code=mongo_code)
