@@ -54,3 +54,18 @@ async def test_a_bulk_is_divided_in_one_way_whatever_the_node_learns_meanwhile()
         asyncio.get_running_loop().call_soon(known.learn, "shop", "orders", Moved(is_whole=True))
         assert await known.divide("shop", "orders", IDS) == before
         assert list((await known.divide("shop", "orders", IDS)).values()) == [IDS]
+
+
+async def test_a_repeated_id_does_not_overtake_the_chunk_that_waits_for_its_turn(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # Each full chunk takes long because of its array, and the last one does not.
+    monkeypatch.setattr(bulk, "CHUNK_DOCUMENTS", 2)
+    items = [(id, b'{"_id":%d,"tags":[%b0]}' % (id, b"0," * 2000)) for id in range(6)]
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {})
+        await database.create_index(world.request(), "shop", "orders", {"fields": {"tags": 1}})
+        items.append((5, b'{"_id":5}'))
+        outcomes = await database.create_documents(world.request(), "shop", "orders", items, atomic=False)
+    assert [outcome.code for outcome in outcomes] == ["ok"] * 6 + ["duplicate_key"]
