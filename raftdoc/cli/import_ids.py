@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import uuid
+from array import array
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from itertools import islice, product
@@ -116,33 +117,50 @@ async def may_have_lookalikes(collection: AsyncCollection[Any]) -> bool:
     return False
 
 
-async def check_id_types(
-    collection: AsyncCollection[Any], batch: Sequence[Record], doubt: IdDoubt, id_source: str | None
-) -> None:
-    """Refuse a batch with an id that the collection does not have, if it has one that looks the same.
+class IdCheck:
+    """Checks the batches of one file, in their order."""
 
-    `id_source`: what `--id` names.
+    def __init__(self, collection: AsyncCollection[Any], doubt: IdDoubt, id_source: str | None) -> None:
+        """`id_source`: what `--id` names."""
+        self._collection = collection
+        self._doubt = doubt
+        self._id_source = id_source
+        self._own_hashes = array("q")
+        """Of the ids in doubt that JSON has had so far. A set would need ten times the memory."""
 
-    Raises:
-        CannotGoOn: it says how the caller decides.
-    """
-    pairs = [(record, record.id, lookalikes(record, doubt)) for record in batch if record.id is not None]
-    found = await _existing(collection, [id for _, _, others in pairs for id in others.values()])
-    doubtful = [(record, id, found[key]) for record, id, others in pairs for key in others if key in found]
-    replaced = await _existing(collection, [id for _, id, _ in doubtful])
-    for record, id, other in doubtful:
-        if id_key(id) not in replaced:
-            remedy = f"Export as NDJSON, which keeps all types{_remedy(record, other)}"
-            if id_source is not None:
-                remedy = f"Rename {id_source} to _id in the file, and leave out --id, which makes texts"
-            elif doubt == IdDoubt.TAG:
-                remedy = 'Write the ids as the collection has them; {"$uuid": "..."} is a binary UUID'
-            raise CannotGoOn(
-                f"{record.place}: {collection.name} has the _id {orjson.dumps(other).decode()}, which the file has "
-                f"with another type: such documents would be there twice, so nothing from {batch[0].place} on was "
-                f"created. {remedy}. If the file has other documents, --id _id imports them without this check, and "
-                "makes texts of ids that are numbers"
-            )
+    async def check(self, batch: Sequence[Record]) -> None:
+        """Refuse a batch with an id that the collection does not have, if it has one that looks the same.
+
+        Raises:
+            CannotGoOn: it says how the caller decides.
+        """
+        pairs = [(record, record.id, lookalikes(record, self._doubt)) for record in batch if record.id is not None]
+        if self._doubt == IdDoubt.TAG:
+            self._own_hashes.extend(hash(id_key(id)) for _, id, others in pairs if others)
+        found = await _existing(self._collection, [id for _, _, others in pairs for id in others.values()])
+        doubtful = [(record, id, key) for record, id, others in pairs for key in others if key in found]
+        replaced = await _existing(self._collection, [id for _, id, _ in doubtful])
+        doubled = [(record, key) for record, id, key in doubtful if id_key(id) not in replaced]
+        if not doubled:
+            return
+        # A file that has both forms of an id means two documents. The import itself may have created the first.
+        own = {hash(key) for _, key in doubled}.intersection(self._own_hashes)
+        for record, key in doubled:
+            if hash(key) not in own:
+                raise self._refusal(record, found[key], batch[0])
+
+    def _refusal(self, record: Record, other: DocumentId, first: Record) -> CannotGoOn:
+        remedy = f"Export as NDJSON, which keeps all types{_remedy(record, other)}"
+        if self._id_source is not None:
+            remedy = f"Rename {self._id_source} to _id in the file, and leave out --id, which makes texts"
+        elif self._doubt == IdDoubt.TAG:
+            remedy = 'Write the ids as the collection has them; {"$uuid": "..."} is a binary UUID'
+        return CannotGoOn(
+            f"{record.place}: {self._collection.name} has the _id {orjson.dumps(other).decode()}, which the file has "
+            f"with another type: such documents would be there twice, so nothing from {first.place} on was "
+            f"created. {remedy}. If the file has other documents, --id _id imports them without this check, and "
+            "makes texts of ids that are numbers"
+        )
 
 
 async def _existing(collection: AsyncCollection[Any], ids: Sequence[DocumentId]) -> dict[bytes, DocumentId]:

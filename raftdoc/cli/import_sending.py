@@ -17,9 +17,9 @@ from raftdoc.cli.access.grants import covers_only_some
 from raftdoc.cli.commands import complain, first_fault
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.notes import Hint, Notes
-from raftdoc.cli.files.reading import IdDoubt, Reading
+from raftdoc.cli.files.reading import Reading
 from raftdoc.cli.import_first_release import check_not_begun
-from raftdoc.cli.import_ids import check_id_types, may_have_lookalikes, stored_documents
+from raftdoc.cli.import_ids import IdCheck, may_have_lookalikes, stored_documents
 from raftdoc.cli.import_runs import REMEDIES, CannotGoOn, Policy, Run, Runs, source_of
 from raftdoc.cli.progress import Progress, clear_line
 from raftdoc.document import DocumentId, id_key, is_same_json, with_id
@@ -157,9 +157,7 @@ class Import:
         self._policy = policy
         self._is_catching_up = False
         """What is sent was done before: a change of the file is to be found before anything behind it is created."""
-        self._checks_ids = False
-        self._id_source: str | None = None
-        self._id_doubt = IdDoubt.TYPE
+        self._id_check: IdCheck | None = None
         self._runs = Runs(client, database, collection)
 
     async def run(
@@ -189,8 +187,9 @@ class Import:
             if self._is_drop:
                 await self._drop()
             elif source.id_doubt is not None:
-                self._id_source, self._id_doubt = source.id_source, source.id_doubt
-                self._checks_ids = await may_have_lookalikes(self._client.database(self._database)[self._collection])
+                collection = self._client.database(self._database)[self._collection]
+                if await may_have_lookalikes(collection):
+                    self._id_check = IdCheck(collection, source.id_doubt, source.id_source)
             await self._check_ids(first)
             known_by = source_of(self._collection, place or new_key(), [record.text for record in first])
             if self._policy != Policy.RESTART and any(record.id is None for record in first):
@@ -228,9 +227,8 @@ class Import:
             )
 
     async def _check_ids(self, batch: Sequence[Record]) -> None:
-        if self._checks_ids:
-            collection = self._client.database(self._database)[self._collection]
-            await check_id_types(collection, batch, self._id_doubt, self._id_source)
+        if self._id_check is not None:
+            await self._id_check.check(batch)
 
     async def _create_database(self) -> None:
         """Create the database, unless it exists with any options, such as parts."""

@@ -157,6 +157,18 @@ def test_json_doubles_no_document_by_the_form_of_its_id(importer: Importer, id: 
     assert "1 created" in importer.run(json.dumps({"_id": written}), "--id", "_id")
 
 
+def test_json_with_both_forms_of_an_id_can_be_continued(importer: Importer) -> None:
+    start = json.dumps({"_id": UUID_TEXT}) + "\n" + numbered("_id")
+    importer.run(start + "{")
+    assert "102 created, 1000 were created earlier" in importer.run(start + json.dumps({"_id": UUID_BINARY}))
+
+
+def test_one_corrected_id_does_not_excuse_the_others(importer: Importer) -> None:
+    importer.rows.insert_many([{"_id": {"$oid": digit * 24}} for digit in "ab"])
+    text = json.dumps([{"_id": {"$oid": "a" * 24}}, {"_id": "b" * 24}])
+    assert "would be there twice" in importer.run(text, "--upsert")
+
+
 def test_parquet_with_uuids_as_text_doubles_no_document(importer: Importer) -> None:
     importer.rows.insert_one({"_id": UUID_BINARY})
     with (importer.folder / "a.parquet").open("wb") as file:
