@@ -6,7 +6,7 @@ import argparse
 import io
 import json
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 DESCRIPTION = """\
 A prompt with history (~/.raftdoc_history) that completes the names of commands, databases and collections. `help`
 lists the commands. Documents, filters and pipelines are JSON; a command can go over several lines until its brackets
-are closed.
+are closed. Pasted commands run one after the other, until one fails.
 
   raftdoc shell shop                                        start in the database shop
   raftdoc shell shop -c 'find orders {"qty": {"$gt": 2}}'   run a command and exit
@@ -90,19 +90,27 @@ def _sent() -> Iterable[str]:
 def _run_all(session: ShellSession, lines: Iterable[str]) -> int:
     from raftdoc.cli.shell_session import ENDS
 
+    for command in _commands(lines):
+        if command.strip() in ENDS:
+            break
+        if not _run(session, command):
+            return EXIT_BAD_NEWS
+    return 0
+
+
+def _commands(lines: Iterable[str]) -> Iterator[str]:
+    """Yield the commands in some lines. Only the last one can have an open bracket."""
     pending = ""
     for line in lines:
         pending += line.rstrip("\n")
-        if pending.strip() in ENDS:
-            return 0
         if is_open(pending):
             # Within a text it is a fault, and no blank.
             pending += "\n"
-        elif not _run(session, pending):
-            return EXIT_BAD_NEWS
         else:
+            yield pending
             pending = ""
-    return 0 if not pending or _run(session, pending) else EXIT_BAD_NEWS
+    if pending:
+        yield pending
 
 
 def _run(session: ShellSession, line: str) -> bool:
@@ -168,17 +176,38 @@ def _converse(session: ShellSession) -> int:
     prompt = _prompt(session)
     while True:
         try:
-            line = prompt.prompt(f"{session.database_name or ''}> ")
+            text = prompt.prompt(f"{session.database_name or ''}> ")
         except KeyboardInterrupt:
             continue
         except EOFError:
             return 0
-        if line.strip() in ENDS:
-            return 0
         try:
-            _run(session, line)
+            commands = _entered(text)
+            for count, command in enumerate(commands, 1):
+                if command.strip() in ENDS:
+                    return 0
+                if not _run(session, command) and count < len(commands):
+                    complain("the lines after this command were not run")
+                    break
         except KeyboardInterrupt:
             complain("interrupted; a write may still have been done")
+
+
+def _entered(text: str) -> list[str]:
+    """Return the commands of one input. A terminal hands over pasted lines as one text (bracketed paste)."""
+    from raftdoc.cli.shell_session import COMMANDS, ENDS
+
+    commands: list[str] = []
+    for piece in _commands(text.split("\n")):
+        words = piece.split(maxsplit=1)
+        if not words or words[0].startswith("#"):
+            continue
+        if not commands or words[0] in COMMANDS or words[0] in ENDS:
+            commands.append(piece)
+        else:
+            # Safety: a transaction must not run without the checks on its next line.
+            commands[-1] += f"\n{piece}"
+    return commands
 
 
 def _prompt(session: ShellSession) -> PromptSession[str]:
@@ -193,7 +222,7 @@ def _prompt(session: ShellSession) -> PromptSession[str]:
         auto_suggest=AutoSuggestFromHistory(),
         completer=ShellCompleter(session),
         complete_while_typing=False,
-        multiline=Condition(lambda: is_open(prompt.default_buffer.text)),
+        multiline=Condition(lambda: any(map(is_open, _commands(prompt.default_buffer.text.split("\n"))))),
     )
     return prompt
 

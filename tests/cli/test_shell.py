@@ -13,10 +13,13 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from prompt_toolkit.application import create_app_session
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
+from prompt_toolkit.input import create_pipe_input
+from prompt_toolkit.output import DummyOutput
 
-from raftdoc.cli.shell import _run, history
+from raftdoc.cli.shell import _converse, _run, history
 from raftdoc.cli.shell_completion import ShellCompleter, wanted
 from raftdoc.cli.shell_session import COMMANDS, COMPLETION_S_MAX, ShellSession, run_line
 from raftdoc.cli.shell_words import BadLine, Json, cut, is_open
@@ -52,6 +55,30 @@ def test_the_history_is_private_and_not_needed(tmp_path: Path, monkeypatch: pyte
         file.chmod(0o644)  # as earlier releases made it
     monkeypatch.setenv("HOME", str(tmp_path / "nowhere"))
     history().append_string("count orders")
+
+
+@pytest.mark.parametrize(
+    ("pasted", "commands"),
+    [
+        ('# a 5" disk\ruse test\rput c 1 {\r"n": 1}\r', ["use", "put", "count"]),
+        ("use test\r# a [ in a comment\rdbs", ["use", "dbs", "count"]),
+        ("txn [1]\r# its checks\r  [2]\rdbs", ["txn", "dbs", "count"]),
+        ("use {bad}\rdelete c 1", ["count"]),
+        ("use test\rexit\rdelete c 1", ["use"]),
+    ],
+)
+def test_pasted_lines_run_command_by_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pasted: str, commands: list[str]
+) -> None:
+    ran: list[str] = []
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr("raftdoc.cli.shell_session.run_line", lambda _, parts: ran.append(parts[0]))
+    session: Any = SimpleNamespace(database_name=None, client=SimpleNamespace(cluster=lambda: {"members": []}))
+    with create_pipe_input() as keyboard, create_app_session(keyboard, DummyOutput()):
+        keyboard.send_text(f"\x1b[200~{pasted}\x1b[201~\rcount c\rexit\r")
+        keyboard.close()
+        assert _converse(session) == 0
+    assert ran == commands
 
 
 def test_brackets_inside_a_text_do_not_count() -> None:
