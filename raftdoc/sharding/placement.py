@@ -106,7 +106,9 @@ def catalog_voters(view: View, current: Collection[NodeId]) -> tuple[NodeId, ...
     kept.sort(key=lambda id_: (not view.nodes[id_].is_alive, view.nodes[id_].is_full, id_))
     no_loads = dict.fromkeys(view.nodes, 0)
     wanted = _fill(view, kept[:count], count, no_loads)
-    voters = _with_waiting(view, wanted, current, count) if wanted else list(current)
+    # The vote of a leaving node waits for no restart. If it leads, its successor would begin that wait again.
+    staying = [node.id for node in view.nodes.values() if node.id in current and node.state != "leaving"]
+    voters = _with_waiting(view, wanted, staying, count) if wanted else list(current)
     if len(voters) == FAULT_TOLERANT_MIN - 1:
         # Only the catalog can send a replica elsewhere if its new node dies, and two voters survive no failure.
         hosts = {node for group in view.groups for node in group.settled}

@@ -273,3 +273,11 @@ def test_the_third_voter_of_the_catalog_stays_until_its_replicas_have_moved(stat
     assert catalog_voters(view_of(*nodes, groups=(moving,)), current) == current
     assert catalog_voters(view_of(*nodes, groups=(moved,)), current) == ("n1", "n2")
     assert catalog_voters(view_of(*nodes[1:], groups=(moving,)), current[1:]) == ("n2",)
+
+
+def test_a_leaving_node_without_replicas_waits_for_no_restart() -> None:
+    """If it has led the catalog, its successor takes the dead node for a suspect again."""
+    nodes = node(1, "leaving"), node(2), node(3), node(4, is_alive=False)._replace(is_suspect=True)
+    current = group(0, 1, 2, 3).replicas
+    assert catalog_voters(view_of(*nodes, groups=(group(1, 1, 2, 3),)), current) == current
+    assert catalog_voters(view_of(*nodes, groups=(group(1, 2, 3),)), current) == ("n2", "n3")
