@@ -179,7 +179,9 @@ async def test_a_replica_that_comes_back_is_not_taken_for_as_fresh_as_the_one_be
         assert node.staleness.staleness_ms(before, node.clock.now_ns()) is None
 
 
-async def test_a_group_without_a_quorum_keeps_no_other_from_moving() -> None:
+async def test_a_group_without_a_quorum_keeps_no_other_from_moving(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Only the dead nodes could take the replica, so it would wait for their restart.
+    monkeypatch.setattr(conductor, "SUSPECT_NS", conductor.ALIVE_GRACE_NS)
     async with World(count=5) as world:
         for name in ("lost", DB):
             await world.database("n1").create_database(world.request(), name, {})
