@@ -6,7 +6,7 @@ import argparse
 import io
 import json
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -90,7 +90,8 @@ def _sent() -> Iterable[str]:
 def _run_all(session: ShellSession, lines: Iterable[str]) -> int:
     from raftdoc.cli.shell_session import ENDS
 
-    for command in _commands(lines):
+    # The next line of a pipe can come much later, so only a command that is unsafe without it waits.
+    for command in _commands(lines, may_go_on=_lacks_checks):
         if command.strip() in ENDS:
             break
         if not _run(session, command):
@@ -98,8 +99,37 @@ def _run_all(session: ShellSession, lines: Iterable[str]) -> int:
     return 0
 
 
-def _commands(lines: Iterable[str]) -> Iterator[str]:
-    """Yield the commands in some lines. Only the last one can have an open bracket."""
+def _lacks_checks(command: str) -> bool:
+    """Return whether a command is a transaction whose checks may still follow."""
+    try:
+        return command.split(maxsplit=1)[0] == "txn" and not cut(command)[2:]
+    except BadLine:
+        return False
+
+
+def _commands(lines: Iterable[str], *, may_go_on: Callable[[str], bool]) -> Iterator[str]:
+    """Yield the commands in some lines. One that may go on takes the following lines that begin with no command."""
+    from raftdoc.cli.shell_session import COMMANDS, ENDS
+
+    pending = ""
+    for piece in _pieces(lines):
+        words = piece.split(maxsplit=1)
+        if not words or words[0].startswith("#"):
+            continue
+        if pending and (words[0] in COMMANDS or words[0] in ENDS):
+            yield pending
+            pending = ""
+        # Safety: a transaction must not run without the checks on its next line.
+        pending = f"{pending}\n{piece}" if pending else piece
+        if not may_go_on(pending):
+            yield pending
+            pending = ""
+    if pending:
+        yield pending
+
+
+def _pieces(lines: Iterable[str]) -> Iterator[str]:
+    """Yield the lines, joined while a bracket is open. Only the last piece can have an open bracket."""
     pending = ""
     for line in lines:
         pending += line.rstrip("\n")
@@ -182,7 +212,8 @@ def _converse(session: ShellSession) -> int:
         except EOFError:
             return 0
         try:
-            commands = _entered(text)
+            # A terminal hands over pasted lines as one text (bracketed paste).
+            commands = list(_commands(text.split("\n"), may_go_on=lambda _: True))
             for count, command in enumerate(commands, 1):
                 if command.strip() in ENDS:
                     return 0
@@ -191,23 +222,6 @@ def _converse(session: ShellSession) -> int:
                     break
         except KeyboardInterrupt:
             complain("interrupted; a write may still have been done")
-
-
-def _entered(text: str) -> list[str]:
-    """Return the commands of one input. A terminal hands over pasted lines as one text (bracketed paste)."""
-    from raftdoc.cli.shell_session import COMMANDS, ENDS
-
-    commands: list[str] = []
-    for piece in _commands(text.split("\n")):
-        words = piece.split(maxsplit=1)
-        if not words or words[0].startswith("#"):
-            continue
-        if not commands or words[0] in COMMANDS or words[0] in ENDS:
-            commands.append(piece)
-        else:
-            # Safety: a transaction must not run without the checks on its next line.
-            commands[-1] += f"\n{piece}"
-    return commands
 
 
 def _prompt(session: ShellSession) -> PromptSession[str]:
@@ -222,7 +236,7 @@ def _prompt(session: ShellSession) -> PromptSession[str]:
         auto_suggest=AutoSuggestFromHistory(),
         completer=ShellCompleter(session),
         complete_while_typing=False,
-        multiline=Condition(lambda: any(map(is_open, _commands(prompt.default_buffer.text.split("\n"))))),
+        multiline=Condition(lambda: any(map(is_open, _pieces(prompt.default_buffer.text.split("\n"))))),
     )
     return prompt
 

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,7 +20,7 @@ from prompt_toolkit.document import Document
 from prompt_toolkit.input import create_pipe_input
 from prompt_toolkit.output import DummyOutput
 
-from raftdoc.cli.shell import _converse, _run, history
+from raftdoc.cli.shell import _converse, _run, _run_all, history
 from raftdoc.cli.shell_completion import ShellCompleter, wanted
 from raftdoc.cli.shell_session import COMMANDS, COMPLETION_S_MAX, ShellSession, run_line
 from raftdoc.cli.shell_words import BadLine, Json, cut, is_open
@@ -79,6 +80,37 @@ def test_pasted_lines_run_command_by_command(
         keyboard.close()
         assert _converse(session) == 0
     assert ran == commands
+
+
+@pytest.mark.parametrize(
+    ("script", "commands"),
+    [
+        ("txn [\n1]\n\n# its checks\n  [\n2]\ndbs", ["txn [1] [2]", "dbs"]),
+        ("txn [1]\ntxn [2]", ["txn [1]", "txn [2]"]),
+        ("txn [1]\nexit\ndbs", ["txn [1]"]),
+        ("txn [1]\n[2", []),
+    ],
+)
+def test_a_script_commits_no_transaction_without_the_checks_on_its_next_line(
+    monkeypatch: pytest.MonkeyPatch, script: str, commands: list[str]
+) -> None:
+    ran: list[object] = []
+    session: Any = None
+    monkeypatch.setattr("raftdoc.cli.shell_session.run_line", lambda _, parts: ran.append(parts))
+    _run_all(session, script.split("\n"))
+    assert ran == [cut(command) for command in commands]
+
+
+@pytest.mark.parametrize("command", ["insert c {}", "txn [1] []", "txn [1]\n[2]"])
+def test_other_commands_of_a_script_wait_for_no_further_line(monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    def script() -> Iterator[str]:
+        yield from command.split("\n")
+        assert ran == [cut(command)]
+
+    ran: list[object] = []
+    session: Any = None
+    monkeypatch.setattr("raftdoc.cli.shell_session.run_line", lambda _, parts: ran.append(parts))
+    assert _run_all(session, script()) == 0
 
 
 def test_brackets_inside_a_text_do_not_count() -> None:
