@@ -207,21 +207,25 @@ def _converse(session: ShellSession) -> int:
     while True:
         try:
             text = prompt.prompt(f"{session.database_name or ''}> ")
+            # A terminal hands over pasted lines as one text (bracketed paste).
+            commands = list(_commands(text.split("\n"), may_go_on=lambda _: True))
         except KeyboardInterrupt:
             continue
         except EOFError:
             return 0
+        done = 0
         try:
-            # A terminal hands over pasted lines as one text (bracketed paste).
-            commands = list(_commands(text.split("\n"), may_go_on=lambda _: True))
-            for count, command in enumerate(commands, 1):
+            for command in commands:
                 if command.strip() in ENDS:
                     return 0
-                if not _run(session, command) and count < len(commands):
-                    complain("the lines after this command were not run")
+                if not _run(session, command):
                     break
+                done += 1
         except KeyboardInterrupt:
             complain("interrupted; a write may still have been done")
+        if done < len(commands) and "\n" in text:
+            shown = " ".join(commands[done].split())
+            complain(f"stopped at command {done + 1} of {len(commands)}, and ran none after it: {shown:.120}")
 
 
 def _prompt(session: ShellSession) -> PromptSession[str]:

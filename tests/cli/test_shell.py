@@ -113,6 +113,24 @@ def test_other_commands_of_a_script_wait_for_no_further_line(monkeypatch: pytest
     assert _run_all(session, script()) == 0
 
 
+@pytest.mark.parametrize("fault", [BadLine, KeyboardInterrupt])
+def test_a_paste_says_at_which_command_it_stopped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], fault: type[BaseException]
+) -> None:
+    def run(_: object, parts: list[str]) -> None:
+        if parts[2] == "b":
+            raise fault
+
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr("raftdoc.cli.shell_session.run_line", run)
+    session: Any = SimpleNamespace(database_name=None, client=SimpleNamespace(cluster=lambda: {"members": []}))
+    with create_pipe_input() as keyboard, create_app_session(keyboard, DummyOutput()):
+        keyboard.send_text("\x1b[200~delete c a\rdelete c b\r// next\rdelete c c\x1b[201~\rexit\r")
+        keyboard.close()
+        assert _converse(session) == 0
+    assert "stopped at command 2 of 3, and ran none after it: delete c b // next\n" in capsys.readouterr().err
+
+
 def test_brackets_inside_a_text_do_not_count() -> None:
     assert not is_open(r'put c 1 {"a": "{[\"{"}')
 
