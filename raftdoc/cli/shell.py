@@ -21,7 +21,7 @@ from raftdoc.cli.commands import (
     require_input,
 )
 from raftdoc.cli.connection import add_connection, client_of, control_of, unavailable
-from raftdoc.cli.shell_elsewhere import hint
+from raftdoc.cli.shell_elsewhere import hint, misread
 from raftdoc.cli.shell_words import BadLine, cut, is_open
 
 if TYPE_CHECKING:
@@ -158,6 +158,7 @@ def _run(session: ShellSession, line: str) -> bool:
             raise BadLine(answer)
         if parts := cut(line):
             print(run_line(session, parts))
+            complain(*misread(parts))
     except BadLine as error:
         complain(str(error))
         return False

@@ -95,6 +95,21 @@ _JAVASCRIPT: Final = re.compile(
     r""""(?:[^"\\]|\\.)*"|'(?P<text>[^'\\]*)'|(?P<name>(?:[^\W\d]|\$)[\w$.]*)(?=\s*:)|[()]|,(?=\s*[}\])])"""
 )
 _SIGNS: Final = {"(": " [", ")": "] ", ",": ""}
+_HABITS: Final = {
+    r".*;": "a command ends without a semicolon",
+    r"'.*'": "only double quotation marks enclose a text",
+    r"(ObjectId|UUID|ISODate)\(.*": 'write such an id as `find` shows it, for example {"$oid": "..."}',
+}
+
+
+def misread(parts: list[str | Json]) -> list[str]:
+    """Return a warning for each word that means something else in other shells. It is a valid id or field here."""
+    return [
+        f"{part} was taken as the text {json.dumps(part, ensure_ascii=False)}: {advice}"
+        for part in parts
+        for pattern, advice in _HABITS.items()
+        if isinstance(part, str) and re.fullmatch(pattern, part)
+    ]
 
 
 def here(line: str) -> str | None:

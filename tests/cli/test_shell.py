@@ -131,6 +131,26 @@ def test_a_paste_says_at_which_command_it_stopped(
     assert "stopped at command 2 of 3, and ran none after it: delete c b // next\n" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("line", "is_warned"),
+    [
+        ("delete c 7;", True),
+        ("distinct c n;", True),
+        ("put c '7' {}", True),
+        ('get c ObjectId("65a1b2c3d4e5f60718293a4b")', True),
+        ('delete c "7;"', False),
+        ("get c o'neil", False),
+    ],
+)
+def test_the_shell_warns_if_it_takes_the_signs_of_other_shells_as_text(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], line: str, is_warned: bool
+) -> None:
+    session: Any = None
+    monkeypatch.setattr("raftdoc.cli.shell_session.run_line", lambda *_: "no such document")
+    assert _run(session, line)
+    assert ("was taken as the text" in capsys.readouterr().err) == is_warned
+
+
 def test_brackets_inside_a_text_do_not_count() -> None:
     assert not is_open(r'put c 1 {"a": "{[\"{"}')
 
