@@ -51,28 +51,19 @@ class First:
         return self._value[0] if self._value else None
 
 
-class Last:
-    __slots__ = ("_room", "_size", "_value")
+class Last(First):
+    """Like `First`, but each value replaces the one before it."""
+
+    __slots__ = ("_size",)
 
     def __init__(self, room: Room) -> None:
-        self._room = room
+        super().__init__(room)
         self._size = 0
-        self._value: list[Value] = []
 
     def add(self, value: Value) -> None:
         if self._size or type(value) in _SIZED:
             self._size = self._room.exchange(self._size, value)
         self._value = [None if value is MISSING else value]
-
-    def partial(self) -> Value:
-        return self._value
-
-    def merge(self, partial: Value) -> None:
-        for value in partial:
-            self.add(value)
-
-    def result(self) -> Value:
-        return self._value[0] if self._value else None
 
 
 class Extreme:
