@@ -209,13 +209,18 @@ class PartOperations:
 
     async def indexes(self, request: Request, database: str, collection: str) -> list[IndexStatus]:
         """Return the indexes of a collection. One is ready when it is ready in every group."""
-        home, parts = await self._groups(request, database)
+        record = await self._places.record(database, deadline_ns=request.deadline_ns)
+        home, parts = record.group, record.parts
         # This comes first: it waits for a replica of home that lacks the collection.
         info = await self.collection(request, database, collection)
         at_home = await self._road.do_in(home, calls.INDEXES, request, database, collection)
         if info.options.get("whole"):
             return at_home
         in_parts = await together(self._indexes_in(part, request, database, collection) for part in parts)
+        expiring = [each for found in in_parts for each in found if each.info.definition.expire_after_s is not None]
+        if request.consistency != "stale" and any(_same(each, at_home) is None for each in expiring):
+            # Safety: a caller that misses an index here does not drop it again, and writes what a part would delete.
+            await self._home.finish_drop(record, request.deadline_ns)
         return [_built(status, [_same(status, statuses) for statuses in in_parts]) for status in at_home]
 
     async def _indexes_in(self, part: GroupId, request: Request, database: str, collection: str) -> list[IndexStatus]:
@@ -345,7 +350,7 @@ def _together(infos: Sequence[CollectionInfo]) -> CollectionInfo:
 
 
 def _same(status: IndexStatus, statuses: Sequence[IndexStatus]) -> IndexStatus | None:
-    """Return the index of home as a part has it. None: the part has none of this name, or still an earlier one."""
+    """Return an index as another group has it. None: that group has none of this name, or a different one."""
     wanted = status.info.definition
     named = [other for other in statuses if other.info.definition.name == wanted.name]
     return next((other for other in named if other.info.definition.is_same_index(wanted)), None)

@@ -1,0 +1,53 @@
+"""The drop of an index with an expiry was broken off: home has lost the index, and the parts still delete by it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pymongo.errors import OperationFailure
+from world import World
+
+from raftdoc.cluster.directory import database_machine
+from raftdoc.database.members.steward import Steward
+from raftdoc.statemachine import commands
+
+
+@pytest.fixture(autouse=True)
+async def half_dropped(world: World, orders: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def rest(*_: object) -> None:
+        """Leave the parts as they are, as the steward does between its rounds."""
+
+    database = world.database("n1")
+    await database.create_database(world.request(), "shop", {"parts": 2})
+    monkeypatch.setattr(Steward, "_settle", rest)
+    await orders.create_index("at", expireAfterSeconds=0)
+    drop = commands.drop_index("orders", "at_1")
+    await world.router("n1").write(database.home_of("shop"), drop, world.request().deadline_ns, has_key=True)
+
+
+def indexes_left(world: World) -> int:
+    replicas = world.processes["n1"].node.replicas
+    return sum(len(database_machine(replica).indexes("orders")) for group, replica in replicas.items() if group)
+
+
+async def test_no_part_expires_documents_after_a_drop_of_all_indexes(world: World, orders: Any) -> None:
+    await orders.drop_indexes()
+    assert indexes_left(world) == 0
+
+
+@pytest.mark.parametrize("index", ["at_1", {"at": 1}])
+async def test_no_part_expires_documents_by_an_index_that_a_drop_misses(world: World, orders: Any, index: Any) -> None:
+    with pytest.raises(OperationFailure) as missing:
+        await orders.database.command("dropIndexes", "orders", index=index)
+    assert (missing.value.code, indexes_left(world)) == (27, 0)
+
+
+async def test_no_part_expires_documents_by_an_index_that_is_not_listed(world: World, orders: Any) -> None:
+    assert (list(await orders.index_information()), indexes_left(world)) == (["_id_"], 0)
+
+
+async def test_a_stale_list_needs_no_write(world: World) -> None:
+    request = world.request()
+    request.consistency = "stale"
+    assert (await world.database("n1").list_indexes(request, "shop", "orders"), indexes_left(world)) == ([], 2)
