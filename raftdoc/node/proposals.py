@@ -6,7 +6,8 @@ of another term applied there proves that the command never will be; a truncatio
 with five nodes the entry can still win elsewhere.
 
 Commands that take long to apply enter the log one after the other, a few at a time at most: what others write in the
-same group is then never behind many of them. The others pass them in the queue, which promises no order.
+same group is then never behind many of them. The others pass them in the queue. Only the chunks of one bulk keep their
+order: programs expect that the first of two documents with one id or unique key is created.
 
 While there is a hold, only what ends a transaction over several groups enters the log.
 """
@@ -22,7 +23,7 @@ from raftdoc.errors import DeadlineExceeded, NotLeader, OutcomeUnknown, RaftdocE
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId, Term
 from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, LONG_IN_FLIGHT_US_MAX
 from raftdoc.raft.messages import Entry
-from raftdoc.statemachine.commands import Op, op_of
+from raftdoc.statemachine.commands import Op, op_of, unordered_bulk_of
 from raftdoc.statemachine.locks import BUSY
 from raftdoc.statemachine.outcome import Outcome
 
@@ -144,9 +145,13 @@ class Proposals:
             return queued
         taken = []
         under_way = self.in_flight_effort
+        waiting_bulks = set()
         for proposal, effort in zip(queued, efforts, strict=True):
-            if effort and (self.queued or (under_way and under_way + effort > LONG_IN_FLIGHT_US_MAX)):
+            bulk = unordered_bulk_of(proposal.command)
+            is_too_long = effort and (self.queued or (under_way and under_way + effort > LONG_IN_FLIGHT_US_MAX))
+            if is_too_long or (bulk is not None and bulk in waiting_bulks):
                 self.queued.append(proposal)
+                waiting_bulks.add(bulk)
             else:
                 taken.append(proposal)
                 under_way += effort

@@ -106,6 +106,7 @@ from raftdoc.sharding.view import NodeState
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.checks import CHECKS_MAX, Check
 from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.requests import PART_MARK
 from raftdoc.statemachine.update_steps import (
     ATOMIC_STEPS_MAX,
     STEPS_MAX,
@@ -1057,6 +1058,31 @@ def bulk_size(command: bytes) -> tuple[Sequence[str], int]:
         return (name,), parts.read_array_header()
     parts.skip()
     return name, parts.read_array_header()
+
+
+def unordered_bulk_of(command: bytes) -> tuple[str, str | None] | None:
+    """Return what the chunks of an unordered bulk share: its collection, and its idempotency key if it has one.
+
+    None: the command is not such a chunk. Decodes no document.
+    """
+    inner = unfenced(command)
+    if inner[1] == Op.GUARDED:
+        inner = unguarded(inner)
+    if inner[1] not in (Op.CREATE_MANY, Op.WRITE_MANY):
+        return None
+    parts = _behind(inner, 3)
+    collection = parts.unpack()
+    parts.skip()
+    if inner[1] == Op.CREATE_MANY:
+        is_chunk = not parts.unpack()
+    else:
+        parts.skip()
+        mode, resume = parts.unpack(), parts.unpack()
+        is_chunk = mode == Mode.UNORDERED and resume is None
+    if not is_chunk:
+        return None
+    request = _behind(command, 2).unpack()
+    return collection, None if request is None else request[0].partition(PART_MARK)[0]
 
 
 def change_count(command: bytes) -> int:

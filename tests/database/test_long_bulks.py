@@ -11,8 +11,10 @@ from world import World
 
 from raftdoc.database import pacing, places
 from raftdoc.database.writes import bulk
+from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import Moved
-from raftdoc.statemachine import commands
+from raftdoc.statemachine import commands, update_steps
+from raftdoc.statemachine.update_steps import Mode
 
 IDS = list(range(100))
 
@@ -56,16 +58,32 @@ async def test_a_bulk_is_divided_in_one_way_whatever_the_node_learns_meanwhile()
         assert list((await known.divide("shop", "orders", IDS)).values()) == [IDS]
 
 
-async def test_a_repeated_id_does_not_overtake_the_chunk_that_waits_for_its_turn(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("repeated", [(5, b'{"_id":5}'), (6, b'{"_id":6,"sku":5}')])
+async def test_a_repeated_key_does_not_overtake_the_chunk_that_waits_for_its_turn(
+    monkeypatch: pytest.MonkeyPatch, repeated: tuple[int, bytes]
 ) -> None:
     # Each full chunk takes long because of its array, and the last one does not.
     monkeypatch.setattr(bulk, "CHUNK_DOCUMENTS", 2)
-    items = [(id, b'{"_id":%d,"tags":[%b0]}' % (id, b"0," * 2000)) for id in range(6)]
+    items = [(id, b'{"_id":%d,"sku":%d,"tags":[%b0]}' % (id, id, b"0," * 2000)) for id in range(6)]
     async with World(1) as world:
         database = world.database("n1")
         await database.create_database(world.request(), "shop", {})
         await database.create_index(world.request(), "shop", "orders", {"fields": {"tags": 1}})
-        items.append((5, b'{"_id":5}'))
+        await database.create_index(world.request(), "shop", "orders", {"fields": {"sku": 1}, "unique": True})
+        items.append(repeated)
         outcomes = await database.create_documents(world.request(), "shop", "orders", items, atomic=False)
     assert [outcome.code for outcome in outcomes] == ["ok"] * 6 + ["duplicate_key"]
+
+
+async def test_a_single_line_overtakes_the_chunks_of_another_request() -> None:
+    items = [(id, b'{"_id":%d,"tags":[%b0]}' % (id, b"0," * 2000)) for id in range(6)]
+    line = BulkItem(9, update_steps.insert(9, b'{"_id":9}'), None, 9)
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {})
+        await database.create_index(world.request(), "shop", "orders", {"fields": {"tags": 1}})
+        outcomes, single = await asyncio.gather(
+            database.create_documents(world.request(), "shop", "orders", items, atomic=False),
+            database.write_bulk(world.request(), "shop", "orders", [line], mode=Mode.UNORDERED, bytes_max=100),
+        )
+    assert 0 < single.results[0].revision < outcomes[-1].revision

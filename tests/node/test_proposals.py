@@ -16,6 +16,8 @@ from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.commands import Part
 from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.requests import PART_MARK
+from raftdoc.statemachine.update_steps import Mode
 
 
 class Recorded:
@@ -198,6 +200,30 @@ def test_commands_that_take_long_enter_the_log_one_after_the_other_and_others_pa
     proposals.applied(entry(1, 1), [Outcome("ok", 1)], None)
     assert proposals.is_due
     assert taken(proposals) == [b"long 2"]
+
+
+@pytest.mark.parametrize("key", [None, "mine"])
+@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize("op", [commands.Op.CREATE_MANY, commands.Op.WRITE_MANY])
+def test_a_short_chunk_waits_only_for_its_own_bulk(key: str | None, *, is_wrapped: bool, op: commands.Op) -> None:
+    def chunk(id: str, name: str = "a", key: str | None = key, mode: Mode = Mode.UNORDERED) -> bytes:
+        own = None if key is None else Idempotency(f"{key}{PART_MARK}{id}", bytes(16))
+        if op == commands.Op.CREATE_MANY:
+            command = commands.create_many(name, [(id, b"{}")], atomic=mode != Mode.UNORDERED, idempotency=own)
+        else:
+            command = commands.write_many(name, [update_steps.insert(id, b"{}")], mode=mode, idempotency=own)
+        return commands.fenced(commands.guarded(command, lambda _: b"{}"), "attempt") if is_wrapped else command
+
+    def take() -> list[bytes]:
+        cuts = proposals.take(estimate=lambda command: LONG_IN_FLIGHT_US_MAX * (b"long" in command))
+        return [proposal.command for cut in cuts for proposal in cut]
+
+    proposals = fresh()
+    first, *rest = chunk("long 1"), chunk("long 2"), chunk("short")
+    others = [chunk("1", "b"), chunk("2", key="other"), chunk("3", mode=Mode.ORDERED), commands.create("a", 4, b"{}")]
+    queue(proposals, first, *rest, *others)
+    assert take() == [first, *others]
+    assert take() == rest
 
 
 def test_a_command_that_takes_longer_than_any_allowance_is_taken_when_it_is_alone() -> None:

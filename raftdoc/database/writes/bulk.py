@@ -10,11 +10,10 @@ from itertools import accumulate
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.access.permits import as_told, guarded
 from raftdoc.database.outcomes import CLAIMED_EARLIER, result_of, result_of_items
-from raftdoc.database.pacing import paced
 from raftdoc.database.places import Places
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
-from raftdoc.document import DocumentId, id_key, id_text
+from raftdoc.document import DocumentId, id_text
 from raftdoc.errors import DuplicateKey, KeyExpired, NotIndexable, OverBudget, RaftdocError, TooLarge
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, UNCOMMITTED_BYTES_MAX_GROUP
@@ -112,34 +111,16 @@ class Bulk:
                 except RaftdocError as error:
                     return error
 
-        stops = await _wave_stops(chunks)
         results = []
         if request.idempotency is not None:
             # The first command claims the key, and describes the whole request. The others are done only after it.
             results = [await send(0, chunks[0])]
             if isinstance(results[0], RaftdocError):
                 raise results[0]
-        for stop in stops:
-            async with asyncio.TaskGroup() as tasks:
-                sent = [tasks.create_task(send(position, chunks[position])) for position in range(len(results), stop)]
-            results += [task.result() for task in sent]
-        return _join(chunks, results)
-
-
-async def _wave_stops(chunks: Sequence[Items]) -> list[int]:
-    """Return where each run of chunks ends that may be sent together: none repeats an id that is new in another.
-
-    A short chunk overtakes long ones at the leader. Programs expect that the first document with an id is created.
-    """
-    if len(chunks) == 1:
-        return [1]
-    starts = [0]
-    first_positions: dict[bytes, int] = {}
-    keys = ((position, id_key(id)) for position, chunk in enumerate(chunks) for id, _ in chunk)
-    async for position, key in paced(keys):
-        if starts[-1] <= first_positions.setdefault(key, position) < position:
-            starts.append(position)
-    return [*starts[1:], len(chunks)]
+        async with asyncio.TaskGroup() as tasks:
+            rest = list(enumerate(chunks))[len(results) :]
+            sent = [tasks.create_task(send(position, chunk)) for position, chunk in rest]
+        return _join(chunks, results + [task.result() for task in sent])
 
 
 def gate_of(byte_counts: Iterable[int]) -> asyncio.Semaphore:

@@ -95,6 +95,9 @@ class BulkWrites:
         if mode == Mode.ATOMIC:
             check_atomic([item.byte_count for item in items])
             return _joined([await job.send(0, items, mode)])
+        if mode == Mode.UNORDERED and len(items) == 1 and request.idempotency is None:
+            # Else the leader would take it for the last chunk of another bulk, and make it wait for that.
+            mode = Mode.ORDERED
         chunks = chunks_of(items)
         job.whole = whole_of(self._writes.level, len(chunks), len(items), mode)
         if mode.is_ordered:
