@@ -70,7 +70,7 @@ def run(arguments: argparse.Namespace) -> int:
         if not arguments.lines and sys.stdin.isatty():
             return _converse(session)
         try:
-            return _run_all(session, "\n".join(arguments.lines).split("\n") if arguments.lines else _sent())
+            return _run_all(session, _commands_in(*arguments.lines) if arguments.lines else _sent())
         except UnicodeDecodeError as error:
             raise CannotRun(f"the commands are not valid UTF-8: {error.reason}") from None
         except BrokenPipeError:
@@ -105,6 +105,11 @@ def _lacks_checks(command: str) -> bool:
         return command.split(maxsplit=1)[0] == "txn" and not cut(command)[2:]
     except BadLine:
         return False
+
+
+def _commands_in(*texts: str) -> list[str]:
+    """Return the commands of pastes or options. Each text has come as a whole, so any command in it may go on."""
+    return [command for text in texts for command in _commands(text.split("\n"), may_go_on=lambda _: True)]
 
 
 def _commands(lines: Iterable[str], *, may_go_on: Callable[[str], bool]) -> Iterator[str]:
@@ -209,7 +214,7 @@ def _converse(session: ShellSession) -> int:
         try:
             text = prompt.prompt(f"{session.database_name or ''}> ")
             # A terminal hands over pasted lines as one text (bracketed paste).
-            commands = list(_commands(text.split("\n"), may_go_on=lambda _: True))
+            commands = _commands_in(text)
         except KeyboardInterrupt:
             continue
         except EOFError:

@@ -20,6 +20,7 @@ from prompt_toolkit.document import Document
 from prompt_toolkit.input import create_pipe_input
 from prompt_toolkit.output import DummyOutput
 
+from raftdoc.cli.main import main
 from raftdoc.cli.shell import _converse, _run, _run_all, history
 from raftdoc.cli.shell_completion import ShellCompleter, wanted
 from raftdoc.cli.shell_session import COMMANDS, COMPLETION_S_MAX, ShellSession, run_line
@@ -111,6 +112,25 @@ def test_other_commands_of_a_script_wait_for_no_further_line(monkeypatch: pytest
     session: Any = None
     monkeypatch.setattr("raftdoc.cli.shell_session.run_line", lambda _, parts: ran.append(parts))
     assert _run_all(session, script()) == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "commands"),
+    [
+        (['count c\n  {"n": 1}'], ['count c {"n": 1}']),
+        (["\nupdate c\n  {}\n  # why\n  [\n1]\n  upsert\ndbs\n"], ["update c {} [1] upsert", "dbs"]),
+        (["insert c [", "1]\ndbs"], ["insert c [1]", "dbs"]),
+        (["txn [1]", "[2]"], ["txn [1] [2]"]),
+        (["drop", "c"], ["drop", "c"]),
+    ],
+)
+def test_a_command_of_an_option_keeps_the_arguments_on_its_next_lines(
+    monkeypatch: pytest.MonkeyPatch, options: list[str], commands: list[str]
+) -> None:
+    ran: list[object] = []
+    monkeypatch.setattr("raftdoc.cli.shell_session.run_line", lambda _, parts: ran.append(parts))
+    assert main(["shell", *(f"--command={option}" for option in options)]) == 0
+    assert ran == [cut(command) for command in commands]
 
 
 @pytest.mark.parametrize("fault", [BadLine, KeyboardInterrupt])
