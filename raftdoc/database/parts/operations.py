@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -13,7 +14,7 @@ from raftdoc.database.calls import values as calls
 from raftdoc.database.calls.values import Kind
 from raftdoc.database.cuts.cuts import Cuts
 from raftdoc.database.indexes.indexes import IndexStatus, created_index, progress_of
-from raftdoc.database.outcomes import applied
+from raftdoc.database.outcomes import applied, not_applied
 from raftdoc.database.parts.changes import together_changed
 from raftdoc.database.parts.home import Home
 from raftdoc.database.places import Places
@@ -26,7 +27,8 @@ from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.progress import operation_id
 from raftdoc.database.updates.task import Changed
 from raftdoc.document import DocumentId
-from raftdoc.errors import NOT_NOW, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError
+from raftdoc.document import is_same_json
+from raftdoc.errors import NOT_NOW, DiskFull, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_S
 from raftdoc.query.filters.named import named_id
@@ -164,6 +166,12 @@ class PartOperations:
         With the consistency `snapshot` they are of one moment: the indexes of the answer name it.
         """
         at_home, *in_parts = await self._cuts.read_each(calls.COLLECTIONS, request, database, only)
+        if request.consistency != "stale" and _has_outdated(at_home, in_parts):
+            # Safety: a caller that sees its drop or its schema here does not send it again.
+            record = await self._places.record(database, deadline_ns=request.deadline_ns)
+            # Users need the list to export from a full cluster.
+            with suppress(DiskFull), not_applied():
+                await self._home.settle(record, request.deadline_ns)
         found = {info.name: [info] for info in at_home}
         for infos in in_parts:
             for info in infos:
@@ -335,6 +343,12 @@ class PartOperations:
         """Return the home group of a database, and those of its parts."""
         record = await self._places.record(database, deadline_ns=request.deadline_ns)
         return record.group, record.parts
+
+
+def _has_outdated(at_home: Sequence[CollectionInfo], in_parts: Sequence[Sequence[CollectionInfo]]) -> bool:
+    """Return whether a part has a collection that home lacks, or has with other options."""
+    options = {info.id: info.options for info in at_home}
+    return any(not is_same_json(info.options, options.get(info.id)) for infos in in_parts for info in infos)
 
 
 def _together(infos: Sequence[CollectionInfo]) -> CollectionInfo:

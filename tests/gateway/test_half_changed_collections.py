@@ -1,0 +1,76 @@
+"""The change of a collection was broken off: home has it, and the parts do not."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pymongo.errors import WriteError
+from world import World
+
+from raftdoc.database.members.steward import Steward
+from raftdoc.database.parts.home import Home
+from raftdoc.errors import NoLeader
+from raftdoc.statemachine import commands
+
+SCHEMA = {"required": ["total"]}
+
+
+@pytest.fixture(autouse=True)
+async def shop(world: World, orders: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def rest(*_: object) -> None:
+        """Leave the parts as they are, as the steward does between its rounds."""
+
+    await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
+    monkeypatch.setattr(Steward, "_settle", rest)
+    await orders.insert_one({"_id": 1, "total": 1})
+
+
+async def set_schema_at_home(world: World) -> None:
+    command, home = commands.set_collection("orders", {"schema": SCHEMA}), world.database("n1").home_of("shop")
+    await world.router("n1").write(home, command, world.request().deadline_ns, has_key=True)
+
+
+async def drop_at_home(world: World) -> None:
+    settles = [Home.settle]
+
+    async def only_close(*arguments: Any) -> None:
+        if not settles:
+            raise NoLeader("a part has lost its leader")
+        await settles.pop()(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Home, "settle", only_close)
+        with pytest.raises(NoLeader):
+            await world.database("n1").drop_collection(world.request(), "shop", "orders")
+
+
+async def test_every_part_enforces_the_schema_that_is_listed(world: World, orders: Any) -> None:
+    await set_schema_at_home(world)
+    assert (await orders.options())["validator"] == {"$jsonSchema": SCHEMA}
+    with pytest.raises(WriteError):
+        await orders.insert_one({"_id": 2})
+
+
+async def test_no_part_has_documents_of_a_collection_that_is_not_listed(world: World, orders: Any) -> None:
+    await drop_at_home(world)
+    assert await orders.database.list_collection_names() == []
+    assert await orders.find_one({"_id": 1}) is None
+
+
+async def test_a_stale_list_of_collections_writes_nothing(world: World, orders: Any) -> None:
+    await drop_at_home(world)
+    request = world.request()
+    request.consistency = "stale"
+    assert await world.database("n1").collections(request, "shop") == []
+    assert await orders.find_one({"_id": 1}) is not None
+
+
+async def test_collections_are_listed_while_the_disks_are_full(
+    world: World, orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await set_schema_at_home(world)
+    monkeypatch.setattr("raftdoc.node.health.DISK_CHECK_INTERVAL_NS", 0)
+    world.members["n1"].files.capacity_bytes = 0
+    await world.until("it is known to be full", lambda: world.node("n1").health.is_disk_full)
+    assert await orders.database.list_collection_names() == ["orders"]
