@@ -316,10 +316,17 @@ class PartOperations:
         return found
 
     async def changes(self, request: Request, database: str) -> ChangesInfo:
-        """Return the settings of the change logs, which are those of home, and the size of all."""
+        """Return the settings of the change logs, and the size of all. New settings count when every group has them."""
         home, parts = await self._groups(request, database)
-        at_home, *in_parts = await self._road.do_in_each((home, *parts), calls.CHANGES, request, database)
-        return at_home._replace(byte_count=at_home.byte_count + sum(info.byte_count for info in in_parts))
+        infos = await self._road.do_in_each((home, *parts), calls.CHANGES, request, database)
+        at_home = infos[0]
+        # Safety: only the caller completes a change that was broken off, and it does not if it sees its settings here.
+        behind = [
+            info for info in infos if info.always != at_home.always or (info.always and info.keep_ms != at_home.keep_ms)
+        ]
+        shown = behind[0] if behind else at_home
+        old = shown.old and all(info.old for info in infos if info.always)
+        return shown._replace(old=old, byte_count=sum(info.byte_count for info in infos))
 
     async def sizes(self, request: Request, database: str, parts: Sequence[PartInfo]) -> tuple[PartInfo, ...]:
         """Return the parts with their sizes, of those that answer now."""

@@ -1,0 +1,33 @@
+"""A change of the settings of the change log was broken off before it reached the last part."""
+
+from __future__ import annotations
+
+import pytest
+from world import World
+
+from raftdoc.statemachine.commands import ChangesAction, set_changes
+
+DAY_MS = 86_400_000
+SETTINGS = {
+    "off": set_changes(ChangesAction.STOP),
+    "read": set_changes(ChangesAction.FOLLOW),
+    "day": set_changes(ChangesAction.KEEP, old=False, keep_ms=DAY_MS),
+    "week": set_changes(ChangesAction.KEEP, old=False, keep_ms=7 * DAY_MS),
+    "old": set_changes(ChangesAction.KEEP, old=True, keep_ms=DAY_MS),
+}
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [("off", "day"), ("read", "day"), ("day", "week"), ("day", "old"), ("old", "off")]
+)
+async def test_new_settings_are_shown_only_when_every_part_has_them(before: str, after: str) -> None:
+    async with World(1) as world:
+        database = world.database("n1")
+        _, info = await database.create_database(world.request(), "shop", {"parts": 2})
+        groups = [info.group, *(part.group for part in info.parts)]
+        shown = []
+        for name, reached in ((before, groups), (after, groups[:-1]), (after, groups)):
+            for group in reached:
+                await world.router("n1").write(group, SETTINGS[name], world.request().deadline_ns, has_key=True)
+            shown.append((await database.database_info(world.request(), "shop")).changes)
+        assert shown[0] == shown[1] != shown[2]
