@@ -10,7 +10,7 @@ from world import World
 
 from raftdoc.database.members.steward import Steward
 from raftdoc.database.parts.home import Home
-from raftdoc.errors import NoLeader
+from raftdoc.errors import DeadlineExceeded, NoLeader
 from raftdoc.statemachine import commands
 
 SCHEMA = {"required": ["total"]}
@@ -23,6 +23,7 @@ async def shop(world: World, orders: Any, monkeypatch: pytest.MonkeyPatch) -> No
 
     await world.database("n1").create_database(world.request(), "shop", {"parts": 2})
     monkeypatch.setattr(Steward, "_settle", rest)
+    monkeypatch.setattr("raftdoc.database.parts.operations.PATIENCE_NS", 60 * 10**9)
     await orders.insert_one({"_id": 1, "total": 1})
 
 
@@ -74,3 +75,17 @@ async def test_collections_are_listed_while_the_disks_are_full(
     world.members["n1"].files.capacity_bytes = 0
     await world.until("it is known to be full", lambda: world.node("n1").health.is_disk_full)
     assert await orders.database.list_collection_names() == ["orders"]
+
+
+async def test_collections_are_listed_in_time_if_no_write_commits(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await set_schema_at_home(world)
+    request = world.request()
+
+    async def time_out(_home: Home, _record: object, deadline_ns: int) -> None:
+        assert deadline_ns < request.deadline_ns
+        raise DeadlineExceeded("the followers are full")
+
+    monkeypatch.setattr(Home, "settle", time_out)
+    assert [info.name for info in await world.database("n1").collections(request, "shop")] == ["orders"]

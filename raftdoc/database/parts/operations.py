@@ -14,7 +14,7 @@ from raftdoc.database.calls import values as calls
 from raftdoc.database.calls.values import Kind
 from raftdoc.database.cuts.cuts import Cuts
 from raftdoc.database.indexes.indexes import IndexStatus, created_index, progress_of
-from raftdoc.database.outcomes import applied, not_applied
+from raftdoc.database.outcomes import applied
 from raftdoc.database.parts.changes import together_changed
 from raftdoc.database.parts.home import Home
 from raftdoc.database.places import Places
@@ -26,9 +26,8 @@ from raftdoc.database.together import together
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.progress import operation_id
 from raftdoc.database.updates.task import Changed
-from raftdoc.document import DocumentId
-from raftdoc.document import is_same_json
-from raftdoc.errors import NOT_NOW, DiskFull, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError
+from raftdoc.document import DocumentId, is_same_json
+from raftdoc.errors import NOT_NOW, KeyExpired, Moved, NotFound, OnePartOnly, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_S
 from raftdoc.query.filters.named import named_id
@@ -169,9 +168,10 @@ class PartOperations:
         if request.consistency != "stale" and _has_outdated(at_home, in_parts):
             # Safety: a caller that sees its drop or its schema here does not send it again.
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
-            # Users need the list to export from a full cluster.
-            with suppress(DiskFull), not_applied():
-                await self._home.settle(record, request.deadline_ns)
+            # Users need the list to export from a full cluster. If only followers are full, a write just waits.
+            now_ns = self._now_ns()
+            with suppress(*NOT_NOW):
+                await self._home.settle(record, now_ns + min(PATIENCE_NS, (request.deadline_ns - now_ns) // 2))
         found = {info.name: [info] for info in at_home}
         for infos in in_parts:
             for info in infos:
