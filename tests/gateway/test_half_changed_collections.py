@@ -89,3 +89,11 @@ async def test_collections_are_listed_in_time_if_no_write_commits(
 
     monkeypatch.setattr(Home, "settle", time_out)
     assert [info.name for info in await world.database("n1").collections(request, "shop")] == ["orders"]
+
+
+async def test_a_bulk_reaches_a_near_collection_that_the_parts_still_lack(world: World, client: Any) -> None:
+    command, home = commands.create_collection("lines", {"near": "/"}), world.database("n1").home_of("shop")
+    await world.router("n1").write(home, command, world.request().deadline_ns, has_key=True)
+    lines = [{"_id": f"a/{number}"} for number in range(9)]
+    answer = await client.shop.command("insert", "lines", documents=lines, ordered=False, maxTimeMS=5000)
+    assert (answer["n"], await client.shop.lines.find().to_list()) == (9, lines)

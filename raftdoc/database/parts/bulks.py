@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Protocol, TypeVar
 
+from raftdoc.database.outcomes import not_applied
 from raftdoc.database.parts.home import Home
 from raftdoc.database.places import Places
 from raftdoc.database.requests import Request
@@ -141,9 +142,23 @@ class PartBulks:
             RaftdocError: what stopped every group.
         """
 
-        async def do(part: Request, positions: Sequence[int]) -> T:
+        async def act_settled(part: Request, positions: Sequence[int]) -> T:
             try:
                 return await act(part, positions)
+            except Moved as moved:
+                if moved.is_missing or moved.is_whole or moved.near is not None or moved.outcome == "unknown":
+                    raise
+                record = await self._places.record(database, deadline_ns=request.deadline_ns)
+                if part.part not in record.parts:
+                    raise
+            # A part that still lacks a `near` collection takes it for an ordinary one, and would mislead this node.
+            with not_applied():
+                await self._home.settle(record, request.deadline_ns)
+            return await act(part, positions)
+
+        async def do(part: Request, positions: Sequence[int]) -> T:
+            try:
+                return await act_settled(part, positions)
             except Moved as moved:
                 if not moved.is_missing:
                     raise
