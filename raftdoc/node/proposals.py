@@ -41,10 +41,18 @@ class Waiter(Protocol):
     def set_exception(self, exception: BaseException, /) -> None: ...
 
 
+class Deferral(NamedTuple):
+    """What the leader knows of a command that had to wait. To read hundreds again in each turn would hold the loop."""
+
+    effort: int
+    bulk: tuple[str, str | None] | None
+
+
 class Proposal(NamedTuple):
     command: bytes
     waiter: Waiter
     deadline_ns: int
+    deferral: Deferral | None = None
 
 
 class Hold(NamedTuple):
@@ -140,17 +148,22 @@ class Proposals:
     def _without_too_long(self, queued: list[Proposal], estimate: Callable[[bytes], int]) -> list[Proposal]:
         """Return the proposals that may enter the log now; the others stay queued, in order, until something is
         applied."""
-        efforts = [estimate(proposal.command) for proposal in queued]
-        if not any(efforts):
-            return queued
         taken = []
         under_way = self.in_flight_effort
         waiting_bulks = set()
-        for proposal, effort in zip(queued, efforts, strict=True):
-            bulk = unordered_bulk_of(proposal.command)
+        for proposal in queued:
+            command, waiter, deadline_ns, deferral = proposal
+            if deferral is not None and self.queued:
+                effort, bulk = deferral
+            else:
+                # The first in the queue is estimated again, because the commands before it have changed the data.
+                effort = estimate(command)
+                bulk = unordered_bulk_of(command) if effort or self.queued else None
             is_too_long = effort and (self.queued or (under_way and under_way + effort > LONG_IN_FLIGHT_US_MAX))
             if is_too_long or (bulk is not None and bulk in waiting_bulks):
-                self.queued.append(proposal)
+                self.queued.append(
+                    proposal if deferral else Proposal(command, waiter, deadline_ns, Deferral(effort, bulk))
+                )
                 waiting_bulks.add(bulk)
             else:
                 taken.append(proposal)

@@ -226,6 +226,26 @@ def test_a_short_chunk_waits_only_for_its_own_bulk(key: str | None, *, is_wrappe
     assert take() == rest
 
 
+def test_a_turn_does_not_look_into_all_waiting_commands_again() -> None:
+    estimated = []
+
+    def estimate(command: bytes) -> int:
+        estimated.append(command)
+        return LONG_IN_FLIGHT_US_MAX * (b"long" in command)
+
+    proposals = fresh()
+    chunks = [commands.create_many("a", [(f"long {id}", b"{}")], atomic=False) for id in range(100)]
+    queue(proposals, *chunks)
+    proposals.take(estimate=estimate)
+    estimated.clear()
+    last = commands.create_many("a", [("short", b"{}")], atomic=False)
+    queue(proposals, last, b"small")
+    assert [each.command for cut in proposals.take(estimate=estimate) for each in cut] == [chunks[1], b"small"]
+    assert estimated == [*chunks[1:3], last, b"small"]
+    # An old estimate delays nothing: an index may have been dropped since.
+    assert [each.command for cut in proposals.take(estimate=lambda _: 0) for each in cut] == [*chunks[2:], last]
+
+
 def test_a_command_that_takes_longer_than_any_allowance_is_taken_when_it_is_alone() -> None:
     proposals = fresh()
     queue(proposals, b"long")
