@@ -94,7 +94,8 @@ def add_token(target: CatalogSlice, command: Command) -> Outcome:
     if missing is not None:
         return Outcome("role_not_found", data=missing, time_ms=time_ms)
     record = TokenRecord(name, user, token_hash, roles, expires_ms, time_ms)
-    tokens = {**_without(access.tokens, *replaced), name: record}
+    tokens = _without(access.tokens, *replaced)
+    tokens[name] = record
     changed = AccessState(access.number + 1, access.users, access.roles, tokens)
     for token in replaced:
         target.set_access(changed, AccessKind.TOKEN, token, None)
@@ -145,8 +146,11 @@ def _missing_role(access: AccessState, roles: tuple[str, ...]) -> str | None:
 
 
 def _without(records: Mapping[str, Record], *names: str) -> dict[str, Record]:
-    dropped = set(names)
-    return {name: record for name, record in records.items() if name not in dropped}
+    # Apply runs on the loop, and a copy is several times faster than a look at each of 10,000 records.
+    kept = dict(records)
+    for name in names:
+        del kept[name]
+    return kept
 
 
 ACCESS_HANDLERS: Final[dict[int, Handler[CatalogSlice]]] = {
