@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import time
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from raftdoc.api.protocol.periods import period_of, shown_period
@@ -19,6 +21,10 @@ from raftdoc.client.options import CallOptions
 from raftdoc.client.values import encode
 
 TTL_MS_MIN: Final = 1000
+WAVE_RECORDS_MAX: Final = 32
+"""So many are set at once: each change waits until all nodes have told that they know it."""
+WAVES_MIN: Final = 10
+"""A short list needs no haste, so its records and their refusals keep their order."""
 
 
 async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
@@ -37,11 +43,10 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
         if me is None:
             raise ArchiveFault("create an administrator first, with `raftdoc user add NAME --role root`, and log in")
         try:
-            roles = [role for role in state["roles"] if await _put(client, "role", role, refusals)]
-            users = [
-                user for user in state["users"] if user["name"] != me and await _put(client, "user", user, refusals)
-            ]
-            tokens = [token for token in state["tokens"] if await _has_token(client, token, refusals)]
+            others = [user for user in state["users"] if user["name"] != me]
+            roles = await _set_all(state["roles"], lambda role: _put(client, "role", role, refusals))
+            users = await _set_all(others, lambda user: _put(client, "user", user, refusals))
+            tokens = await _set_all(state["tokens"], lambda token: _has_token(client, token, refusals))
             schedules = [
                 each for each in state["schedules"] if await _has_schedule(client, each, later, moment, refusals)
             ]
@@ -66,6 +71,24 @@ async def restore_users(arguments: argparse.Namespace, target: Target) -> None:
     if refusals:
         _tell_of_rest(moment)
         raise refusals[0]
+
+
+async def _set_all(
+    records: list[dict[str, Any]], set_one: Callable[[dict[str, Any]], Awaitable[bool]]
+) -> list[dict[str, Any]]:
+    """Set records of one kind, and return those that the cluster took."""
+    size = max(1, min(WAVE_RECORDS_MAX, len(records) // WAVES_MIN))
+    taken = []
+    for start in range(0, len(records), size):
+        wave = records[start : start + size]
+        # Safety: an error abandons no other request, which could then be done after the command has ended.
+        results = await asyncio.gather(*map(set_one, wave), return_exceptions=True)
+        for record, result in zip(wave, results, strict=True):
+            if isinstance(result, BaseException):
+                raise result
+            if result:
+                taken.append(record)
+    return taken
 
 
 def _tell_of_rest(moment: str) -> None:

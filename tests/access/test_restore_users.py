@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -118,6 +119,31 @@ async def test_a_lost_answer_ends_the_command_which_names_the_copy(
             await restore_users(parser.parse_args(["--url", urls[0]]), Folder(tmp_path))
     assert [request.path for request in server.received] == ["/v1/me", "/v1/users/bob"]
     assert "to try again, use --at 1970-01-01T00:00:00.005Z" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("lost", [None, "u3"])
+async def test_many_users_are_set_in_waves_and_a_lost_answer_lets_its_wave_end(
+    arguments: argparse.Namespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: str | None
+) -> None:
+    """Each change waits for all nodes. One after the other, thousands would take an hour."""
+    ended: list[str] = []
+    ended_counts = set()
+
+    async def put(client: AsyncClient, kind: str, record: dict[str, Any], refusals: list[Refused]) -> bool:
+        ended_counts.add(len(ended))
+        if record["name"] == lost:
+            raise error_of_problem(504, {"code": "outcome_unknown", "detail": "lost", "outcome": "unknown"})
+        for _ in range(100):
+            await asyncio.sleep(0)
+        ended.append(record["name"])
+        return True
+
+    monkeypatch.setattr("raftdoc.cli.backup_users._put", put)
+    users = [{"name": f"u{number}"} for number in range(500)]
+    store_access(Folder(tmp_path), {"roles": [], "users": users, "tokens": [], "schedules": []}, 5)
+    with pytest.raises(OutcomeUnknown) if lost else nullcontext():
+        await restore_users(arguments, Folder(tmp_path))
+    assert (len(set(ended)), len(ended_counts)) == ((31, 1) if lost else (500, 16))
 
 
 async def test_a_keep_that_nobody_has_named_for_the_place_is_not_named_by_a_restore(
