@@ -100,7 +100,7 @@ _FINISH_WEIGHT_MIN: Final = ENTRY_BYTES_MAX * 2 * ATOMIC_STEPS_MAX >> REVISION_O
 depend on the transaction, because a new leader may not have applied the PREPARE yet."""
 
 
-def _effort_in(collection: Collection, command: bytes, document_count: int) -> int:
+def _effort_in(collection: Collection, command: bytes, document_count: int, update_count: int) -> int:
     """Return the effort of a bulk for indexes, rules and updates, if its documents are like the stored ones."""
     stored_count = max(1, collection.document_count)
     entry_count = document_count * sum([max(1, index.entry_count // stored_count) for index in collection.indexes])
@@ -108,7 +108,7 @@ def _effort_in(collection: Collection, command: bytes, document_count: int) -> i
         # No document tells yet whether these arrays are in an index.
         entry_count += command.count(b",")
     judging = 0 if collection.rules is None else document_count * JUDGEMENT
-    updating = change_count(command) * (collection.document_bytes // stored_count // BYTES_PER_US)
+    updating = update_count * (collection.document_bytes // stored_count // BYTES_PER_US)
     return entry_count * INDEX_ENTRY + judging + updating
 
 
@@ -289,8 +289,9 @@ class DatabaseMachine:
         names, document_count = bulk_size(command)
         collections = [self._collections[name] for name in names if name in self._collections]
         logging = 0 if self._log is None else CHANGE
-        effort = document_count * (DOCUMENT + logging) + effort_of_updates(change_count(command), command)
-        effort += max([_effort_in(collection, command, document_count) for collection in collections], default=0)
+        update_count = change_count(command)
+        effort = document_count * (DOCUMENT + logging) + effort_of_updates(update_count, command)
+        effort += max([_effort_in(each, command, document_count, update_count) for each in collections], default=0)
         return effort if effort > LONG_COMMAND_US else 0
 
     def prepare(self, entry: Entry) -> None:
