@@ -22,7 +22,7 @@ from raftdoc.client.values import encode
 
 TTL_MS_MIN: Final = 1000
 WAVE_RECORDS_MAX: Final = 32
-"""So many are set at once: each change waits until all nodes have told that they know it."""
+"""The command sets this many records at once, because each change waits until all nodes confirm it."""
 WAVES_MIN: Final = 10
 """A short list needs no haste, so its records and their refusals keep their order."""
 

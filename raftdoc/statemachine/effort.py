@@ -47,7 +47,7 @@ def effort_of_parsing(*conditions: bytes | None) -> int:
 
 
 def effort_of_updates(count: int, texts: bytes) -> int:
-    """Return the effort to parse so many updates of a bulk. `texts` contains their JSON."""
+    """Return the effort to parse `count` updates of a bulk. `texts` contains their JSON."""
     return count * PARSED_UPDATE + texts.count(b'":') * PARSED_VALUE if count else 0
 
 

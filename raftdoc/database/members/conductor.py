@@ -57,7 +57,7 @@ ALIVE_GRACE_NS: Final = 3 * NS_PER_S
 """How long a node still counts as alive after its link broke, or it fell silent."""
 SUSPECT_MINUTES: Final = 5
 SUSPECT_NS: Final = SUSPECT_MINUTES * 60 * NS_PER_S
-"""How long a node that is down may only be restarting. So long, a removal gives up no healthy replica because of it."""
+"""How long a removal waits for the restart of another node before it gives up a healthy replica."""
 ROOM_GRACE_NS: Final = 60 * NS_PER_S
 """How long a move waits for a disk that is full or hangs. The copy itself can stall a disk, and would begin anew."""
 UNSEEN_RETRY_NS: Final = 5 * NS_PER_S
