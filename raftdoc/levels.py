@@ -86,6 +86,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "transactions: PREPARE keeps every write of a document, and FINISH logs them all in their order",
                 "transactions: PREPARE notes the bytes that its writes read or wrote",
                 "transactions: DECIDE names all checks that fail, or else the first write that fails in any group",
+                "catalog: a node may join, or be given up while it joins, although another one is leaving",
                 "catalog: the record of the cluster has the level at which it began",
                 "cursors: they are encrypted, so that they tell no id or value of a document",
                 "documents: the `_id` of a new one may be an object",

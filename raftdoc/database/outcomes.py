@@ -229,7 +229,7 @@ DETAILS = {
     "other_cluster": "the node belongs to another cluster",
     "node_id_used": "the id {node} belongs, or belonged, to another node: the id of a node is never used again",
     "change_pending": (
-        "node {pending} is joining or leaving, and only one node can at a time: wait until that is done. "
+        "node {pending} is joining or leaving: wait until that is done. "
         "If it does not end, see `raftdoc diagnostics health`"
     ),
     "quorum_at_risk": "node {node} is the only one: it cannot be removed",

@@ -153,12 +153,12 @@ def _fill(
 def _with_waiting(view: View, chosen: list[NodeId], present: Iterable[NodeId], count: int) -> list[NodeId]:
     """Return `chosen` with nodes of `present` added until they are `count`, if absent nodes could take their place.
 
-    A node that is leaving waits only while it lives, and only for a restart: until it has left, no other node can join,
-    and no dead one can be removed.
+    A node that is leaving waits only while it lives, and only for the restart of a member: until it has left, no dead
+    node can be removed.
     """
     if len(chosen) >= count or not (absent := _absent(view, chosen)):
         return chosen
-    may_return = any(view.nodes[node].is_suspect for node in absent)
+    may_return = any(node.is_suspect for node in view.members() if node.id in absent)
     others = [view.nodes[node] for node in present if node in view.nodes and node not in chosen]
     waiting = sorted(
         (not node.is_alive, node.id)

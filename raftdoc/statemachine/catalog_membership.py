@@ -6,8 +6,11 @@ A node's life, and the commands that change it:
                    \\         |          |
                     `--------+----------+---> leaving -> removed
 
-Only one node joins or leaves at a time. A removed node stays in the catalog, so that its id is never used again. Every
-command may arrive twice, or late: the state at apply decides.
+One node joins at a time, and a member begins to leave only while no other node joins or leaves. From level 2 on, a node
+may join while another one leaves: that removal may need it, if a third node has died.
+
+A removed node stays in the catalog, so that its id is never used again. Every command may arrive twice, or late: the
+state at apply decides.
 """
 
 from __future__ import annotations
@@ -58,7 +61,7 @@ def register_node(target: CatalogSlice, command: Command) -> Outcome:
 
 
 def add_node(target: CatalogSlice, command: Command) -> Outcome:
-    _, _, _, cluster_id, node, store_id, http, peer, host = command
+    _, level, _, cluster_id, node, store_id, http, peer, host = command
     record = NodeRecord(node, store_id, http, peer, host, "joining")
     time_ms = target.staged.time_ms
     if target.cluster is None or target.cluster.id != cluster_id:
@@ -69,7 +72,7 @@ def add_node(target: CatalogSlice, command: Command) -> Outcome:
             return Outcome("node_id_used", data=known.state, time_ms=time_ms)
         _update(target, known, record)
         return Outcome(OK, time_ms=time_ms)
-    pending = _pending(target, record.id)
+    pending = _pending(target, record, level)
     if pending is not None:
         return Outcome("change_pending", data=pending, time_ms=time_ms)
     if _is_full(target):
@@ -79,7 +82,7 @@ def add_node(target: CatalogSlice, command: Command) -> Outcome:
 
 
 def set_node_state(target: CatalogSlice, command: Command) -> Outcome:
-    _, _, _, node, state = command
+    _, level, _, node, state = command
     time_ms = target.staged.time_ms
     known = target.nodes.get(node)
     if known is None:
@@ -88,7 +91,7 @@ def set_node_state(target: CatalogSlice, command: Command) -> Outcome:
         return Outcome(OK, data=known.state, time_ms=time_ms)
     if (known.state, state) not in WAYS:
         return Outcome("conflict", data=known.state, time_ms=time_ms)
-    refusal = _refuse_leaving(target, node) if state == "leaving" else None
+    refusal = _refuse_leaving(target, known, level) if state == "leaving" else None
     if refusal is None and state == "removed" and _has_replicas(target, node):
         refusal = Outcome("conflict", data=known.state, time_ms=time_ms)
     if refusal is not None:
@@ -148,17 +151,19 @@ def _is_full(target: CatalogSlice) -> bool:
     return len(target.nodes) - removed >= CLUSTER_NODES_MAX or removed >= REMOVED_NODES_MAX
 
 
-def _pending(target: CatalogSlice, node: NodeId) -> NodeId | None:
-    """Return another node that is joining or leaving."""
-    return next((other.id for other in target.nodes.values() if other.state in PENDING and other.id != node), None)
+def _pending(target: CatalogSlice, node: NodeRecord, level: int) -> NodeId | None:
+    """Return the other node that a node must wait for before it joins or leaves."""
+    # A joining node has no vote and no replica, so no quorum changes if it comes or is given up.
+    states = {"joining"} if node.state == "joining" and level >= 2 else PENDING
+    return min((other.id for other in target.nodes.values() if other.state in states and other != node), default=None)
 
 
-def _refuse_leaving(target: CatalogSlice, node: NodeId) -> Outcome | None:
+def _refuse_leaving(target: CatalogSlice, node: NodeRecord, level: int) -> Outcome | None:
     time_ms = target.staged.time_ms
-    pending = _pending(target, node)
+    pending = _pending(target, node, level)
     if pending is not None:
         return Outcome("change_pending", data=pending, time_ms=time_ms)
-    if not any(other.state == "member" for other in target.nodes.values() if other.id != node):
+    if not any(other.state == "member" for other in target.nodes.values() if other != node):
         return Outcome("quorum_at_risk", time_ms=time_ms)
     return None
 

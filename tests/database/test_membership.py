@@ -261,6 +261,23 @@ async def test_a_removal_names_the_dead_node_that_the_rest_needs_for_a_majority(
         await world.until("n2 has left", lambda: world.state_of("n2") == "removed")
 
 
+async def test_a_new_node_ends_a_removal_that_waits_for_a_dead_node() -> None:
+    async with World() as world:
+        await world.create()
+        await world.stop(NodeId("n3"))
+        async with Writers(world) as writers:
+            await writers.more(10)
+            # As if n3 had died just after the removal was allowed.
+            command = commands.set_node_state(NodeId("n2"), "leaving")
+            await world.router("n1").write(CATALOG_GROUP, command, world.request().deadline_ns, has_key=True)
+            await world.until("the move waits", lambda: record(world).wanted == ("n1", "n3"))
+            await world.join("n4")
+            await world.until("n2 has left", lambda: world.state_of("n2") == "removed")
+            await writers.more(10)
+        assert is_settled(world, "n1", "n3", "n4")
+        await found_everywhere(world, writers.acknowledged)
+
+
 async def test_a_finished_removal_says_that_a_missing_replica_is_still_copied(monkeypatch: pytest.MonkeyPatch) -> None:
     async with World() as world:
         await world.create()

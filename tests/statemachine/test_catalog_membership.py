@@ -213,3 +213,16 @@ def test_every_command_may_come_twice(history: list[bytes]) -> None:
     assert dict(once.machine.nodes) == dict(twice.machine.nodes)
     for name, record in once.machine.databases.items():
         assert twice.machine.databases[name] == record
+
+
+def test_a_removal_keeps_no_node_out_from_level_two_on() -> None:
+    catalog = Catalog("n1", "n2", "n3")
+    catalog.one(state("n3", "leaving"))
+    ((released,),) = catalog.machine.apply([entry(catalog.machine.applied_index + 1, [add("n4")], level=1)])
+    assert released.code == "change_pending"
+    assert catalog.code(add("n4")) == "ok"
+    assert catalog.one(add("n5")).data == "n4"
+    assert catalog.code(state("n2", "leaving")) == "change_pending"
+    # Else a new node that never starts would keep all others out.
+    assert catalog.code(state("n4", "leaving")) == "ok"
+    assert catalog.code(add("n5")) == "ok"

@@ -293,7 +293,7 @@ def _node_moves(cluster: Cluster) -> Iterator[Finding]:
                 other.state == "member" and other.id not in cluster.reports for other in cluster.members
             ):
                 help = (
-                    f"No other node can join or leave meanwhile. If this stays, GET /v1/operations/remove-{member.id} "
+                    f"No other member can leave meanwhile. If this stays, GET /v1/operations/remove-{member.id} "
                     "shows what it waits for."
                 )
             if member.state == "draining":

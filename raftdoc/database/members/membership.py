@@ -334,7 +334,7 @@ def _shortages(view: View, record: NodeRecord) -> list[str]:
         elif len(living) == 1 and down:
             found.append(
                 f"it waits for {' or '.join(down)}, because the nodes that stay have no living majority: start a node "
-                f"that is down. If it is lost for good, drain it to go on with {living[0]} alone"
+                f"that is down. If it is lost for good, add a new node, or drain it to go on with {living[0]} alone"
             )
     few = sum(len(group.replicas) < group.replica_count for group in view.groups)
     if few:
