@@ -114,6 +114,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "peers: calls by which nodes tell about themselves",
                 "peers: the digest of a database with very many indexes has one name for those of a collection",
                 "databases: parts, each with a group of its own, and the commands for them",
+                "databases: ALIGN gives the parts the settings of the change log",
                 "databases: the calls for one moment over all parts",
                 "catalog: the command KEEP_LEADER, so that a group stays with the leader that an operator has chosen",
                 "peers: nodes tell each other the size and the load of their replicas, and the space on their disk",

@@ -10,13 +10,13 @@ from typing import Final
 
 from raftdoc.cluster.directory import Directory, database_machine
 from raftdoc.database.calls.values import CHANGES
+from raftdoc.database.parts.home import Home
 from raftdoc.database.places import Places
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.writes.writes import Writes
 from raftdoc.errors import NOT_NOW, RaftdocError
-from raftdoc.ids import GroupId
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.limits import NS_PER_S
 from raftdoc.statemachine import commands
@@ -28,12 +28,15 @@ PATIENCE_NS: Final = NS_PER_S
 
 
 class ChangeSettings:
-    def __init__(self, directory: Directory, places: Places, road: Road, reads: Reads, writes: Writes) -> None:
+    def __init__(
+        self, directory: Directory, places: Places, road: Road, reads: Reads, writes: Writes, home: Home
+    ) -> None:
         self._directory = directory
         self._places = places
         self._road = road
         self._reads = reads
         self._writes = writes
+        self._home = home
         road.open(CHANGES, self._info_here)
 
     async def info(self, request: Request, database: str) -> ChangesInfo | None:
@@ -81,23 +84,10 @@ class ChangeSettings:
         outcome = await self._writes.write(at_home, database, command)
         request.take_in(at_home)
         try:
-            told = None
-            # Safety: home is asked again at the end. Else the slower of two changes would stay in the parts.
-            while (same := await self._as_at_home(request, database, record.group)) != told:
-                for part in [request.in_part(group) for group in record.parts]:
-                    part.idempotency = None
-                    await self._writes.write(part, database, same)
-                    request.take_in(part)
-                told = same
+            await self._home.settle(record, request.deadline_ns)
         except RaftdocError as error:
+            # Not `applied`: the caller would rely on changes that a part does not keep yet.
             error.outcome = "unknown"
             error.detail += "; some parts may not do so yet: send the same request again"
             raise
         return outcome
-
-    async def _as_at_home(self, request: Request, database: str, home: GroupId) -> bytes:
-        """Return the command that gives a part the settings that home has now."""
-        info = await self._road.do_in(home, CHANGES, self._road.own_step(request), database)
-        if not info.always:
-            return commands.set_changes(ChangesAction.STOP)
-        return commands.set_changes(ChangesAction.KEEP, old=info.old, keep_ms=info.keep_ms)

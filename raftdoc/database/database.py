@@ -132,7 +132,7 @@ class Database:
         self._indexes = Indexes(directory, self._reads, self._writes)
         self._fates = RequestFates(directory, self._reads, router, node.passed_time_ms)
         self._operations = self._all_operations()
-        self._changes = ChangeSettings(directory, places, road, self._reads, self._writes)
+        self._changes = ChangeSettings(directory, places, road, self._reads, self._writes, home)
         self._queries = Queries(node, self._reads, diagnostics.indexes.uses, breaker)
         self.finish_steps, self.aside_if_large = self._queries.finish, self._queries.aside_if_large
         self._updates = Updates(self._writes, self._reads, self._queries, self._change_at)

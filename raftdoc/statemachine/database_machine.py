@@ -68,13 +68,14 @@ from raftdoc.statemachine.outcome import (
     RequestUsage,
     StoredDocument,
 )
-from raftdoc.statemachine.part_commands import describe
+from raftdoc.statemachine.part_commands import describe, describe_log
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.requests import DEFAULT_BOUNDS, RequestBounds, Requests
 from raftdoc.statemachine.service import (
     ALIGNED_BYTES_MAX,
     ALIGNED_MAX,
     EVERYTHING,
+    LOG_SETTINGS,
     PLAIN,
     Service,
     load_service,
@@ -437,7 +438,9 @@ class DatabaseMachine:
         found: list[tuple[str, Described | None]] = []
         for name in sorted(service.unsettled):
             described = describe(self._collections.get(name), service)
-            if described is not None:
+            if name == LOG_SETTINGS:
+                described = describe_log(self._log, service)
+            elif described is not None:
                 byte_count += len(described[2]) + sum(map(len, described[3]))
             if found and (byte_count > ALIGNED_BYTES_MAX or len(found) == ALIGNED_MAX):
                 break

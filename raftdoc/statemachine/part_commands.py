@@ -11,9 +11,11 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import OnePartOnly
 from raftdoc.ids import Index
 from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.statemachine.change_commands import set_changes
+from raftdoc.statemachine.change_log import ChangeLog
 from raftdoc.statemachine.checks import CheckKind
 from raftdoc.statemachine.collection import Collection
-from raftdoc.statemachine.commands import Described, Op
+from raftdoc.statemachine.commands import ChangesAction, Described, Op
 from raftdoc.statemachine.database_slice import DatabaseSlice, documents_name
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.index_commands import add_index, create_index, remove_index
@@ -24,6 +26,7 @@ from raftdoc.statemachine.service import (
     CLAIMED,
     COLLECTIONS_LOST_MAX,
     EVERYTHING,
+    LOG_SETTINGS,
     MOVED,
     NONE,
     PLAIN,
@@ -222,6 +225,13 @@ def _note_request(target: DatabaseSlice, name: str, index_name: str) -> str:
     return index.last_request
 
 
+def set_changes_at_home(target: DatabaseSlice, command: Command) -> Outcome:
+    """Note that the parts need new settings. A reader tells each group itself."""
+    if command[3] != ChangesAction.FOLLOW:
+        _note(target, LOG_SETTINGS)
+    return set_changes(target, command)
+
+
 def refuse_to_rename(target: DatabaseSlice, _: Command) -> Outcome:
     """Refuse a rename: the parts follow home one after the other, and a reader would find a collection in some only."""
     detail = "a collection of a database with several parts cannot be renamed: copy its documents with $merge"
@@ -257,6 +267,8 @@ def begin_alignment(target: DatabaseSlice, lost_max: int) -> None:
         # Parts may have collections that home does not know any more. Their ids are not given again.
         target.skip_collection_ids(min(lost_max, COLLECTIONS_LOST_MAX))
         unsettled |= dict.fromkeys(target.collections(), staged.index)
+        if target.log is not None and target.log.is_kept:
+            unsettled[LOG_SETTINGS] = staged.index
         if not target.collections():
             # A home that begins anew has lost all: what parts have is left to those who want to read it.
             unsettled[EVERYTHING] = Index(0)
@@ -283,19 +295,32 @@ def describe(collection: Collection | None, service: Service) -> Described | Non
     return collection.id, collection.created_ms, collection.options, specifications, is_closed, *requested
 
 
+def describe_log(log: ChangeLog | None, service: Service) -> Described:
+    """Return the settings of home's change log in the form in which ALIGN has them: as the fields of SET_CHANGES."""
+    fields = [int(ChangesAction.STOP), None, None]
+    if log is not None and log.is_kept:
+        fields = [int(ChangesAction.KEEP), log.first_old is not None, log.keep_ms]
+    return service.unsettled[LOG_SETTINGS], 0, encode_json(fields), (), False
+
+
 def align(target: DatabaseSlice, command: Command) -> Outcome:
-    _, _, _, as_of, collections, *more = command
+    _, level, _, as_of, collections, *more = command
     service, time_ms, life = target.service, target.staged.time_ms, more[0] if more else 0
     assert service is not None, command
     if (life, as_of) < (service.life, service.aligned):
         return Outcome("outdated", time_ms=time_ms)
-    _check_removed(target, collections)
+    _check_removed(target, [each for each in collections if each[0] != LOG_SETTINGS])
     unsettled = service.unsettled
     if collections and collections[0][0] == EVERYTHING:
         (_, known), *collections = collections
         unsettled = NONE
         if known is not None:
             _drop_others(target, set(orjson.loads(known[2])))
+    if collections and collections[0][0] == LOG_SETTINGS:
+        (_, (decided, _, fields, *_)), *collections = collections
+        # Safety: only once. A repeated STOP would delete the log that a reader has switched on since.
+        if (life, decided) > (service.life, service.aligned):
+            set_changes(target, (Op.SET_CHANGES, level, None, *orjson.loads(fields)))
     closed = set(service.closed)
     for name, described in collections:
         _align(target, name, described)
@@ -368,6 +393,7 @@ def handlers_at_home(handlers: dict[int, Handler[DatabaseSlice]]) -> dict[int, H
             Op.DROP_COLLECTION: _noted(_when_closed(handlers[Op.DROP_COLLECTION])),
             Op.CREATE_INDEX: _noted(_when_free(create_index_at_home)),
             Op.RENAME_COLLECTION: refuse_to_rename,
+            Op.SET_CHANGES: set_changes_at_home,
             Op.SETTLE: settle,
             Op.CLAIM: claim,
         }

@@ -7,7 +7,7 @@ A database with one part has no such record: its group has everything, and nothi
 
 Collections are decided in home, and every part is made like home (ALIGN). Home remembers which collections are not yet
 alike everywhere (`unsettled`), until somebody has seen to it (SETTLE). ALIGN has the index of home as of which it was
-made, so a late one never undoes a later one.
+made, so a late one never undoes a later one. The settings of the change log reach the parts in the same way.
 
 A collection is dropped in two steps. The first DROP_COLLECTION only closes it: its documents stay, and nobody writes to
 them. When all parts have followed, the next one drops it. Else a part that cannot follow for a while would take
@@ -48,6 +48,9 @@ EVERYTHING: Final = ""
 """Stands for all collections among those that are unsettled, also for those that only parts have. In an ALIGN it is the
 first, and has the ids of all collections of home in the place of options: a part drops its others. None: home does not
 know what there was."""
+LOG_SETTINGS: Final = " "
+"""Stands for the settings of the change log among what is unsettled. It sorts before all collections, so every ALIGN
+has it until it is settled: with the index of home's decision in the place of an id, and the settings as options."""
 COLLECTIONS_LOST_MAX: Final = 1 << 16
 """More collections than were created in the end of a log that was lost."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable
 from itertools import count
 from typing import Any
@@ -10,11 +11,16 @@ import pytest
 from world import World
 
 from raftdoc.cluster.directory import database_machine
-from raftdoc.database.requests import DatabaseInfo, Request
-from raftdoc.database.writes.writes import Writes
+from raftdoc.database.members.steward import Steward
+from raftdoc.database.parts.home import Home
+from raftdoc.database.requests import DatabaseInfo
+from raftdoc.database.router import Router
 from raftdoc.errors import NoLeader
+from raftdoc.ids import GroupId
 from raftdoc.limits import CHANGES_KEEP_MS
+from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.changes import Change
+from raftdoc.statemachine.commands import align
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import ChangesInfo, Outcome
 
@@ -72,21 +78,20 @@ async def test_catalog_tells_of_a_database_whose_group_does_not_answer(monkeypat
 
 
 async def test_settings_that_a_part_does_not_have_yet_are_not_said_to_be_done(monkeypatch: pytest.MonkeyPatch) -> None:
-    write, left = Writes.write, 2
+    write = Router.write
 
-    def fail_third(writes: Writes, *arguments: Any) -> Any:
-        nonlocal left
-        left -= 1
-        if left == -1:
+    async def fail_in_last_part(router: Router, group: GroupId, *more: Any, **named: Any) -> Outcome:
+        if group == info.parts[-1].group:
             raise NoLeader("the part has no leader")
-        return write(writes, *arguments)
+        return await write(router, group, *more, **named)
 
     async with World(1) as world:
         database = world.database("n1")
-        await database.create_database(world.request(), DB, {"parts": 2})
-        monkeypatch.setattr(Writes, "write", fail_third)
-        with pytest.raises(NoLeader) as refused:
-            await database.keep_changes(world.request(key="k"), DB, old=True, keep_ms=None)
+        _, info = await database.create_database(world.request(), DB, {"parts": 2})
+        with monkeypatch.context() as failing:
+            failing.setattr(Router, "write", fail_in_last_part)
+            with pytest.raises(NoLeader) as refused:
+                await database.keep_changes(world.request(key="k"), DB, old=True, keep_ms=None)
         assert refused.value.outcome == "unknown"
         assert refused.value.detail.endswith("send the same request again")
         await database.keep_changes(world.request(key="k"), DB, old=True, keep_ms=None)
@@ -114,16 +119,21 @@ def _kept_ms(world: World) -> list[int | None]:
 async def test_parts_have_the_settings_of_home_after_a_change_that_was_overtaken_or_is_sent_again(
     monkeypatch: pytest.MonkeyPatch, first: int | None, last: int | None
 ) -> None:
-    write, counted = Writes.write, count()
+    settle, counted = Home.settle, count()
 
-    async def be_overtaken(writes: Writes, request: Request, database: str, command: bytes) -> Outcome:
-        if next(counted) == 1:
+    async def be_overtaken(home: Home, record: DatabaseRecord, deadline_ns: int) -> None:
+        if next(counted) == 0:
+            machine = database_machine(world.node("n1").replicas[record.group])
+            late = align(machine.applied_index, machine.unsettled(), machine.revisions_above)
             await _set(world, last)
-        return await write(writes, request, database, command)
+            for part in record.parts:
+                await world.router("n1").write(part, late, deadline_ns, has_key=True)
+        await settle(home, record, deadline_ns)
 
     async with World(1) as world:
         await world.database("n1").create_database(world.request(), DB, {"parts": 2})
-        monkeypatch.setattr(Writes, "write", be_overtaken)
+        monkeypatch.setattr(Steward, "_settle", lambda *_: asyncio.sleep(0))
+        monkeypatch.setattr(Home, "settle", be_overtaken)
         for _ in range(2):
             await _set(world, first, key="k")
             assert _kept_ms(world) == [last] * 3

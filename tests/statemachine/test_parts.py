@@ -408,3 +408,26 @@ def test_home_drops_a_failed_index_only_for_the_last_request_for_it() -> None:
     home.machine = DatabaseMachine(home.engine, KEYS)
     codes = [home.one(commands.drop_failed_index("orders", "n_1", each)).code for each in (None, first, last)]
     assert codes == ["index_not_found", "index_not_found", "ok"]
+
+
+def test_a_repeated_alignment_leaves_the_log_that_a_reader_has_switched_on_since() -> None:
+    home, (part, *_) = _home(), _parts()
+    follow = commands.set_changes(commands.ChangesAction.FOLLOW)
+    part.one(follow)
+    home.one(commands.set_changes(commands.ChangesAction.STOP))
+    assert _align(home, part).is_ok
+    assert part.machine.change_log is None
+    part.one(follow)
+    home.run(follow, commands.create_collection("orders"))
+    _settle(home, part)
+    assert part.machine.change_log is not None
+    assert [info.name for info in part.machine.collections()] == ["orders"]
+
+
+def test_a_part_that_has_lost_the_settings_of_its_log_gets_them_again() -> None:
+    home, (part, *_) = _home(), _parts()
+    home.one(commands.set_changes(commands.ChangesAction.KEEP, old=True))
+    _settle(home)
+    home.one(commands.begin_life(0))
+    _settle(home, part)
+    assert (part.machine.changes_info().always, part.machine.changes_info().old) == (True, True)

@@ -187,7 +187,7 @@ class Steward:
                 raise NodeRemoved(f"node {peer} says: {refusal.detail}")
 
     async def _settle(self, replica: Replica, machine: DatabaseMachine) -> None:
-        """Finish a change of collections that did not reach every part of a database."""
+        """Finish a change of collections, or of the change log, that did not reach every part of a database."""
         owner = self._directory.owner_of(replica.group)
         if owner is None:
             return

@@ -132,6 +132,8 @@ class PartFeeds:
         while (reached := await self._cuts.read(request, database, settled)) is None:
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
             await self._home.settle(record, request.deadline_ns)
+            # That may have switched the log of a part off.
+            await self._ask(request, database, scope, groups, ["now"] * len(groups))
         return reached
 
     async def _is_settled_here(self, request: Request, database: str) -> bool:

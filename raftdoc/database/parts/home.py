@@ -414,7 +414,7 @@ class Home:
             await self._road.do_in_each(record.parts, COLLECTIONS, own, record.name, collection)
 
     async def settle(self, record: DatabaseRecord, deadline_ns: int) -> None:
-        """Make the collections alike in every part, as they are in home now.
+        """Make the collections and the settings of the change log alike in every part, as they are in home now.
 
         Safety: this takes no name, because another database may have got the name since home was changed.
 

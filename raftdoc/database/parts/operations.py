@@ -320,7 +320,7 @@ class PartOperations:
         home, parts = await self._groups(request, database)
         infos = await self._road.do_in_each((home, *parts), calls.CHANGES, request, database)
         at_home = infos[0]
-        # Safety: only the caller completes a change that was broken off, and it does not if it sees its settings here.
+        # Safety: a caller that sees its settings here relies on them, but a part may not have followed yet.
         behind = [
             info for info in infos if info.always != at_home.always or (info.always and info.keep_ms != at_home.keep_ms)
         ]
