@@ -526,8 +526,10 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         body = {"pipeline": stages, **options}
         if stages and isinstance(stages[-1], Mapping) and stages[-1].keys() & WRITING_STAGES:
             key = self._options.idempotency_key or self._caller.keys.next_lasting_key()
+            # Other writes carry no consistency, but this one stores what it has read.
+            moment = [("Raftdoc-Consistency", "snapshot")] if self._options.consistency == "snapshot" else []
             try:
-                answer = await self._post("aggregate", self._encode(body), self._options, key=key)
+                answer = await self._post("aggregate", self._encode(body), self._options, key=key, conditions=moment)
             except RaftdocError as error:
                 if error.outcome == "applied" and not self._has_own_key:
                     # Another call has another key, so it would write the result again.

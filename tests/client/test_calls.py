@@ -89,6 +89,19 @@ async def test_a_pipeline_may_take_longer_than_the_keys_of_a_million_other_write
     assert (uuid7_time_ms(made), own) == (None, "own")
 
 
+@pytest.mark.parametrize("stage", ["$out", "$merge"])
+async def test_a_pipeline_that_writes_asks_for_one_moment_but_never_for_a_stale_state(stage: str) -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        writer.write(answer(200, b'{"documents":[]}'))
+
+    server = ScriptedServer(act)
+    async with running(server) as urls, AsyncClient(urls) as client:
+        docs = client.database("d").collection("c")
+        await docs.with_options(consistency="snapshot").aggregate([{stage: "report"}])
+        await docs.with_options(consistency="stale").aggregate([{stage: "report"}])
+    assert [request.fields.get("raftdoc-consistency") for request in server.received] == ["snapshot", None]
+
+
 async def test_retry_after_is_waited_for_before_the_next_attempt() -> None:
     asked_s: list[float] = []
     answers = [problem(503, "over_budget", retryable=True, fields="Retry-After: 1\r\n"), answer(200, b'{"_id":"a"}')]
