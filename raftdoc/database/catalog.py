@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from raftdoc.cluster.directory import Directory
 from raftdoc.cluster.leaders import Leaders
 from raftdoc.cluster.view import ClusterView
-from raftdoc.database.outcomes import applied, result_of
+from raftdoc.database.outcomes import applied, not_applied, result_of
 from raftdoc.database.requests import DatabaseInfo, PartInfo, Request
 from raftdoc.database.router import Router
 from raftdoc.database.together import together
@@ -68,11 +69,7 @@ class Catalog:
         )
         outcome = await self._write(request, command, name)
         with applied():
-            await self._router.catalog_barrier(request)
-            known = self._directory.catalog.databases.get(name)
-            if known is not None and known.state == "opening":
-                await self.finish_opening(known, request.deadline_ns)
-                await self._router.catalog_barrier(request)
+            await self._until_open(request, name)
             await self._until_ready(self._record(name), request)
             # Looked up again: it may have been dropped meanwhile.
             return outcome, self._info(self._record(name))
@@ -191,6 +188,14 @@ class Catalog:
         await self._router.catalog_barrier(request)
         return self._info(self._record(name))
 
+    async def _until_open(self, request: Request, name: str) -> None:
+        """Complete the creation of a database with parts, if one is under way with this name."""
+        await self._router.catalog_barrier(request)
+        known = self._directory.catalog.databases.get(name)
+        if known is not None and known.state == "opening":
+            await self.finish_opening(known, request.deadline_ns)
+            await self._router.catalog_barrier(request)
+
     async def _until_ready(self, record: DatabaseRecord, request: Request) -> None:
         """Wait until a database accepts writes, here or on the nodes that have it."""
         if self._node.node in record.replicas:
@@ -221,6 +226,10 @@ class Catalog:
         outcome = await self._router.write(
             CATALOG_GROUP, command, request.deadline_ns, has_key=request.idempotency is not None, request=request
         )
+        if outcome.code == Conflict.code:
+            # Callers go on to use the database that has the name. If it is deleted meanwhile, the conflict stands.
+            with not_applied(), suppress(NotFound):
+                await self._until_open(request, to or name)
         holder = self._directory.catalog.databases.get(to or name)
         if outcome.code == Conflict.code and holder is not None and holder.state == "closing":
             # Nobody can see this database any more.
