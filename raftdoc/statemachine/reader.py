@@ -30,7 +30,7 @@ from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, stored_
 from raftdoc.statemachine.index_reads import IndexView
 from raftdoc.statemachine.index_records import IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
-from raftdoc.statemachine.service import Service, Spread, spread_of
+from raftdoc.statemachine.service import LOG_SETTINGS, Service, Spread, spread_of
 from raftdoc.storage.engine import Engine, EngineSnapshot
 from raftdoc.storage.keyspace import prefix_stop
 from raftdoc.storage.overlay import OverlaidSnapshot
@@ -88,7 +88,8 @@ class DatabaseReader:
     @property
     def is_settled(self) -> bool:
         """Whether all parts of the database have the collections of this group, which is home."""
-        return self._service is None or not self._service.unsettled
+        # The settings of the log do not count: a full part cannot take them, and backups have to go on.
+        return self._service is None or self._service.unsettled.keys() <= {LOG_SETTINGS}
 
     def whole(self, name: str) -> CollectionReader:
         """Return the reader of what this group has of a collection that exists."""

@@ -22,12 +22,13 @@ from raftdoc.database.feeds.token import encode_token
 from raftdoc.database.members import conductor
 from raftdoc.database.parts import feeds as part_feeds
 from raftdoc.database.road import Road
+from raftdoc.database.router import Router
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.document.place import part_of, place_of
-from raftdoc.errors import DatabaseReplaced, InvalidRequest, NoLeader
+from raftdoc.errors import Compacted, DatabaseReplaced, DiskFull, InvalidRequest, NoLeader
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import MIB
 from raftdoc.statemachine import commands, update_steps
@@ -444,3 +445,38 @@ async def test_a_quiet_feed_does_not_ask_again_after_its_wait(world: World, monk
     assert questions.count(0) == 5
     await put(world, "n1", IDS[0], 0)
     assert shown(await feed.until("n2", "insert")) == [("insert", IDS[0])]
+
+
+@pytest.mark.parametrize("stops", [False, True])
+async def test_a_feed_begins_although_a_full_part_cannot_take_new_settings_of_the_log(
+    monkeypatch: pytest.MonkeyPatch, stops: bool
+) -> None:
+    write = Router.write
+
+    async def refuse_in_last_part(router: Router, group: GroupId, *more: Any, **named: Any) -> Any:
+        if group == info.parts[-1].group:
+            raise DiskFull("the leader's disk is full")
+        return await write(router, group, *more, **named)
+
+    async def change() -> None:
+        if stops:
+            await database.stop_changes(world.request(key="k"), "shop")
+        else:
+            await database.keep_changes(world.request(key="k"), "shop", old=None, keep_ms=3_600_000)
+
+    async with World(1) as world:
+        database, feed = world.database("n1"), Feed(world)
+        _, info = await database.create_database(world.request(), "shop", {"parts": 2})
+        await database.keep_changes(world.request(), "shop", old=None, keep_ms=None)
+        with monkeypatch.context() as full:
+            full.setattr(Router, "write", refuse_in_last_part)
+            with pytest.raises(DiskFull):
+                await change()
+            assert await feed.next("n1", wait_ms=0) == []
+        await change()
+        await put(world, "n1", "a", 1)
+        if stops:
+            with pytest.raises(Compacted):
+                await feed.next("n1")
+        else:
+            assert shown(await feed.until("n1", "insert")) == [("insert", "a")]
