@@ -115,6 +115,14 @@ def test_large_frames_survive_crashes() -> None:
     assert result.counters["crashes"] > 0
 
 
+def test_a_node_joins_while_another_one_leaves() -> None:
+    plan = Plan(duration_ns=1_000 * MS, client_count=1, faults=("leave_and_join",), has_collections=False)
+    result = run_seed(0, plan=plan)
+    assert result.is_ok, result.verdict
+    assert result.counters.keys() >= {"joins", "removed"}
+    assert "joins_refused" not in result.counters
+
+
 @pytest.mark.parametrize(("seed", "plan"), FOUND_FAULTS)
 def test_seed_that_once_found_a_fault(seed: int, plan: Plan) -> None:
     result = run_seed(seed, plan=plan)

@@ -57,6 +57,11 @@ class Members:
         if len(machines) > self._founder_count:
             self._world.spawn(self._remove(random.choice(machines).id))
 
+    def leave_and_join(self, node: NodeId) -> None:
+        """Begin to remove a node, and let a new machine join while it leaves."""
+        if self._joins_left:
+            self._world.spawn(self._remove(node, is_replaced=True))
+
     async def _join(self, machine: Machine) -> None:
         joining = machine.joining()
         try:
@@ -82,13 +87,15 @@ class Members:
             return False
         return True
 
-    async def _remove(self, node: NodeId) -> None:
+    async def _remove(self, node: NodeId, *, is_replaced: bool = False) -> None:
         try:
             await self._ask(lambda process: process.database.remove_member(_request(process), node))
         except (RaftdocError, Refused, Lost, TimeoutError):
             self._world.count("removes_failed")
         else:
             self._world.count("removes")
+            if is_replaced:
+                self.join()
 
     async def _ask(self, ask: Ask) -> Any:
         via = self._random.choice([machine.id for machine in self._world.machines.values() if not machine.is_removed])

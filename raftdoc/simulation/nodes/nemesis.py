@@ -297,3 +297,6 @@ class Nemesis:
 
     def _leave(self, process: Process, random: Random) -> None:
         self._world.members.leave(random)
+
+    def _leave_and_join(self, process: Process, random: Random) -> None:
+        self._world.members.leave_and_join(process.id)

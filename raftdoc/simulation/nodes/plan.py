@@ -172,6 +172,7 @@ OUTS_EVERY: Final = 24
 OUTS_FIRST: Final = 19
 MERGES_FIRST: Final = 21
 SWAPS_FIRST: Final = 18
+REPLACEMENTS_FIRST: Final = 14
 
 
 def plan_of(seed: int, random: Random) -> Plan:
@@ -184,6 +185,8 @@ def plan_of(seed: int, random: Random) -> Plan:
         return draw_merges(random)
     if seed % OUTS_EVERY == SWAPS_FIRST:
         return draw_swaps(random)
+    if seed % OUTS_EVERY == REPLACEMENTS_FIRST:
+        return draw_replacements(random)
     if seed % LASTING_EVERY == 0:
         return replace(draw(random), lasting_faults=LASTING_FAULTS)
     number, rest = divmod(seed, SITUATION_EVERY)
@@ -241,6 +244,17 @@ def draw_merges(random: Random) -> Plan:
         think_ns=50 * MS,
         fault_interval_ns=random.choice((400, 1_000)) * MS,
         faults=("break_link", *random.sample(FAULTS, 5)),
+    )
+
+
+def draw_replacements(random: Random) -> Plan:
+    """Return a plan in which nodes join while others leave."""
+    return Plan(
+        client_count=2,
+        fault_interval_ns=random.choice((200, 500)) * MS,
+        faults=("leave_and_join", "leave_and_join", "leave", "crash", *random.sample(FAULTS, 2)),
+        has_index=False,
+        has_collections=False,
     )
 
 
