@@ -15,6 +15,7 @@ from raftdoc.errors import NotHosted, RaftdocError
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.node.node import Node
 from raftdoc.raft import Configuration
+from raftdoc.statemachine.access_records import AccessState
 from raftdoc.statemachine.catalog_machine import GroupRecord
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import log_record
@@ -35,14 +36,16 @@ class Reconciler:
         self._factory = factory
         self._set_peers = set_peers
         self._addresses: dict[NodeId, str] = {}
+        self._access = AccessState()
 
     def run(self) -> None:
         """Create missing replicas, remove those of groups that are gone, and use new addresses of peers."""
         self.dial()
         catalog = self._directory.catalog
         self._node.level = catalog.level
-        if catalog.access.number and catalog.access.number != self._directory.access_number:
+        if catalog.access.may_revoke(self._access):
             self._node.access_index = catalog.applied_index
+        self._access = catalog.access
         renamed = [record for record in catalog.databases.values() if record.renamed_at]
         self._node.renamed_at = {group: each.renamed_at for each in renamed for group in (each.group, *each.parts)}
         wanted = catalog.groups

@@ -127,7 +127,7 @@ class Node:
         self.level = LEVEL_MIN
         """Of the cluster, as the catalog here says."""
         self.access_index = Index(0)
-        """Where in the catalog's log the newest change of access is that is known here."""
+        """Where in the catalog's log the newest known change of access is that may have taken a right away."""
         self.renamed_at: dict[GroupId, Index] = {}
         """Where in the catalog's log the database of a group got its name, if it had another one before."""
         self._now_ns = clock.now_ns

@@ -89,6 +89,19 @@ class AccessState:
         self.grants_of_roles: Mapping[str, tuple[Grant, ...]] = _GrantsOfRoles(roles)
         """By the names of the cluster's own roles."""
 
+    def may_revoke(self, earlier: AccessState) -> bool:
+        """Return whether somebody may have lost a right since an earlier state.
+
+        A new user, role or token takes nothing away, but the first user locks the cluster.
+        """
+        if self.users and not earlier.users:
+            return True
+        # Invariant: a change adds at most one record, and then leaves the others as they are.
+        return self.number - earlier.number != self._record_count() - earlier._record_count()
+
+    def _record_count(self) -> int:
+        return len(self.users) + len(self.roles) + len(self.tokens)
+
     def grants_of(self, user: UserRecord) -> tuple[Grant, ...]:
         """Return everything that a user is granted, by roles and directly."""
         return grants_of(user.roles, read_grants(user.grants_json), self.grants_of_roles)

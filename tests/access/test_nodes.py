@@ -236,6 +236,27 @@ async def test_a_node_that_is_behind_writes_for_nobody_who_was_locked_out(
     assert (await locked("GET", path, by="ada")).status == (200 if status == 201 else 404)
 
 
+async def test_a_node_that_only_lacks_new_users_roles_and_tokens_goes_on_writing(
+    locked: Ask, world: World, held: set[Replica]
+) -> None:
+    behind = follower(world)
+    assert (await locked("GET", "/v1/me", on=behind, by="ada")).status == 200
+    held.add(world.node(behind).replicas[CATALOG_GROUP])
+    bodies: dict[str, dict[str, object]] = {"users": {}, "roles": {"grants": []}, "tokens": {}}
+    for kind, body in bodies.items():
+        assert behind in (await locked("PUT", f"/v1/{kind}/new", body, by="ada")).json()["pending"]
+    assert (await locked("PUT", DOCUMENT, {}, on=behind, by="ada")).status == 201
+
+
+async def test_new_records_do_not_hide_a_deletion_between_two_states(locked: Ask, world: World) -> None:
+    catalog = world.processes[NodeId("n1")].directory.catalog
+    assert (await locked("PUT", "/v1/tokens/ci", {}, by="ada")).status == 201
+    before = catalog.access
+    for method, name, body in (("DELETE", "ci", None), ("PUT", "ci", {}), ("PUT", "web", {})):
+        assert (await locked(method, f"/v1/tokens/{name}", body, by="ada")).status in (200, 201)
+        assert catalog.access.may_revoke(before)
+
+
 async def test_a_node_that_takes_a_locked_cluster_for_open_writes_nothing(
     ask: Ask, world: World, held: set[Replica], refusals: list[RaftdocError]
 ) -> None:
