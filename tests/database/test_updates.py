@@ -200,6 +200,22 @@ async def test_an_update_notes_how_far_it_is_though_it_finds_nothing(
     assert any(database_machine(replica).request_outcome(last) for replica in replicas if replica is not None)
 
 
+@pytest.mark.parametrize(("entry_count", "chunk_count"), [(10, 3), (30, 6)])
+async def test_a_deletion_has_small_chunks_if_its_documents_have_many_index_entries(
+    world: World, monkeypatch: pytest.MonkeyPatch, entry_count: int, chunk_count: int
+) -> None:
+    monkeypatch.setattr("raftdoc.database.updates.task.CHUNK", CHUNK._replace(deleted_entries=20))
+    await world.database("n1").create_index(world.request(), "shop", "c", {"fields": {"tags": 1}})
+    await fill(world, 6, tags=list(range(entry_count)))
+    first = await change(world, key="k", filter={}, is_delete=True, multi=True)
+    again = await change(world, key="k", filter={}, is_delete=True, multi=True)
+    assert (first.modified, again.modified, await documents(world)) == (6, 6, {})
+    replica = world.processes[NodeId("n1")].directory.replica("shop")
+    assert replica is not None
+    assert database_machine(replica).request_outcome(f"k{PART_MARK}{chunk_count - 1}")
+    assert not database_machine(replica).request_outcome(f"k{PART_MARK}{chunk_count}")
+
+
 async def test_an_update_does_not_go_on_in_another_collection_that_got_the_name(world: World) -> None:
     database, plan = world.database("n1"), Plan(Wanted(filter={}, update={"$set": {"old": True}}, multi=True), 0)
     await fill(world, 3)

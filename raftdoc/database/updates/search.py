@@ -47,6 +47,8 @@ class Bounds(NamedTuple):
     key_bytes: int
     search_ns: int = 1 << 62
     """How long its documents are looked for. If that is over, there may be none."""
+    deleted_entries: int = 1 << 62
+    """The index entries that a deletion removes, by the mean of the collection. Other writes wait for that work."""
 
 
 class Overtaken(Exception):
@@ -146,6 +148,7 @@ class Search:
         if after is not None and keys is None and self._is_through(replica, after):
             return [], None
         until_ns = self._reads.now_ns() + bounds.search_ns
+        count_max = self._count_max(replica, bounds)
         batch: list[Found] = []
         document_bytes = key_bytes = 0
         while True:
@@ -156,7 +159,7 @@ class Search:
                 document_bytes += found.size + self._plan.change_size
                 key_bytes += len(found.key)
                 is_over = document_bytes > bounds.document_bytes or key_bytes > bounds.key_bytes
-                if batch and (is_over or len(batch) >= bounds.documents):
+                if batch and (is_over or len(batch) >= count_max):
                     return batch, batch[-1].key
                 batch.append(found)
             if following is None:
@@ -167,6 +170,15 @@ class Search:
                 return batch, after
             self._reads.check_here(replica)
             self._check_life(replica)
+
+    def _count_max(self, replica: Replica, bounds: Bounds) -> int:
+        """Return how many documents the next batch may have."""
+        if not self._plan.wanted.is_delete:
+            return bounds.documents
+        machine = database_machine(replica)
+        entry_count = sum([index.entry_count for index in machine.index_infos(self._collection)])
+        mean = entry_count // max(1, machine.collection(self._collection).document_count)
+        return max(1, min(bounds.documents, bounds.deleted_entries // max(1, mean)))
 
     def _check_life(self, replica: Replica) -> None:
         """Raise Replaced unless the collection of the earlier batches still has the name."""
