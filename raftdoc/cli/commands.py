@@ -80,9 +80,10 @@ def program() -> str:
     return PROGRAM if found is not None and Path(found).samefile(started) else shlex.quote(str(started))
 
 
-def typed_again(more: Sequence[str]) -> str:
+def typed_again(more: Sequence[str], *, without: Sequence[str] = ()) -> str:
     """Return the command as it was typed, with more options, for a shell."""
-    return f"{program()} {shlex.join([*sys.argv[1:], *more])}"
+    kept = [word for word in sys.argv[1:] if word not in without]
+    return f"{program()} {shlex.join([*kept, *more])}"
 
 
 def outcome_lines(outcome: str | None) -> list[str]:

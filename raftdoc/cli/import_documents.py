@@ -132,6 +132,9 @@ def run(arguments: argparse.Namespace) -> int:
     from raftdoc.cli.import_report import ask
     from raftdoc.cli.progress import Progress
 
+    if arguments.keep and (arguments.drop or arguments.restart):
+        other = "--drop" if arguments.drop else "--restart"
+        arguments.command_parser.error(f"--keep continues an import, and {other} starts again: give only one of them")
     if is_standard_input(arguments.file):
         require_input()
     if arguments.dry_run:

@@ -42,4 +42,5 @@ def advise(hints: Sequence[Hint], again: str, *, is_alone: bool = True, has_rule
 def show_command(options: Sequence[str]) -> None:
     # What came from a pipe has to come again.
     pipe = "... | " if STANDARD in sys.argv else ""
-    print(f"  {pipe}{typed_again(options)}", file=sys.stderr, flush=True)
+    command = typed_again(options, without=["--keep"] if "--drop" in options else [])
+    print(f"  {pipe}{command}", file=sys.stderr, flush=True)

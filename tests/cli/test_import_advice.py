@@ -177,6 +177,19 @@ def test_parquet_with_uuids_as_text_doubles_no_document(importer: Importer) -> N
     assert importer.rows.count_documents({}) == 1
 
 
+@pytest.mark.parametrize("option", ["--restart", "--drop"])
+def test_keep_is_refused_beside_an_option_that_starts_again(importer: Importer, option: str) -> None:
+    importer.rows.put("old", {})
+    with pytest.raises(SystemExit):
+        importer.run('{"n":1}', option, "--keep")
+    assert importer.rows.distinct("_id") == ["old"]
+
+
+def test_the_advice_to_drop_leaves_keep_out(importer: Importer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.argv", ["raftdoc", "import", "a.csv", "--keep"])
+    assert "import a.csv --infer --drop" in importer.run("a,b\n1,2\n3,4\n", "--keep", name="a.csv")
+
+
 def test_keep_tells_of_lines_whose_id_another_document_has(importer: Importer) -> None:
     importer.rows.insert_many([{"_id": "old", "n": 1}, {"_id": "other"}])
     importer.run(numbered("_id") + "{")
