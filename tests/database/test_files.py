@@ -559,6 +559,11 @@ def test_a_version_has_a_tag_of_its_own_although_a_driver_has_used_its_id_before
     assert file_of(old).tag != file_of(new).tag
 
 
+@pytest.mark.parametrize("change", [{"contentType": "image/png"}, {"metadata": {"contentType": "image/png"}}])
+def test_a_file_gets_another_tag_if_a_driver_changes_its_media_type(change: dict[str, Any]) -> None:
+    assert file_of(described()).tag != file_of(described(**change)).tag
+
+
 def test_metadata_of_a_driver_is_a_checksum_only_in_hexadecimal_digits() -> None:
     digest = hashlib.sha256(b"new")
     text = digest.hexdigest()

@@ -74,7 +74,9 @@ class StoredFile(NamedTuple):
     @property
     def tag(self) -> str:
         """The entity tag, without its quotes. No other version has it, even if a driver gives it the same id."""
-        return xxh3_128_hexdigest(b"%d %d %b" % (self.uploaded_ms, self.length, id_key(self.id)))
+        # A driver can change the media type in place. After a 304, a browser would keep the old one.
+        described = f"{self.uploaded_ms} {self.length} {self.media_type}\n"
+        return xxh3_128_hexdigest(described.encode() + id_key(self.id))
 
     @property
     def has_known_chunks(self) -> bool:
