@@ -124,6 +124,22 @@ async def test_collections_are_told_as_of_one_moment(world: World) -> None:
     assert (first.document_count, first.digest) == (len(ACCOUNTS), again.digest)
 
 
+async def test_the_sizes_of_parts_are_told_as_of_one_moment(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    database = world.database("n1")
+    before, take = await database.database_info(world.request(), "bank"), database.cuts.take
+
+    async def take_and_delete(request: Request, name: str) -> Any:
+        cut = await take(request, name)
+        await database.delete_document(world.request(), name, "accounts", ACCOUNTS[0], if_match=None)
+        return cut
+
+    monkeypatch.setattr(database.cuts, "take", take_and_delete)
+    told = await database.database_info(snapshot(world), "bank")
+    after = await database.database_info(world.request(), "bank")
+    counts = [[part.document_count for part in info.parts] for info in (before, told, after)]
+    assert counts[0] == counts[1] != counts[2]
+
+
 async def test_an_answer_names_only_the_moment_that_it_is_of(world: World) -> None:
     """Also if the states of an earlier cut were lost when some of them had been read."""
     request, tried, group = snapshot(world), list[Request](), GroupId(999)

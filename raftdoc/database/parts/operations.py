@@ -329,7 +329,9 @@ class PartOperations:
         return shown._replace(old=old, byte_count=sum(info.byte_count for info in infos))
 
     async def sizes(self, request: Request, database: str, parts: Sequence[PartInfo]) -> tuple[PartInfo, ...]:
-        """Return the parts with their sizes, of those that answer now."""
+        """Return the parts with their sizes, of those that answer now. A `snapshot` needs all of them."""
+        if parts and request.consistency == "snapshot":
+            return await self._sizes_at_cut(replace(request), database, parts)
         # What the answer says of the state that it is of is the catalog's.
         reading = replace(request, deadline_ns=min(request.deadline_ns, self._now_ns() + PATIENCE_NS))
         asked = [self._road.do_in(part.group, calls.COLLECTIONS, reading, database) for part in parts]
@@ -340,16 +342,27 @@ class PartOperations:
                     raise infos
                 found.append(part)
                 continue
-            document_count = sum(info.document_count for info in infos)
-            document_bytes = sum(info.document_bytes for info in infos)
-            found.append(part._replace(document_count=document_count, document_bytes=document_bytes))
+            found.append(_with_sizes(part, infos))
         request.take_in_age(reading)
         return tuple(found)
+
+    async def _sizes_at_cut(self, request: Request, database: str, parts: Sequence[PartInfo]) -> tuple[PartInfo, ...]:
+        _, *in_parts = await self._cuts.read_each(calls.COLLECTIONS, request, database)
+        if parts[0].group not in dict(request.indexes):
+            # The cut is of another database, which has got the name. The description begins again there.
+            raise NotFound("database", database)
+        return tuple(map(_with_sizes, parts, in_parts))
 
     async def _groups(self, request: Request, database: str) -> tuple[GroupId, tuple[GroupId, ...]]:
         """Return the home group of a database, and those of its parts."""
         record = await self._places.record(database, deadline_ns=request.deadline_ns)
         return record.group, record.parts
+
+
+def _with_sizes(part: PartInfo, infos: Sequence[CollectionInfo]) -> PartInfo:
+    document_count = sum(info.document_count for info in infos)
+    document_bytes = sum(info.document_bytes for info in infos)
+    return part._replace(document_count=document_count, document_bytes=document_bytes)
 
 
 def _has_outdated(at_home: Sequence[CollectionInfo], in_parts: Sequence[Sequence[CollectionInfo]]) -> bool:
