@@ -6,6 +6,7 @@ A facade over the parts that do the work; nothing is decided here.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import TypeVar
@@ -454,7 +455,8 @@ class Database:
         outcome = await write(request, name)
         request.min_index = request.indexes
         with applied():
-            return outcome, await self._describe(request, name)
+            # A copy, because the token of a description names only the catalog. A session needs that of the write.
+            return outcome, await self._describe(replace(request), name)
 
     def request_outcome(self, request: Request, database: str | None, key: str) -> Awaitable[Fate]:
         if database is None:
