@@ -56,20 +56,20 @@ class Hints:
         self._database = database
 
     async def name(self, command: Command, collection: str, hint: object = None) -> str | None:
-        """Return the name of the index that a hint means; None: the documents themselves, or there is no hint.
+        """Return the name of the index that a hint means; None: there is no hint, or no such collection.
 
         Raises:
             CommandRefused: there is no such index.
         """
         hint = command.body.get("hint") if hint is None else hint
-        if not hint or hint == ID_INDEX_NAME:
+        if not hint:
             return None
+        if hint == ID_INDEX_NAME or (isinstance(hint, dict) and hint.keys() <= {NATURAL, "_id"}):
+            return ID_INDEX_NAME
         if isinstance(hint, str):
             return stored_name(hint)
         if not isinstance(hint, dict):
             raise CommandRefused(f"hint must be a string or an object, not {shown_bson(hint)}", BAD_VALUE)
-        if hint.keys() <= {NATURAL, "_id"}:
-            return None
         index = await self._found(command, collection, hint)
         return None if index is None else index.name
 
@@ -80,7 +80,7 @@ class Hints:
             CommandRefused: there is no such index.
         """
         name = await self.name(command, collection, hint)
-        return None if name is None else await self._found(command, collection, name)
+        return None if name is None or name == ID_INDEX_NAME else await self._found(command, collection, name)
 
     async def _found(self, command: Command, collection: str, wanted: str | dict[str, Any]) -> IndexDefinition | None:
         """Return the index with this name, or with these fields; None: there is no such collection."""

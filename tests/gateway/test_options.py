@@ -86,6 +86,23 @@ async def test_the_natural_order_can_be_turned_round_in_every_command(orders: An
     assert await orders.distinct("_id") == [0]
 
 
+async def test_a_hint_to_the_ids_keeps_a_read_from_other_indexes(orders: Any) -> None:
+    await orders.insert_many([{"_id": number, "n": number} for number in range(20)])
+    await orders.create_index("n")
+    assert (await orders.find({"n": 1}).explain())["queryPlanner"]["winningPlan"]["stage"] == "IXSCAN"
+    for hint in ("_id_", {"_id": 1}, {"$natural": 1}, {"$natural": -1}):
+        assert (await orders.find({"n": 1}, hint=hint).explain())["queryPlanner"]["winningPlan"]["stage"] == "COLLSCAN"
+        assert await orders.count_documents({"n": 1}, hint=hint) == 1
+        assert (await orders.update_one({"n": 1}, {"$inc": {"m": 1}}, hint=hint)).modified_count == 1
+
+
+async def test_explain_reads_in_the_natural_order_that_the_find_has(orders: Any) -> None:
+    await orders.insert_many(DOCUMENTS)
+    for option in ("hint", "sort"):
+        told = await orders.find(**{option: {"$natural": -1}}).explain()
+        assert told["queryPlanner"]["winningPlan"]["raftdoc"]["direction"] != "forward"
+
+
 async def test_a_write_cannot_have_a_hint_to_an_index_that_is_not_there(orders: Any) -> None:
     await orders.insert_many(DOCUMENTS)
     await orders.create_index("n")

@@ -17,7 +17,7 @@ from raftdoc.gateway.command import Command, Row, shown_bson
 from raftdoc.gateway.cursors import BATCH_BYTES, FIRST_BATCH
 from raftdoc.gateway.failures import NOT_SUPPORTED, CommandRefused
 from raftdoc.gateway.framing import Body
-from raftdoc.gateway.hints import Hints
+from raftdoc.gateway.hints import Hints, in_order
 from raftdoc.limits import LIST_LIMIT_MAX
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import Answer, Stats, Work
@@ -134,6 +134,7 @@ def _query(command: Command) -> Body:
     if command.name != "find":
         raise CommandRefused(f"{shown_bson(command.name)} cannot be explained", NOT_SUPPORTED)
     found = {name: command.json(name) for name in FIND_MEMBERS}
+    found["sort"] = in_order(found["sort"], command.body.get("hint"))
     # The plan is chosen for the first batch.
     found["limit"] = min(command.integer("limit", 0) or FIRST_BATCH, FIRST_BATCH)
     return {name: value for name, value in found.items() if value}
