@@ -22,7 +22,7 @@ _LIMITS: Final[Schema] = {
     "require_index": {
         "type": "boolean",
         "default": False,
-        "description": "Refuse the query if it would read the whole collection.",
+        "description": "Refuse a query that has a filter if it would read the whole collection.",
     },
 }
 _PENDING: Final[Schema] = {
