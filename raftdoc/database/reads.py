@@ -24,7 +24,7 @@ from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.open_transactions import OpenTransactions
-from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
+from raftdoc.statemachine.outcome import CollectionInfo, RequestRecord, StoredDocument
 from raftdoc.statemachine.requests import has_expired
 
 SeeCommitted: TypeAlias = Callable[[Request, Replica, Sequence[bytes]], Awaitable[bool]]
@@ -153,11 +153,15 @@ class Reads:
 
     def has_outcome_here(self, request: Request, database: str, key: str) -> bool | None:
         """Return whether this node knows an outcome under an idempotency key; None if it has no replica."""
-        replica = self._replica_here(request, database)
-        if replica is None:
+        if self._replica_here(request, database) is None:
             return None
-        record = database_machine(replica).request_outcome(key)
-        return record is not None and not has_expired(record, self._node.passed_time_ms())
+        return self.record_here(request, database, key) is not None
+
+    def record_here(self, request: Request, database: str, key: str) -> RequestRecord | None:
+        """Return what this node has under an idempotency key, unless it has expired. The node may be behind."""
+        replica = self._replica_here(request, database)
+        record = None if replica is None else database_machine(replica).request_outcome(key)
+        return None if record is None or has_expired(record, self._node.passed_time_ms()) else record
 
     def _replica_here(self, request: Request, database: str) -> Replica | None:
         """Return this node's replica of a database with one part, or of the part that the request is for."""

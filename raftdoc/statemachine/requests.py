@@ -204,7 +204,7 @@ class Requests:
         if first is None or uuid7_time_ms(first.key) is not None:
             return False
         # At level 1, the commands of a bulk have no order.
-        has_order = first.whole is not None or record.key.count(PART_MARK) > 1 or _is_chunk(first.outcome)
+        has_order = first.whole is not None or record.key.count(PART_MARK) > 1 or is_chunk(first.outcome)
         return has_order and record.outcome.time_ms < first.outcome.time_ms
 
     def _forget_recent(self, staged: Staged) -> None:
@@ -286,7 +286,7 @@ class Requests:
             return False
         before = first_key if part == "1" else f"{first_key}{PART_MARK}{int(part) - 1}"
         stored = staged.get(self._keys.dedup(before))
-        return stored is not None and _is_chunk(_decode(before, stored).outcome)
+        return stored is not None and is_chunk(_decode(before, stored).outcome)
 
     def _replay(self, record: RequestRecord, fingerprint: bytes, staged: Staged) -> Outcome:
         if record.fingerprint != fingerprint:
@@ -402,7 +402,7 @@ def _large_document(outcome: Outcome) -> bytes | None:
     return document if isinstance(document, bytes) and len(document) > INLINE_BYTES_MAX else None
 
 
-def _is_chunk(outcome: Outcome) -> bool:
+def is_chunk(outcome: Outcome) -> bool:
     """Return whether a command did a part of a change by filter, and reports its progress."""
     return isinstance(outcome.data, dict) and outcome.data.get("resume") is not None
 

@@ -185,6 +185,27 @@ async def test_retry_goes_on_where_the_first_attempt_stopped(world: World) -> No
     assert [document["n"] for document in (await documents(world)).values()] == list(range(1, MANY + 1))
 
 
+@pytest.mark.parametrize("action", [{"is_delete": True}, {"update": {"$set": {"n": 1}}}])
+async def test_a_retry_neither_searches_nor_sends_all_earlier_chunks_again(
+    world: World, monkeypatch: pytest.MonkeyPatch, action: Any
+) -> None:
+    """Else the retries of a long change spend all their time on that, and never get further."""
+    monkeypatch.setattr("raftdoc.database.updates.task.CHUNK", CHUNK._replace(documents=10))
+    await fill(world, MANY)
+    wanted = {"filter": {"n": {"$mod": [2, 0]}}, "multi": True, **action}
+    first = await change(world, key="k", **wanted)
+    judge, slices = Search._judge_all, []
+
+    def note_slice(search: Search, stored: Any) -> Any:
+        slices.append(stored)
+        return judge(search, stored)
+
+    monkeypatch.setattr(Search, "_judge_all", note_slice)
+    again = await change(world, on="n2", key="k", **wanted)
+    assert (again.modified, again.revision, again.replayed) == (MANY // 2, first.revision, True)
+    assert len(slices) == 2
+
+
 async def test_an_update_notes_how_far_it_is_though_it_finds_nothing(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

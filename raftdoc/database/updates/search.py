@@ -28,7 +28,7 @@ from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.execute import Counters
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.find import FindQuery, FoundPage, Selection, find, rows_of
-from raftdoc.statemachine.outcome import StoredDocument
+from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
 from raftdoc.statemachine.reader import collection_life
 from raftdoc.statemachine.update_steps import Step, StepKind
 
@@ -248,6 +248,13 @@ class Search:
                 error.outcome = "unknown"
             raise
         return bool(self._reads.has_outcome_here(self._request, self._database, key))
+
+    def recorded(self, key: Idempotency) -> Outcome | None:
+        """Return the outcome of an earlier attempt at a command, if this node has it."""
+        record = self._reads.record_here(self._request, self._database, key.key)
+        if record is None or record.fingerprint != key.fingerprint:
+            return None
+        return record.outcome._replace(replayed=True)
 
     def restart(self, life: int | None = None) -> None:
         """Have the next batch look again for what an index finds, and for the end of the collection.

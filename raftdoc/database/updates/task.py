@@ -6,6 +6,7 @@ the outcome may be that of an earlier attempt, which found other documents.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -39,6 +40,7 @@ from raftdoc.errors import (
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, COMMAND_BYTES_MAX, MIB, NS_PER_S
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.requests import is_chunk
 from raftdoc.statemachine.update_steps import (
     ATOMIC_STEPS_MAX,
     MISSED,
@@ -65,6 +67,8 @@ CHUNK_DELETED_ENTRIES: Final = 8192
 CHUNK: Final = Bounds(STEPS_MAX, CHUNK_BYTES, CHUNK_KEY_BYTES, CHUNK_SEARCH_NS, CHUNK_DELETED_ENTRIES)
 """An entry that holds one is applied in one go, and its answer names the keys."""
 ATOMIC: Final = Bounds(ATOMIC_STEPS_MAX, ATOMIC_BATCH_BYTES_MAX, ATOMIC_BATCH_BYTES_MAX)
+RECORDS_AT_ONCE: Final = 16
+"""A retry counts this many earlier chunks before the loop gets its turn."""
 ERRORS_SHOWN_MAX: Final = 16
 NO_REVISION: Final = 1
 """No document has it: a step that expects it changes nothing."""
@@ -339,7 +343,27 @@ class UpdateTask:
         self, steps: list[Step], resume: Resume, key: Idempotency | None, refused: list[RefusedUpdate]
     ) -> tuple[Resume, list[bytes]]:
         outcome = await self._write(self._chunk_command(steps, resume, key, Mode.UNORDERED))
-        return self._take_in(outcome, refused)
+        reached = self._take_in(outcome, refused)
+        # A retry that searched and sent each chunk again would use up its time before it got to new ones.
+        while outcome.replayed and (recorded := self._recorded_chunk()) is not None:
+            # Safety: a node that is behind may have older records, of an earlier request with this key.
+            # The end goes through the log, so that the index in the answer covers all chunks.
+            if recorded.time_ms < outcome.time_ms or reached[0].is_last or resume_of(recorded).is_last:
+                break
+            reached = self._take_in(recorded, [])
+            self._number += 1
+            if self._number % RECORDS_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        return reached
+
+    def _recorded_chunk(self) -> Outcome | None:
+        """Return what an earlier attempt has recorded for the next chunk, if this node has it and it tells all."""
+        key = chunk_key(self._request.idempotency, self._number)
+        outcome = None if key is None else self._search.recorded(key)
+        if outcome is None or not is_chunk(outcome):
+            return None
+        # At level 1, only the search tells which documents were refused before a chunk was sent.
+        return None if resume_of(outcome).matched is None else outcome
 
     def _chunk_command(self, steps: list[Step], resume: Resume, key: Idempotency | None, mode: Mode) -> bytes:
         level = self._writes.level
@@ -374,8 +398,10 @@ class UpdateTask:
         )
 
     async def _batch(self, after: bytes | None) -> tuple[list[Found], bytes | None]:
+        # The log will ignore what is found for a recorded chunk, and the next match may be far away by now.
+        bounds = CHUNK if self._recorded_chunk() is None else CHUNK._replace(search_ns=0)
         try:
-            return await self._search.next_batch(after, CHUNK)
+            return await self._search.next_batch(after, bounds)
         except NotFound as error:
             if after is not None or not self._creates_collection(error):
                 raise
