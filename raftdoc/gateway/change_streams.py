@@ -151,13 +151,33 @@ class ChangeStream:
             session.is_waiting = False
 
     async def _next_batch(self, command: Command, size: int | None) -> Batch:
+        """Read on until an event passes the pipeline: programs take an empty batch for the end of the changes."""
         self._check_sight(command)
-        if not self._left and not self._is_over:
-            wait_ms = (command.integer("maxTimeMS", 0) or AWAIT_MS) if command.name == "getMore" else 0
-            await self._follow(command, wait_ms)
+        now_ns, is_first = self._database.now_ns, command.name != "getMore"
+        if is_first:
+            # It waits for no new change, and must answer before its deadline.
+            half_ms = (command.request.deadline_ns - now_ns()) // NS_PER_MS // 2
+            left_ms = min(AWAIT_MS, half_ms) if self.is_resumed else 0
+        else:
+            left_ms = command.integer("maxTimeMS", 0) or AWAIT_MS
+        until_ns = min(now_ns() + left_ms * NS_PER_MS, command.request.deadline_ns)
+        batch = self._take(size)
+        while not batch.documents and not batch.is_last:
+            since = self._since
+            await self._follow(command, 0 if is_first else left_ms)
+            # A long run of left-out events must not hold up other requests.
+            await asyncio.sleep(0)
             # His rights may have changed while he waited.
             command.request.caller = self._database.access.renewed(command.request.caller)
             self._check_sight(command)
+            batch = self._take(size)
+            left_ms = (until_ns - now_ns()) // NS_PER_MS
+            if left_ms <= 0 or self._since == since or self._database.is_stopping:
+                break
+        return batch
+
+    def _take(self, size: int | None) -> Batch:
+        """Return a batch of the events that wait."""
         documents: list[Any] = []
         byte_count = 0
         # What was written at once can be more than one answer may have.

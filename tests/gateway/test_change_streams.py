@@ -400,3 +400,33 @@ async def test_lost_history_advises_what_a_driver_can_do(orders: Any, monkeypatc
         await take(await orders.watch(resume_after=token), 1)
     assert refusal.value.code == 286
     assert "snapshot" not in str(refusal.value)
+
+
+async def test_no_empty_batch_follows_a_full_one_while_an_event_waits(gateway: GatewayServer, orders: Any) -> None:
+    wire = await Wire.open(gateway.port)
+    opened = (await wire.command(aggregate="orders", pipeline=[{"$changeStream": {}}], cursor={}))["cursor"]
+    for number in range(2):
+        await orders.insert_one({"_id": number})
+        more = await wire.command(getMore=opened["id"], collection="orders", batchSize=1, maxTimeMS=60_000)
+        assert [event["documentKey"] for event in more["cursor"]["nextBatch"]] == [{"_id": number}]
+    await wire.close()
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_a_batch_goes_on_behind_the_events_that_the_pipeline_leaves_out(
+    gateway: GatewayServer, world: World, orders: Any, monkeypatch: pytest.MonkeyPatch, parts: int
+) -> None:
+    """A job that reads until the first empty batch would never come to its event."""
+    monkeypatch.setattr(change_streams, "AWAIT_MS", 60_000)
+    await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+    wire = await Wire.open(gateway.port)
+    deletions = {"$match": {"operationType": "delete"}}
+    opened = (await wire.command(aggregate="orders", pipeline=[{"$changeStream": {}}, deletions], cursor={}))["cursor"]
+    for number in range(4):
+        await orders.replace_one({"_id": 1}, {"text": str(number) * 600_000}, upsert=True)
+    await orders.delete_one({"_id": 1})
+    more = await wire.command(getMore=opened["id"], collection="orders")
+    pipeline = [{"$changeStream": {"resumeAfter": opened["postBatchResumeToken"]}}, deletions]
+    resumed = await wire.command(aggregate="orders", pipeline=pipeline, cursor={})
+    await wire.close()
+    assert (len(more["cursor"]["nextBatch"]), len(resumed["cursor"]["firstBatch"])) == (1, 1)
