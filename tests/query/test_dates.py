@@ -103,7 +103,7 @@ def test_the_bins_of_truncation_hold_what_falls_into_them(at: datetime, unit: st
 
 
 def test_a_zone_by_name_is_refused_with_the_reason() -> None:
-    with pytest.raises(InvalidQuery) as caught:
+    with pytest.raises(InvalidQuery, match=r"does not support names of time zones.*summer time") as caught:
         value_of({"$hour": {"date": "$d", "timezone": "Europe/Paris"}}, d={"$date": "2024-05-15T13:14:15Z"})
     assert (caught.value.mongo_code, caught.value.pointer) == (40485, "/e/$hour/timezone")
 

@@ -153,6 +153,10 @@ def offset_ms_of(zone: str, pointer: str) -> int:
         return 0
     match = _OFFSET.fullmatch(zone)
     if match is None:
-        raise fault(f"{shown(zone)} is not a time zone: use UTC or an offset such as +05:30", pointer, 40485)
+        detail = (
+            f"timezone must be UTC or an offset such as +05:30, not {shown(zone)}. "
+            "raftdoc does not support names of time zones, and an offset does not follow summer time"
+        )
+        raise fault(detail, pointer, 40485)
     offset_ms = int(match[2]) * MS_PER_HOUR + int(match[3] or 0) * MS_PER_MINUTE
     return -offset_ms if match[1] == "-" else offset_ms
