@@ -98,6 +98,11 @@ class NodeMetrics:
             lambda: max((_lag(node, r) for r in replicas.values()), default=0),
         )
         registry.gauge(
+            "raftdoc_peers_silent",
+            "Peers that keep their connections, but have not answered for three seconds.",
+            lambda: len(node.staleness.silent()),
+        )
+        registry.gauge(
             "raftdoc_wall_clock_skew_seconds",
             "How far this node's wall clock is ahead of the median of all nodes; above 10 s it avoids leading.",
             lambda: node.wall_skew_ms() / 1000,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from world import World
 
 from raftdoc.node.metrics import NodeMetrics
@@ -42,3 +43,12 @@ async def test_the_lag_counts_entries_that_a_node_has_not_received() -> None:
         await world.until("it shows", lambda: value_of(full, "raftdoc_apply_lag_entries") >= 3)
         full.health.is_state_full = lambda: False
         await world.until("it ends", lambda: value_of(full, "raftdoc_apply_lag_entries") == 0)
+
+
+async def test_peers_that_keep_their_links_without_answering_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with World() as world:
+        node = world.node("n1")
+        await world.until("all answer", lambda: value_of(node, "raftdoc_peers_silent") == 0)
+        monkeypatch.setattr("raftdoc.node.staleness.SILENT_NS", 0)
+        monkeypatch.setattr(node.staleness, "heard", lambda *_: None)
+        await world.until("none answers", lambda: value_of(node, "raftdoc_peers_silent") == 2)

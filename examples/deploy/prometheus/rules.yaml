@@ -75,6 +75,14 @@ groups:
           summary: "{{ $labels.instance }} has no connection with {{ $labels.peer }}"
           description: If both run, look at the network between them, and at the log of both.
 
+      - alert: RaftdocPeerSilent
+        expr: raftdoc_peers_silent > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} gets no answer from a connected peer"
+          description: That node hangs, or a tunnel or proxy passes nothing on. `raftdoc diagnostics health` names it.
+
       - alert: RaftdocClockWrong
         expr: abs(raftdoc_wall_clock_skew_seconds) > 5
         for: 1m
