@@ -50,6 +50,10 @@ STAGE: Final = "$changeStream"
 TOKEN_DATA: Final = "_data"
 AWAIT_MS: Final = 1000
 """How long a client waits for the next change, if it does not say."""
+CATCH_UP_MS_MAX: Final = 20_000
+"""How long a getMore passes over changes that are already there. Drivers do not tell their `socketTimeoutMS`."""
+FIRST_CATCH_UP_MS_MAX: Final = 1000
+"""The same for the first command. A driver that gave up on a getMore resumes with it, and must then get further."""
 LEADER_PAUSE_MS: Final = 200
 """Before the first command of a stream looks for a leader again."""
 OPTIONS: Final = frozenset(
@@ -131,6 +135,8 @@ class ChangeStream:
         self._is_over = False
         self._seeds = Context(seed=command.started_ns)
         """Draws a seed of `$rand` for each event."""
+        self._patience_ns = (command.request.deadline_ns - command.started_ns) // 3
+        """Only the first command tells the driver's `timeoutMS`, which may have to cover it and a getMore."""
 
     async def fetch(self, command: Command, size: int | None) -> Batch:
         """Return the next events. If there are none, wait for them.
@@ -151,28 +157,34 @@ class ChangeStream:
             session.is_waiting = False
 
     async def _next_batch(self, command: Command, size: int | None) -> Batch:
-        """Read on until an event passes the pipeline: programs take an empty batch for the end of the changes."""
+        """Read on until an event passes the pipeline: programs take an empty batch for the end of the changes.
+
+        As in MongoDB, the time of a getMore limits only the wait for new changes. The first command waits for none.
+        """
         self._check_sight(command)
         now_ns, is_first = self._database.now_ns, command.name != "getMore"
-        if is_first:
-            # It waits for no new change, and must answer before its deadline.
-            half_ms = (command.request.deadline_ns - now_ns()) // NS_PER_MS // 2
-            left_ms = min(AWAIT_MS, half_ms) if self.is_resumed else 0
-        else:
-            left_ms = command.integer("maxTimeMS", 0) or AWAIT_MS
-        until_ns = min(now_ns() + left_ms * NS_PER_MS, command.request.deadline_ns)
+        wait_ms = 0 if is_first else command.integer("maxTimeMS", 0) or AWAIT_MS
+        wait_until_ns = min(now_ns() + wait_ms * NS_PER_MS, command.request.deadline_ns)
+        catch_up_ms = FIRST_CATCH_UP_MS_MAX if is_first else CATCH_UP_MS_MAX
+        read_until_ns = now_ns() + min(catch_up_ms * NS_PER_MS, self._patience_ns)
+        ends: tuple[int, ...] = ()
         batch = self._take(size)
         while not batch.documents and not batch.is_last:
             since = self._since
-            await self._follow(command, 0 if is_first else left_ms)
+            told = await self._follow(command, wait_ms)
+            # Only the first answer counts: in a busy database, the ends move on for ever.
+            ends = ends or told.ends
             # A long run of left-out events must not hold up other requests.
             await asyncio.sleep(0)
             # His rights may have changed while he waited.
             command.request.caller = self._database.access.renewed(command.request.caller)
             self._check_sight(command)
             batch = self._take(size)
-            left_ms = (until_ns - now_ns()) // NS_PER_MS
-            if left_ms <= 0 or self._since == since or self._database.is_stopping:
+            # A group has lost its leader, or a `drop` waits for a part.
+            is_stuck = not wait_ms and self._since == since
+            has_backlog = told.is_before(ends) and not is_stuck and now_ns() < read_until_ns
+            wait_ms = 0 if self._since == since else max(0, (wait_until_ns - now_ns()) // NS_PER_MS)
+            if not (wait_ms or has_backlog) or self._database.is_stopping:
                 break
         return batch
 
@@ -219,14 +231,14 @@ class ChangeStream:
                     raise
             await asyncio.sleep(LEADER_PAUSE_MS / 1000)
 
-    async def _follow(self, command: Command, wait_ms: int) -> None:
+    async def _follow(self, command: Command, wait_ms: int) -> Told:
         told = await self._ask(command, wait_ms)
         # Safety: the stream moves only after the last wait. After an error, the driver may ask for the same batch.
         events = self._tellable(told)
         self._left += await self._converted(told, events)
         if events and self._ends_with(events[-1]):
             self._is_over = True
-            return
+            return told
         reached = told.batch.reached if len(events) == len(told.batch.events) else events[-1].reached
         self._since = encode_token(told.life, self._scope.name, reached)
         if self._left:
@@ -234,6 +246,7 @@ class ChangeStream:
             self._left.append(_Shown(None, self._token_of(told, reached)))
         else:
             self._token = self._token_of(told, reached)
+        return told
 
     def _tellable(self, told: Told) -> list[Event]:
         """Return the events up to the end of the stream, or before the first one that cannot be told.

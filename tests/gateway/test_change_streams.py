@@ -13,6 +13,7 @@ from world import World
 
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.database import Database
+from raftdoc.database.feeds import batches
 from raftdoc.database.feeds.batches import Event
 from raftdoc.database.feeds.feeds import Feeds
 from raftdoc.database.feeds.token import Reached
@@ -22,6 +23,7 @@ from raftdoc.gateway.change_streams import cluster_time
 from raftdoc.gateway.differences import difference
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.ids import REVISION_ORDINAL_BITS, NodeId
+from raftdoc.limits import NS_PER_MS
 from tests.gateway.wire import Wire
 
 from .users import PASSWORD, add_user
@@ -418,6 +420,7 @@ async def test_a_batch_goes_on_behind_the_events_that_the_pipeline_leaves_out(
 ) -> None:
     """A job that reads until the first empty batch would never come to its event."""
     monkeypatch.setattr(change_streams, "AWAIT_MS", 60_000)
+    monkeypatch.setattr(change_streams, "FIRST_CATCH_UP_MS_MAX", 60_000)
     await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
     wire = await Wire.open(gateway.port)
     deletions = {"$match": {"operationType": "delete"}}
@@ -430,3 +433,74 @@ async def test_a_batch_goes_on_behind_the_events_that_the_pipeline_leaves_out(
     resumed = await wire.command(aggregate="orders", pipeline=pipeline, cursor={})
     await wire.close()
     assert (len(more["cursor"]["nextBatch"]), len(resumed["cursor"]["firstBatch"])) == (1, 1)
+
+
+def slow_down(monkeypatch: pytest.MonkeyPatch, database: Database, orders: Any = None) -> list[Any]:
+    """Let a read of the feed pass one write and take 250 ms of the stream's clock. Return the list of the reads.
+
+    `orders` gets a write after each read.
+    """
+    reads: list[Any] = []
+    follow, start_ns = database.follow, database.now_ns()
+
+    async def slowly(*arguments: Any, wait_ms: int) -> Any:
+        reads.append(await follow(*arguments, wait_ms=wait_ms))
+        if orders is not None:
+            await orders.insert_one({})
+        return reads[-1]
+
+    monkeypatch.setattr(batches, "LOOKED_AT_MAX", 1)
+    monkeypatch.setattr(database, "follow", slowly)
+    monkeypatch.setattr(database, "now_ns", lambda: start_ns + len(reads) * 250 * NS_PER_MS)
+    return reads
+
+
+async def open_deletions(wire: Wire, token: Any = None, **fields: Any) -> Any:
+    pipeline = [{"$changeStream": {"resumeAfter": token}}, {"$match": {"operationType": "delete"}}]
+    return (await wire.command(aggregate="orders", pipeline=pipeline, cursor={}, **fields))["cursor"]
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.parametrize("left_out", ["orders", "others"])
+async def test_the_await_time_does_not_limit_the_way_through_changes_that_are_there(
+    gateway: GatewayServer, world: World, orders: Any, monkeypatch: pytest.MonkeyPatch, parts: int, left_out: str
+) -> None:
+    await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+    for name in ("orders", "others"):
+        await orders.database[name].insert_one({"_id": 1})
+    wire = await Wire.open(gateway.port)
+    opened = await open_deletions(wire)
+    for number in range(2):
+        await orders.database[left_out].replace_one({"_id": 1}, {"qty": number})
+    await orders.delete_one({"_id": 1})
+    slow_down(monkeypatch, world.database("n1"))
+    more = await wire.command(getMore=opened["id"], collection="orders", maxTimeMS=1)
+    resumed = await open_deletions(wire, opened["postBatchResumeToken"])
+    await wire.close()
+    assert (len(more["cursor"]["nextBatch"]), len(resumed["firstBatch"])) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("backlog", "timeout_ms", "read_counts"), [(1, 0, (1, 1)), (2, 0, (2, 2)), (20, 0, (4, 16)), (20, 9000, (4, 12))]
+)
+async def test_a_batch_chases_no_writer_and_ends_before_the_driver_gives_up(
+    gateway: GatewayServer,
+    world: World,
+    orders: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    backlog: int,
+    timeout_ms: int,
+    read_counts: tuple[int, int],
+) -> None:
+    monkeypatch.setattr(change_streams, "CATCH_UP_MS_MAX", 4000)
+    await orders.insert_one({})
+    wire = await Wire.open(gateway.port)
+    token = (await open_deletions(wire))["postBatchResumeToken"]
+    for _ in range(backlog):
+        await orders.insert_one({})
+    reads = slow_down(monkeypatch, world.database("n1"), orders)
+    resumed = await open_deletions(wire, token, maxTimeMS=timeout_ms)
+    first_count = len(reads)
+    more = await wire.command(getMore=resumed["id"], collection="orders", maxTimeMS=1)
+    await wire.close()
+    assert (first_count, len(reads) - first_count, more["cursor"]["nextBatch"]) == (*read_counts, [])

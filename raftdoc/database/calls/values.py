@@ -154,9 +154,9 @@ def _decode_fate(value: Plain) -> Fate:
 
 
 def _decode_told(value: Plain) -> Told:
-    life, (events, reached), aligned, _ = value
+    life, (events, reached), aligned, _, ends = value
     told = [Event(operation, Reached(*its_reached), *rest) for operation, its_reached, *rest in events]
-    return Told(life, Batch(tuple(told), Reached(*reached)), Index(aligned))
+    return Told(life, Batch(tuple(told), Reached(*reached)), Index(aligned), ends=tuple(ends))
 
 
 # Arguments ----------------------------------------------------------------------------------------

@@ -100,6 +100,14 @@ class Told(NamedTuple):
     here with the batch."""
     missing: tuple[GroupId, ...] = ()
     """Of a database with parts: the groups that have no leader now. Their changes come later."""
+    ends: tuple[int, ...] = (0,)
+    """The position at which the change log of each group ends now. 0: it is not known."""
+
+    def is_before(self, ends: tuple[int, ...]) -> bool:
+        """Return whether the feed has yet to pass the `ends` of this answer, or of an earlier one."""
+        reached = self.batch.reached
+        groups = reached.groups if isinstance(reached, Joint) else (reached,)
+        return any(each.position < end for each, end in zip(groups, ends, strict=False))
 
 
 class Changes(Protocol):

@@ -157,8 +157,10 @@ class Feeds:
             self._check_room(request, replica)
             self._check_contact(request, replica)
         machine = database_machine(replica)
-        is_all = batch.reached.position >= end_of(machine.applied_index)
-        return Told(life, batch, machine.service.aligned if machine.service is not None and is_all else NOTHING)
+        log_end = end_of(machine.applied_index)
+        is_all = batch.reached.position >= log_end
+        aligned = machine.service.aligned if machine.service is not None and is_all else NOTHING
+        return Told(life, batch, aligned, ends=(log_end,))
 
     def lack_of(self, replica: Replica) -> str:
         """Return why a replica must not say that nothing has changed; empty if it may."""

@@ -88,7 +88,7 @@ class PartFeeds:
                 return Told(life, Batch((*events, Event("end", last)), last))
             left_ns = until_ns - self._now_ns()
             if joined.batch.events or left_ns <= 0:
-                return Told(life, joined.batch, missing=missing)
+                return Told(life, joined.batch, missing=missing, ends=tuple([each.ends[0] for each in told]))
             reached, first = joined.reached, None
             heard: dict[int, Told] = {}
             if not missing and not joined.is_waiting:
