@@ -17,6 +17,7 @@ from writing_outputs import Shaky, Stalled, returning, write
 
 from raftdoc.cluster.directory import database_machine
 from raftdoc.database.outputs.asked import split_output
+from raftdoc.database.outputs.merging import Merging
 from raftdoc.database.outputs.outputs import Outputs
 from raftdoc.database.outputs.progress import unfinished_fate
 from raftdoc.database.requests import Request
@@ -37,7 +38,7 @@ from raftdoc.errors import (
     UpdateRefused,
 )
 from raftdoc.ids import NodeId
-from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_S
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.requests import RequestBounds
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX
@@ -749,3 +750,29 @@ async def test_a_pipeline_that_is_done_but_has_no_room_for_its_key_advises_no_ot
         assert refused.value.outcome == "applied"
         assert "Use a UUIDv7" not in refused.value.detail
         assert [document["n"] for document in await report(world)] == [1]
+
+
+async def test_the_retry_of_a_merge_gets_further_although_its_steps_write_nothing(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.outputs.outputs.MERGED_AT_ONCE", 1)
+    step, database, spent_ns = Merging.step, world.database("n1"), 0
+    store: Any = Shaky(database, -1, lose)
+    store.now_ns = lambda: database.now_ns() + spent_ns
+
+    async def slowly(merging: Merging, made: Any) -> Any:
+        nonlocal spent_ns
+        spent_ns += NS_PER_S
+        if store.now_ns() > request.deadline_ns:
+            raise DeadlineExceeded("the time is over")
+        return await step(merging, made)
+
+    monkeypatch.setattr(Merging, "step", slowly)
+    stage = {"$merge": {"into": "report", "whenMatched": ADD, "whenNotMatched": "discard"}}
+    made, ends = [{"_id": id, "n": 1} for id in "abcdefghijkl"], []
+    for _ in range(6):
+        request, spent_ns = world.request(key="k", timeout_ms=3500), 0
+        with suppress(DeadlineExceeded):
+            ends.append(await write(world, stage, made, store=store, request=request))
+    assert 0 < len(ends) < 6
+    assert await report(world) == [{"_id": "a", "n": 1, "note": "kept"}]

@@ -192,7 +192,7 @@ class Outputs:
                     raise
                 continue
             if not writes:
-                progress.place = step[-1].place
+                await progress.pass_to(step[-1].place)
                 continue
             try:
                 await progress.commit(writes, ALL if step[-1] is made[-1] else step[-1].place)

@@ -49,6 +49,8 @@ class Progress:
         self._bytes_max = bytes_max
         self._attempt = store.now_ns()
         """No other attempt has the same, so this one knows its own steps again."""
+        self._noted_ns = store.now_ns()
+        """When this attempt began, or last noted a place without writes."""
         self._number = 0
         """Of the newest step that has a key."""
         self.place = b""
@@ -202,6 +204,20 @@ class Progress:
         is_noted = not self.has_key
         while not is_noted and self.place != ALL:
             is_noted = await self.commit([], place)
+
+    async def pass_to(self, place: bytes) -> None:
+        """Go past documents that need no write. Note that whenever half of the remaining time has passed.
+
+        Else each retry would read them again, and might never get further.
+        """
+        now_ns = self._store.now_ns()
+        is_due = now_ns - self._noted_ns >= self._request.deadline_ns - now_ns
+        # A note would forbid the retry of a pipeline that reads its target.
+        if is_due and self.has_key and not self._output.is_fed_back:
+            self._noted_ns = now_ns
+            await self.commit([], place)
+        else:
+            self.place = place
 
     async def announce(self, staging: str) -> None:
         """Tell other attempts that a staging collection belongs to this request. That step overtakes none of them."""
