@@ -7,6 +7,7 @@ line counts. Each transaction has a key that remembers its results, so a retry g
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
@@ -19,6 +20,7 @@ from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.writes.bulk import check_atomic, chunk_key, done_count, rest_key, whole_of
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, chunks_of, failed_results
+from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindRecord
 from raftdoc.errors import CATALOGUE, Moved, PreconditionFailed, RaftdocError
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.statemachine.outcome import Outcome
@@ -30,7 +32,8 @@ REFUSALS: Final = frozenset(CATALOGUE) | {MISSING, NO_COLLECTION}
 
 
 class JoinedBulks:
-    def __init__(self, transactions: GroupTransactions, router: Router) -> None:
+    def __init__(self, transactions: GroupTransactions, router: Router, find_record: FindRecord | None = None) -> None:
+        self._find_record = find_record
         self._transactions = transactions
         self._router = router
 
@@ -53,6 +56,10 @@ class JoinedBulks:
             return await self._write_all(request, database, collection, items, bytes_max)
         chunks = chunks_of(items)
         whole = whole_of(LEVEL_MAX, len(chunks), len(items), mode)
+        earlier = EarlierChunks()
+        if self._find_record is not None and request.idempotency is not None:
+            at_home = await self._transactions.at_home(request, database)
+            await earlier.read(self._find_record, at_home, database, len(chunks))
         results: list[StepResult] = []
         is_replayed, time_ms = True, 0
         for position, chunk in enumerate(chunks):
@@ -61,7 +68,13 @@ class JoinedBulks:
                 asked = replace(request, idempotency=key, indexes=(), violations=None)
                 try:
                     request.check_wanted()
-                    outcome = await self._write_chunk(asked, database, collection, left, mode, bytes_max)
+                    outcome = earlier.get(key)
+                    if outcome is None:
+                        outcome = await self._write_chunk(asked, database, collection, left, mode, bytes_max)
+                        earlier.confirm(key, outcome)
+                    else:
+                        await asyncio.sleep(0)
+                        outcome = as_told(request, database, collection, outcome)
                 except RaftdocError as error:
                     if not results:
                         raise

@@ -147,6 +147,10 @@ class GroupTransactions:
         refuse_claim(outcome)
         return outcome
 
+    async def at_home(self, request: Request, database: str) -> Request:
+        """Return a request for the home group, which has the records of ordered bulks."""
+        return request.in_part((await self._places.record(database, deadline_ns=request.deadline_ns)).group)
+
     async def _check_refusal(
         self,
         request: Request,

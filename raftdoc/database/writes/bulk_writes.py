@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raftdoc.database.access.permits import judged, reads_what_he_writes
+from raftdoc.database.access.permits import as_told, judged, reads_what_he_writes
 from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk import (
     CHUNK_BYTES,
@@ -19,6 +19,7 @@ from raftdoc.database.writes.bulk import (
     rest_key,
     whole_of,
 )
+from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindRecord
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
 from raftdoc.errors import RaftdocError
@@ -73,7 +74,8 @@ def permitted_items(request: Request, database: str, collection: str, items: Seq
 
 
 class BulkWrites:
-    def __init__(self, writes: Writes) -> None:
+    def __init__(self, writes: Writes, find_record: FindRecord | None = None) -> None:
+        self._find_record = find_record
         self._writes = writes
 
     async def write(
@@ -100,6 +102,8 @@ class BulkWrites:
             mode = Mode.ORDERED
         chunks = chunks_of(items)
         job.whole = whole_of(self._writes.level, len(chunks), len(items), mode)
+        if self._find_record is not None and len(items) > 1:
+            await job.earlier.read(self._find_record, request, database, len(chunks))
         if mode.is_ordered:
             return _joined(await job.one_by_one(chunks, mode))
         return _joined(await job.together(chunks))
@@ -123,6 +127,7 @@ class _Job:
         self._collection = collection
         self._bytes_max = bytes_max
         self.whole: Whole | None = None
+        self.earlier = EarlierChunks()
 
     async def send(self, position: int, chunk: Sequence[BulkItem], mode: Mode) -> _Sent:
         """Do a chunk, with more commands where it reads or writes more than one may."""
@@ -152,6 +157,19 @@ class _Job:
 
     async def _send(self, chunk: Sequence[BulkItem], mode: Mode, key: Idempotency | None) -> _Sent:
         self._request.check_wanted()
+        outcome = self.earlier.get(key)
+        if outcome is None:
+            outcome = await self._write(chunk, mode, key)
+            self.earlier.confirm(key, outcome)
+        else:
+            await asyncio.sleep(0)
+            outcome = as_told(self._request, self._database, self._collection, outcome)
+        results = decode_results(outcome.data["results"])
+        if mode == Mode.UNORDERED:
+            check_piece(outcome, len(results), len(chunk))
+        return _Sent(results, outcome, None)
+
+    async def _write(self, chunk: Sequence[BulkItem], mode: Mode, key: Idempotency | None) -> Outcome:
         steps, changes = encode_items(chunk)
         command = commands.write_many(
             self._collection,
@@ -162,13 +180,7 @@ class _Job:
             idempotency=key,
         )
         ids = [item.id for item in chunk] if mode == Mode.ATOMIC else ()
-        outcome = await self._writes.write(
-            self._request, self._database, command, collection=self._collection, items=ids
-        )
-        results = decode_results(outcome.data["results"])
-        if mode == Mode.UNORDERED:
-            check_piece(outcome, len(results), len(chunk))
-        return _Sent(results, outcome, None)
+        return await self._writes.write(self._request, self._database, command, collection=self._collection, items=ids)
 
     async def attempt(self, position: int, chunk: Sequence[BulkItem], mode: Mode) -> _Sent:
         """As `send`; an error is what became of every item of the chunk."""

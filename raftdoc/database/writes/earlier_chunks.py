@@ -1,0 +1,58 @@
+"""What earlier attempts at a bulk have done, from this node's own records.
+
+A retry that sent each chunk through the log again would use up its time before it got to new ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from raftdoc.database.requests import Request
+from raftdoc.database.writes.bulk import chunk_key, rest_key
+from raftdoc.statemachine.outcome import Idempotency, Outcome, RequestRecord
+
+FindRecord: TypeAlias = Callable[[Request, str, str], RequestRecord | None]
+"""See `Reads.record_here`."""
+
+RECORDS_AT_ONCE: Final = 16
+"""A retry reads this many records before the loop gets its turn."""
+
+
+class EarlierChunks:
+    """The caller reads the records, and then sends the first command. So the index of its answer covers them all."""
+
+    def __init__(self) -> None:
+        self._outcomes: dict[str, Outcome] = {}
+        self._is_confirmed = False
+
+    async def read(self, find: FindRecord, request: Request, database: str, chunk_count: int) -> None:
+        """Read the outcomes that this node has under the keys of a request."""
+        for position in range(chunk_count):
+            key, number = chunk_key(request.idempotency, position), 0
+            while key is not None and (record := find(request, database, key.key)) is not None:
+                if record.fingerprint != key.fingerprint or not record.outcome.is_ok:
+                    break
+                self._outcomes[key.key] = record.outcome._replace(replayed=True)
+                number += 1
+                key = rest_key(request.idempotency, position, number)
+                if len(self._outcomes) % RECORDS_AT_ONCE == 0:
+                    await asyncio.sleep(0)
+            if not self._outcomes:
+                return
+
+    def confirm(self, key: Idempotency | None, outcome: Outcome) -> None:
+        """Take the answer of the log to a command. The first one decides whether the records count."""
+        if key is None or self._is_confirmed:
+            return
+        self._is_confirmed = True
+        first = self._outcomes.get(key.key)
+        # Safety: a node that is behind may have the records of an older request with this key.
+        if first is None or not outcome.replayed or first.time_ms != outcome.time_ms:
+            self._outcomes.clear()
+        self._outcomes = {name: each for name, each in self._outcomes.items() if each.time_ms >= outcome.time_ms}
+
+    def get(self, key: Idempotency | None) -> Outcome | None:
+        """Return the outcome of a command; None: the caller has to send it."""
+        return self._outcomes.get(key.key) if key is not None and self._is_confirmed else None
