@@ -38,6 +38,11 @@ def schedule(arguments: argparse.Namespace) -> int:
     periods = {name: period for name in PERIODS if (period := getattr(arguments, name)) is not None}
     if (arguments.off or periods) and (arguments.off == bool(arguments.place) or not arguments.database):
         arguments.command_parser.error("name the database, and either a place or --off")
+    if arguments.off and periods:
+        arguments.command_parser.error(
+            f"--off ends all backups of the database, so it cannot have --{next(iter(periods))}. "
+            "To change a time or to end the drills, set the schedule again with its place"
+        )
     with client_of(arguments) as client:
         if arguments.off:
             is_ended = client.end_backup(arguments.database)
