@@ -101,6 +101,34 @@ async def test_rest_of_a_bulk_that_meets_a_busy_node_is_left_for_the_retry() -> 
     assert writes.keys == ["k", "k\x1f0\x1f1"]
 
 
+class AtLevel1:
+    """Stands for a node at level 1. The first command of a bulk has done one line, and the next does the other."""
+
+    level = 1
+
+    def __init__(self, newest: int | None) -> None:
+        self._newest = newest
+        self._answers = [["ok", "over_budget"], ["ok"]]
+
+    async def newest_level(self, _: Request) -> int:
+        if self._newest is None:
+            raise NoLeader("this node cannot catch up")
+        return self._newest
+
+    async def write(self, *_: Any, **__: Any) -> Outcome:
+        results = [StepResult(code) for code in self._answers.pop(0)]
+        return Outcome("ok", replayed=True, data={"results": encode_results(results), "resume": None})
+
+
+@pytest.mark.parametrize(("newest", "code"), [(1, "over_budget"), (2, "ok"), (None, "no_leader")])
+async def test_a_node_that_missed_the_upgrade_refuses_no_line_for_good(newest: int | None, code: str) -> None:
+    """Another node had done the line, and the refusal told the caller to send it under a new key."""
+    items = [BulkItem(n, update_steps.insert(n, b"{}"), None, 2) for n in range(2)]
+    request = Request(NS_PER_S, idempotency=Idempotency("k", b"\0" * 16))
+    done = await BulkWrites(AtLevel1(newest)).write(request, "db", "c", items, mode=Mode.ORDERED, bytes_max=MIB)  # type: ignore[arg-type]
+    assert [result.code for result in done.results] == ["ok", code]
+
+
 class Slow:
     """Stands where commands are sent: none is committed before the bulk has sent all that it will."""
 
