@@ -242,8 +242,9 @@ async def test_a_replaced_node_stays_while_the_new_one_restarts(monkeypatch: pyt
         await world.until("it has moved", lambda: is_settled(world, "n1", "n2", "n4"))
 
 
-async def test_a_removal_names_the_dead_node_that_the_rest_needs_for_a_majority() -> None:
-    async with World() as world:
+@pytest.mark.parametrize("old", [[], ["n3"]])
+async def test_a_removal_names_the_dead_node_that_the_rest_needs_for_a_majority(old: list[str]) -> None:
+    async with World(old=old) as world:
         await world.create()
         await world.stop(NodeId("n3"))
         transport = world.processes[NodeId("n1")].transport
@@ -257,6 +258,8 @@ async def test_a_removal_names_the_dead_node_that_the_rest_needs_for_a_majority(
         detail = (await database.operation(world.request(), "remove-n2")).detail
         assert "it waits for n3" in detail
         assert "drain it to go on with n1 alone" in detail
+        # At level 1, the cluster would refuse that node.
+        assert ("add a new node" in detail) == (not old)
         await database.drain_member(world.request(), NodeId("n3"), undo=False)
         await world.until("n2 has left", lambda: world.state_of("n2") == "removed")
 

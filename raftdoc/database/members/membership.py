@@ -151,7 +151,7 @@ class Membership:
         if kind == "drain" and left and record.state == "member":
             # The drain never began, or was undone.
             raise NotFound("operation", id)
-        progress = _progress(id, kind, record, left, self._notes(), self._views.view())
+        progress = _progress(id, kind, record, left, self._notes(), self._views.view(), self._directory.level)
         if kind != "join" and not left and self._has_growing_group():
             # A node without replicas is replaced at once, long before the new one has the missing copies.
             advice = "missing replicas are still being copied: stop no node until `raftdoc cluster rebalance` has ended"
@@ -297,7 +297,9 @@ class Membership:
         )
 
 
-def _progress(id: str, kind: str, record: NodeRecord, left: int, notes: list[str], view: View) -> OperationInfo:
+def _progress(
+    id: str, kind: str, record: NodeRecord, left: int, notes: list[str], view: View, level: int
+) -> OperationInfo:
     """Return how far an operation is, by the state of its node and the number of replicas left on it.
 
     Where it began is not kept: what is to be done is the last step, and one for each replica.
@@ -306,14 +308,14 @@ def _progress(id: str, kind: str, record: NodeRecord, left: int, notes: list[str
     detail = f"node {record.id} is {record.state}"
     if kind != "join":
         detail += f"; {left} {'replica is' if left == 1 else 'replicas are'} still on it"
-        detail = "; ".join([detail, *_shortages(view, record)])
+        detail = "; ".join([detail, *_shortages(view, record, level)])
     if not is_done:
         detail = "; ".join([detail, *notes])
     left = 0 if kind == "join" else left
     return OperationInfo(id, kind, "done" if is_done else "running", detail, int(is_done), 1 + left * (not is_done))
 
 
-def _shortages(view: View, record: NodeRecord) -> list[str]:
+def _shortages(view: View, record: NodeRecord, level: int) -> list[str]:
     """Return what an operator has to know if too few nodes can take the replicas that a node gives away."""
     found = []
     if record.state == "draining" and (absent := awaited(view, record.id)):
@@ -332,9 +334,11 @@ def _shortages(view: View, record: NodeRecord) -> list[str]:
                 "replica: start a node that is down, or drain it to go on without it"
             )
         elif len(living) == 1 and down:
+            # At level 1, no node can join while this one leaves.
+            join = "add a new node, or " if level >= 2 else ""
             found.append(
                 f"it waits for {' or '.join(down)}, because the nodes that stay have no living majority: start a node "
-                f"that is down. If it is lost for good, add a new node, or drain it to go on with {living[0]} alone"
+                f"that is down. If it is lost for good, {join}drain it to go on with {living[0]} alone"
             )
     few = sum(len(group.replicas) < group.replica_count for group in view.groups)
     if few:
