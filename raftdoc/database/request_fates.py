@@ -27,14 +27,14 @@ from raftdoc.database.requests import OperationInfo, Request
 from raftdoc.database.router import Router
 from raftdoc.database.updates.progress import missed, newest, resume_of
 from raftdoc.database.writes.bulk import chunk_key, rest_key
-from raftdoc.errors import NotFound, OverBudget
+from raftdoc.errors import NotFound
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.statemachine.catalog_machine import CatalogMachine
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome, RequestRecord, Whole
 from raftdoc.statemachine.requests import PART_MARK, has_expired, uuid7_time_ms
 from raftdoc.statemachine.service import is_claim
-from raftdoc.statemachine.update_steps import MISSING, decode_results
+from raftdoc.statemachine.update_steps import MISSING, StepResult, decode_results
 
 UNFINISHED: Final = "outcome_unknown"
 """The request was done in part. Sent again with its key, it continues."""
@@ -222,7 +222,7 @@ def _rest(machine: DatabaseMachine, name: Idempotency, position: int, record: Re
 
 
 def _has_rest(record: RequestRecord) -> bool:
-    return OverBudget.code in _codes(record.outcome.data)
+    return any(result.is_deferred for result in _results(record.outcome.data))
 
 
 def progress_of_change(id: str, fate: Fate) -> OperationInfo:
@@ -307,16 +307,16 @@ def _fate_of_many(record: RequestRecord, outcome: Outcome, tally: _Tally, total:
 
 
 def _tally(records: Iterable[RequestRecord]) -> _Tally:
-    codes = [code for record in records for code in _codes(record.outcome.data) if code != OverBudget.code]
+    codes = [result.code for record in records for result in _results(record.outcome.data) if not result.is_deferred]
     refusals = [code for code in codes if code != OK]
     return _Tally(len(codes) - len(refusals), len(refusals), refusals[0] if refusals else "", frozenset(codes))
 
 
-def _codes(data: Any) -> list[str]:
-    """Return the code of each document in an outcome."""
+def _results(data: Any) -> list[StepResult]:
+    """Return the result of each document in an outcome."""
     if isinstance(data, tuple):
-        return [result[0] for result in data]
-    return [result.code for result in decode_results(data.get("results", ()))] if isinstance(data, dict) else []
+        return [StepResult(result[0]) for result in data]
+    return decode_results(data.get("results", ())) if isinstance(data, dict) else []
 
 
 def _is_chunk(record: RequestRecord) -> bool:

@@ -23,8 +23,10 @@ from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Refused, Undecided
 from raftdoc.statemachine.update_changes import Change
 from raftdoc.statemachine.update_steps import (
+    DEFERRED,
     MISSED,
     NO_CHANGE,
+    NO_ROOM,
     Aim,
     Answer,
     EncodedChange,
@@ -66,10 +68,8 @@ class WriteLimit(NamedTuple):
 
 LIMIT_OF_CHUNK: Final = WriteLimit(2 * MIB, STALE)
 """For an update by filter. The remaining documents are examined again, and come with the next chunk."""
-LIMIT_OF_BULK: Final = WriteLimit(
-    2 * ATOMIC_BATCH_BYTES_MAX,
-    StepResult("over_budget", 0, 0, {"detail": "the lines before it read or wrote too much at once"}),
-)
+LIMIT_OF_BULK: Final = WriteLimit(2 * ATOMIC_BATCH_BYTES_MAX, NO_ROOM)
+"""At level 1."""
 LIMIT_OF_ATOMIC: Final = WriteLimit(
     2 * ATOMIC_BATCH_BYTES_MAX,
     StepResult(
@@ -327,7 +327,7 @@ def write_many(target: DatabaseSlice, command: Command) -> Outcome:
         limit = LIMIT_OF_CHUNK
         if fields.resume is None:
             # From level 2 on, the proposer sends the remaining steps with its next command.
-            limit = LIMIT_OF_BULK._replace(work_bytes=LIMIT_OF_CHUNK.work_bytes) if fields.level >= 2 else LIMIT_OF_BULK
+            limit = LIMIT_OF_CHUNK._replace(rest=DEFERRED) if fields.level >= 2 else LIMIT_OF_BULK
         results = _do_steps(steps, mode=Mode(fields.mode), limit=limit)
         return _many(results, fields.resume, time_ms)
     outcome, results = do_all(target, steps, fields.resume, level=fields.level)

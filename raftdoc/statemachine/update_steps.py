@@ -139,6 +139,16 @@ class StepResult(NamedTuple):
     revision: int = 0
     reason: dict[str, Any] | None = None
 
+    @property
+    def is_deferred(self) -> bool:
+        """Whether apply has left this line of a bulk to the next command."""
+        return self.code == DEFERRED.code and self != NO_ROOM
+
+
+DEFERRED: Final = StepResult("over_budget", 0, 0, {"detail": "the line is left to the next command"})
+NO_ROOM: Final = StepResult("over_budget", 0, 0, {"detail": "the lines before it read or wrote too much at once"})
+"""What level 1 answers instead. It stays final after the upgrade: the caller may have sent the line under a new key."""
+
 
 def change(
     kind: ChangeKind, body: JsonValue, *, array_filters: JsonValue = None, guard: JsonValue = None

@@ -106,26 +106,19 @@ class AtLevel1:
 
     level = 1
 
-    def __init__(self, newest: int | None) -> None:
-        self._newest = newest
-        self._answers = [["ok", "over_budget"], ["ok"]]
-
-    async def newest_level(self, _: Request) -> int:
-        if self._newest is None:
-            raise NoLeader("this node cannot catch up")
-        return self._newest
+    def __init__(self, rest: StepResult) -> None:
+        self._answers = [[StepResult("ok"), rest], [StepResult("ok")]]
 
     async def write(self, *_: Any, **__: Any) -> Outcome:
-        results = [StepResult(code) for code in self._answers.pop(0)]
-        return Outcome("ok", replayed=True, data={"results": encode_results(results), "resume": None})
+        return Outcome("ok", replayed=True, data={"results": encode_results(self._answers.pop(0)), "resume": None})
 
 
-@pytest.mark.parametrize(("newest", "code"), [(1, "over_budget"), (2, "ok"), (None, "no_leader")])
-async def test_a_node_that_missed_the_upgrade_refuses_no_line_for_good(newest: int | None, code: str) -> None:
+@pytest.mark.parametrize(("rest", "code"), [(update_steps.NO_ROOM, "over_budget"), (update_steps.DEFERRED, "ok")])
+async def test_a_node_that_missed_the_upgrade_refuses_no_line_for_good(rest: StepResult, code: str) -> None:
     """Another node had done the line, and the refusal told the caller to send it under a new key."""
     items = [BulkItem(n, update_steps.insert(n, b"{}"), None, 2) for n in range(2)]
     request = Request(NS_PER_S, idempotency=Idempotency("k", b"\0" * 16))
-    done = await BulkWrites(AtLevel1(newest)).write(request, "db", "c", items, mode=Mode.ORDERED, bytes_max=MIB)  # type: ignore[arg-type]
+    done = await BulkWrites(AtLevel1(rest)).write(request, "db", "c", items, mode=Mode.ORDERED, bytes_max=MIB)  # type: ignore[arg-type]
     assert [result.code for result in done.results] == ["ok", code]
 
 

@@ -7,9 +7,13 @@ from world import World
 
 from raftdoc.database.members import steward
 from raftdoc.database.requests import JoiningNode
+from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.errors import NodeTooOld, NodeUnreachable
 from raftdoc.ids import CATALOG_GROUP, ClusterId, NodeId, StoreId
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
+from raftdoc.limits import MIB
+from raftdoc.statemachine import update_commands, update_steps
+from raftdoc.statemachine.update_steps import Mode
 
 OLD_FORMAT, NEW_FORMAT = LEVELS[LEVEL_MIN].disk_format, LEVELS[LEVEL_MAX].disk_format
 
@@ -132,3 +136,25 @@ async def test_node_that_joins_comes_to_the_level_of_the_cluster_and_its_format(
     async with World() as world:
         await world.join("n4")
         await world.until("it knows", lambda: levels_of(world) == {LEVEL_MAX} and formats_of(world) == {NEW_FORMAT})
+
+
+async def test_lines_that_level_one_has_refused_stay_refused_after_the_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The caller has sent them again under another key, so the retry of the first would do them twice."""
+    monkeypatch.setattr(update_commands, "LIMIT_OF_BULK", update_commands.LIMIT_OF_BULK._replace(work_bytes=1))
+    items = [BulkItem(id, update_steps.insert(id, b'{"_id":%d}' % id), None, 10) for id in range(3)]
+
+    async def codes() -> list[str]:
+        done = await database.write_bulk(world.request(key="k"), "shop", "c", items, mode=Mode.UNORDERED, bytes_max=MIB)
+        return [result.code for result in done.results]
+
+    async with World(old=["n3"]) as world:
+        await world.create()
+        database = world.database("n1")
+        assert await codes() == ["ok", "over_budget", "over_budget"]
+        await restart(world, "n3", is_old=False)
+        await world.until("all are known", lambda: database.cluster_status().upgrade == (LEVEL_MAX, ()))
+        await database.finish_upgrade(world.request())
+        await world.until("all know", lambda: levels_of(world) == {LEVEL_MAX})
+        assert await codes() == ["ok", "over_budget", "over_budget"]
+        fate = await database.request_outcome(world.request(), "shop", "k")
+        assert (fate.is_finished, fate.done, fate.refused) == (True, 1, 2)

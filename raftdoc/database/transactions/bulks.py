@@ -24,8 +24,7 @@ from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindRecord
 from raftdoc.errors import CATALOGUE, Moved, PreconditionFailed, RaftdocError
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_commands import LIMIT_OF_BULK
-from raftdoc.statemachine.update_steps import MISSING, Mode, StepResult, decode_results
+from raftdoc.statemachine.update_steps import DEFERRED, MISSING, Mode, StepResult, decode_results
 
 REFUSALS: Final = frozenset(CATALOGUE) | {MISSING, NO_COLLECTION}
 """All codes: a refusal of a line decides nothing before the lines in front of it are done."""
@@ -144,5 +143,5 @@ class JoinedBulks:
             reason = dict(outcome.data)
             position = reason.pop("position")
             # Safety: the locks are gone, so the lines in front of it may have another effect when they are done.
-            refused = LIMIT_OF_BULK.rest if position else StepResult(outcome.code, 0, 0, reason or None)
+            refused = DEFERRED if position else StepResult(outcome.code, 0, 0, reason or None)
             del writes[position + 1 :]

@@ -14,7 +14,7 @@ from raftdoc.database.places import Places
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.document import DocumentId, id_text
-from raftdoc.errors import DuplicateKey, KeyExpired, NotIndexable, OverBudget, RaftdocError, TooLarge
+from raftdoc.errors import DuplicateKey, KeyExpired, NotIndexable, RaftdocError, TooLarge
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, UNCOMMITTED_BYTES_MAX_GROUP
 from raftdoc.statemachine import commands
@@ -238,7 +238,7 @@ def rest_key(idempotency: Idempotency | None, position: int, number: int) -> Ide
 
 def done_count(results: Sequence[StepResult]) -> int | None:
     """Return how many steps of a chunk are done with, where one command was not enough for all; None: it was."""
-    return next((number for number, result in enumerate(results) if result.code == OverBudget.code), None)
+    return next((number for number, result in enumerate(results) if result.is_deferred), None)
 
 
 def chunk_key(idempotency: Idempotency | None, position: int, whole: Whole | None = None) -> Idempotency | None:

@@ -133,25 +133,24 @@ class _Job:
         """Do a chunk, with more commands where it reads or writes more than one may."""
         sent = await self._send(chunk, mode, chunk_key(self._request.idempotency, position, self.whole))
         number = 0
+        # Safety: only the record decides. This node may have missed an upgrade, or the record may be older than it.
         while sent.error is None and (done := done_count(sent.results)) is not None:
             number += 1
             key = rest_key(self._request.idempotency, position, number)
-            try:
-                # At level 1, the refusal of the rest is final. At level 2, another node may have done the rest.
-                if self._writes.level < 2 and await self._writes.newest_level(self._request) < 2:
-                    break
-                sent = await self._go_on(sent, done, chunk[done:], mode, key)
-            except RaftdocError as error:
-                # This ends the chunk, also if the node was only busy: a retry of the whole comes by the same key first.
-                results = sent.results[:done] + failed_results(error, len(chunk) - done)
-                sent = sent._replace(results=results, error=error)
+            sent = await self._go_on(sent, done, chunk[done:], mode, key)
         return sent
 
     async def _go_on(
         self, sent: _Sent, done: int, rest: Sequence[BulkItem], mode: Mode, key: Idempotency | None
     ) -> _Sent:
-        """Do what one command had left of a chunk."""
-        more = await self._send(rest, mode, key)
+        """Do what one command had left of a chunk; an error is what became of that, and of nothing before.
+
+        After an error this ends, also where the node was only busy: a retry of the whole comes by the same key first.
+        """
+        try:
+            more = await self._send(rest, mode, key)
+        except RaftdocError as error:
+            return sent._replace(results=sent.results[:done] + failed_results(error, len(rest)), error=error)
         assert more.outcome is not None
         assert sent.outcome is not None
         replayed = sent.outcome.replayed and more.outcome.replayed

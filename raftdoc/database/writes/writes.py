@@ -15,7 +15,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.router import Gone, Router
 from raftdoc.document import DocumentId, id_text
 from raftdoc.errors import Moved, NotFound, RaftdocError
-from raftdoc.ids import CATALOG_GROUP, REVISION_ORDINAL_BITS, GroupId, Index
+from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.outcome import Outcome
@@ -60,11 +60,6 @@ class Writes:
     def level(self) -> int:
         """The cluster's, as known here."""
         return self._directory.level
-
-    async def newest_level(self, request: Request) -> int:
-        """Return the level of the cluster. A node that is behind, as with a full disk, may have missed an upgrade."""
-        await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
-        return self.level
 
     def put(
         self,
