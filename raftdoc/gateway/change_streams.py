@@ -52,7 +52,7 @@ AWAIT_MS: Final = 1000
 """How long a client waits for the next change, if it does not say."""
 CATCH_UP_MS_MAX: Final = 20_000
 """How long a getMore passes over changes that are already there. Drivers do not tell their `socketTimeoutMS`."""
-FIRST_CATCH_UP_MS_MAX: Final = 1000
+FIRST_CATCH_UP_MS_MAX: Final = 400
 """The same for the first command. A driver that gave up on a getMore resumes with it, and must then get further."""
 LEADER_PAUSE_MS: Final = 200
 """Before the first command of a stream looks for a leader again."""
