@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftdoc.client.call import Answer
 from raftdoc.client.errors import RaftdocError
-from raftdoc.client.exchange import Read, bulk_error, results_of
+from raftdoc.client.exchange import KEY_REUSED, Read, bulk_error, results_of
 from raftdoc.client.operations import Request
 from raftdoc.client.values import BulkWriteResult, OperationResult
 
@@ -65,7 +65,7 @@ class BulkWrite:
         """By the place of the operation."""
         self._request_count = 0
         self._goes_past_missing: bool | None = None
-        """None: no document was missing yet. False: the cluster does not know how."""
+        """None: no document was missing yet. False: the cluster does not know how, or did not at the first call."""
         self._last: Answer | None = None
         self._key = key
         """Of the first request: the keys of the others follow from it."""
@@ -114,14 +114,21 @@ class BulkWrite:
                 return
             places = [place for place in places if place not in self._done]
 
-    async def _lines(self, places: Sequence[int]) -> None:
+    async def _lines(self, places: Sequence[int], refusal: RaftdocError | None = None) -> None:
+        """Send operations as one request. `refusal` is the error of the same request with `past_missing`."""
         requests = [self._requests[place] for place in places]
         try:
             answer = await self._send_lines(requests, self._request_count, self._goes_past_missing is True)
             results = results_of(answer, len(requests), self._read)
         except RaftdocError as error:
-            if self._goes_past_missing and error.code in TOO_NEW:
+            is_reused = error.code == KEY_REUSED
+            # A call from before the upgrade of the cluster has used this key without `past_missing`.
+            if self._goes_past_missing and (is_reused or error.code in TOO_NEW):
                 self._goes_past_missing = False
+                await self._lines(places, error)
+            elif refusal is not None and is_reused:
+                # This node may have missed the upgrade, while another one has done the request with `past_missing`.
+                self._fail(places, refusal)
             else:
                 self._fail(places, error)
             return

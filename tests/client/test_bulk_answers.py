@@ -326,3 +326,57 @@ async def test_a_bulk_that_failed_in_part_names_a_passing_cause(
 ) -> None:
     error = await error_of(use, [DONE, failed(retryable=retryable)])
     assert error.detail.endswith("(x)") == retryable
+
+
+class Upgrading:
+    """A cluster that remembers its keys. It has only documents with odd ids."""
+
+    def __init__(self, level: int) -> None:
+        self.level = level
+        self.loses_answer = False
+        """True: the answer to a request with `past_missing` is lost, and the next node has missed the upgrade."""
+        self.requests: dict[str, tuple[str, bytes]] = {}
+
+    async def act(self, request: Received, writer: asyncio.StreamWriter) -> None:
+        goes_on, form = "past_missing=true" in request.path, (request.path, request.body)
+        if goes_on and self.level == 1:
+            writer.write(problem(409, "upgrade_unfinished", retryable=False))
+        elif self.requests.setdefault(request.fields["idempotency-key"], form) != form:
+            writer.write(problem(422, "key_reused", retryable=False))
+        elif goes_on and self.loses_answer:
+            self.level = 1
+            writer.close()
+        else:
+            lines = []
+            for line in map(json.loads, request.body.splitlines()):
+                id, error = line["update"]["_id"], {"code": "document_not_found", "outcome": "not_applied"}
+                lines.append({"status": 200, "_id": id} if id % 2 else {"status": 404, "_id": id, "error": error})
+                if not id % 2 and not goes_on:
+                    break
+            writer.write(answer(207, b"\n".join([json.dumps(line).encode() for line in lines])))
+
+
+INCREMENTS = [UpdateOne({"_id": number}, {"$inc": {"n": 1}}) for number in range(4)]
+
+
+async def test_an_ordered_bulk_with_missing_documents_is_repeated_after_the_upgrade() -> None:
+    cluster = Upgrading(level=1)
+    async with running(ScriptedServer(cluster.act)) as urls, AsyncClient(urls) as client:
+        docs = client.database("d").collection("c").with_options(idempotency_key="k")
+        first = await docs.bulk_write(INCREMENTS)
+        cluster.level = 2
+        assert await docs.bulk_write(INCREMENTS) == first
+    assert len(cluster.requests) == 3
+
+
+async def test_a_node_that_missed_the_upgrade_leaves_a_lost_attempt_in_doubt() -> None:
+    cluster = Upgrading(level=2)
+    cluster.loses_answer = True
+    async with running(ScriptedServer(cluster.act)) as urls, AsyncClient(urls) as client:
+        docs = client.database("d").collection("c").with_options(idempotency_key="k")
+        with pytest.raises(errors.BulkWriteError) as lost:
+            await docs.bulk_write(INCREMENTS)
+        assert [each.error["outcome"] for each in lost.value.results if each.error] == ["unknown"] * 3
+        with pytest.raises(errors.BulkWriteError) as repeated:
+            await docs.bulk_write(INCREMENTS)
+        assert {each.error["code"] for each in repeated.value.results if each.error} == {"upgrade_unfinished"}
