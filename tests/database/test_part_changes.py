@@ -111,6 +111,6 @@ async def test_refusals_are_judged_over_all_parts(world: World) -> None:
 
 async def test_what_needs_all_parts_at_one_moment_is_refused(world: World) -> None:
     for wanted in ({"atomic": True}, {"upsert": True}):
-        with pytest.raises(OnePartOnly):
+        with pytest.raises(OnePartOnly, match=f"leave out {next(iter(wanted))},"):
             await change(world, "n1", filter={"n": {"$gte": 0}}, update={"$inc": {"n": 1}}, **wanted)
     assert await numbers(world) == [*range(60)]

@@ -87,7 +87,7 @@ class PartOperations:
                 collection,
                 lambda: self._change_many(request, database, collection, wanted),
             )
-        return await self._at_home(calls.CHANGE, request, database, collection, wanted)
+        return await self._change_at_home(request, database, collection, wanted)
 
     async def _change_many(self, request: Request, database: str, collection: str, wanted: Wanted) -> Changed:
         """Have every part change its own documents. With a key, each of them remembers how far it came."""
@@ -145,16 +145,18 @@ class PartOperations:
             return await self._home.write(request, database, collection, id, act)
         return await self._home.follow(request, database, collection, act)
 
-    async def _at_home(self, kind: Kind[T], request: Request, database: str, collection: str, *arguments: Any) -> T:
-        """Do an operation on a collection that has to be whole."""
+    async def _change_at_home(self, request: Request, database: str, collection: str, wanted: Wanted) -> Changed:
+        """Change documents of a collection that has to be whole."""
         home, _ = await self._groups(request, database)
         try:
-            return await self._road.do_in(home, kind, request, database, collection, *arguments)
+            return await self._road.do_in(home, calls.CHANGE, request, database, collection, wanted)
         except Moved as moved:
             self._places.learn(database, collection, moved)
+            options = " and ".join(["atomic"] * wanted.atomic + ["upsert"] * wanted.upsert)
+            advice = f"leave out {options}, use a transaction, or " if wanted.multi else ""
             raise OnePartOnly(
-                f"the documents of {collection} are in several groups, and this does not work over several yet: name "
-                "one document by its _id"
+                f"the documents of {collection} are in several groups, and this does not work over several yet: "
+                f"{advice}name one document by its _id"
             ) from None
 
     # Collections ----------------------------------------------------------------------------------
