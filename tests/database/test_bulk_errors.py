@@ -53,7 +53,7 @@ async def create() -> None:
 
 async def write() -> None:
     items = [BulkItem(n, update_steps.insert(n, b"{}"), None, 2) for n in range(COUNT)]
-    bulk = BulkWrites(Failing())  # type: ignore[arg-type]
+    bulk = BulkWrites(Failing(), lambda *_: None)  # type: ignore[arg-type]
     await bulk.write(Request(NS_PER_S), "db", "c", items, mode=Mode.UNORDERED, bytes_max=MIB)
 
 
@@ -96,7 +96,9 @@ async def test_rest_of_a_bulk_that_meets_a_busy_node_is_left_for_the_retry() -> 
     writes = Busy()
     items = [BulkItem(n, update_steps.insert(n, b"{}"), None, 2) for n in range(3)]
     request = Request(NS_PER_S, idempotency=Idempotency("k", b"\0" * 16))
-    done = await BulkWrites(writes).write(request, "db", "c", items, mode=Mode.UNORDERED, bytes_max=MIB)  # type: ignore[arg-type]
+    done = await BulkWrites(writes, lambda *_: None).write(
+        request, "db", "c", items, mode=Mode.UNORDERED, bytes_max=MIB
+    )  # type: ignore[arg-type]
     assert [result.code for result in done.results] == ["ok", "over_budget", "over_budget"]
     assert writes.keys == ["k", "k\x1f0\x1f1"]
 
@@ -118,7 +120,9 @@ async def test_a_node_that_missed_the_upgrade_refuses_no_line_for_good(rest: Ste
     """Another node had done the line, and the refusal told the caller to send it under a new key."""
     items = [BulkItem(n, update_steps.insert(n, b"{}"), None, 2) for n in range(2)]
     request = Request(NS_PER_S, idempotency=Idempotency("k", b"\0" * 16))
-    done = await BulkWrites(AtLevel1(rest)).write(request, "db", "c", items, mode=Mode.ORDERED, bytes_max=MIB)  # type: ignore[arg-type]
+    done = await BulkWrites(AtLevel1(rest), lambda *_: None).write(
+        request, "db", "c", items, mode=Mode.ORDERED, bytes_max=MIB
+    )  # type: ignore[arg-type]
     assert [result.code for result in done.results] == ["ok", code]
 
 
@@ -148,7 +152,7 @@ async def test_a_bulk_sends_no_more_at_a_time_than_a_group_takes(
     bulk = asyncio.ensure_future(
         Bulk(slow, slow, Here()).create(request, "db", "c", documents, atomic=False)  # type: ignore[arg-type]
         if creates
-        else BulkWrites(slow).write(request, "db", "c", items, mode=Mode.UNORDERED, bytes_max=16 * MIB)
+        else BulkWrites(slow, lambda *_: None).write(request, "db", "c", items, mode=Mode.UNORDERED, bytes_max=16 * MIB)
     )
     for _ in range(5):
         await asyncio.sleep(0)
@@ -177,6 +181,8 @@ class Behind:
 async def test_an_ordered_bulk_pauses_before_it_tries_again_what_the_parts_do_not_have_yet() -> None:
     world: Any = Behind()
     items = [BulkItem("a", update_steps.insert("a", b"{}"), None, 2)]
-    done = await JoinedBulks(world, world).write(Request(NS_PER_S), "db", "c", items, mode=Mode.ORDERED, bytes_max=MIB)
+    done = await JoinedBulks(world, world, lambda *_: None).write(
+        Request(NS_PER_S), "db", "c", items, mode=Mode.ORDERED, bytes_max=MIB
+    )
     assert done.is_ok
     assert world.log == ["commit", "commit", "pause 1", "commit", "pause 2", "commit"]

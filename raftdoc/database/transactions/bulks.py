@@ -7,9 +7,9 @@ line counts. Each transaction has a key that remembers its results, so a retry g
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from raftdoc.database.access.permits import as_told
@@ -31,7 +31,7 @@ REFUSALS: Final = frozenset(CATALOGUE) | {MISSING, NO_COLLECTION}
 
 
 class JoinedBulks:
-    def __init__(self, transactions: GroupTransactions, router: Router, find_record: FindRecord | None = None) -> None:
+    def __init__(self, transactions: GroupTransactions, router: Router, find_record: FindRecord) -> None:
         self._find_record = find_record
         self._transactions = transactions
         self._router = router
@@ -55,10 +55,10 @@ class JoinedBulks:
             return await self._write_all(request, database, collection, items, bytes_max)
         chunks = chunks_of(items)
         whole = whole_of(LEVEL_MAX, len(chunks), len(items), mode)
-        earlier = EarlierChunks()
-        if self._find_record is not None and request.idempotency is not None:
+        earlier = EarlierChunks(request, database, collection)
+        if request.idempotency is not None:
             at_home = await self._transactions.at_home(request, database)
-            await earlier.read(self._find_record, at_home, database, len(chunks))
+            await earlier.read(self._find_record, at_home, len(chunks))
         results: list[StepResult] = []
         is_replayed, time_ms = True, 0
         for position, chunk in enumerate(chunks):
@@ -67,13 +67,8 @@ class JoinedBulks:
                 asked = replace(request, idempotency=key, indexes=(), violations=None)
                 try:
                     request.check_wanted()
-                    outcome = earlier.get(key)
-                    if outcome is None:
-                        outcome = await self._write_chunk(asked, database, collection, left, mode, bytes_max)
-                        earlier.confirm(key, outcome)
-                    else:
-                        await asyncio.sleep(0)
-                        outcome = as_told(request, database, collection, outcome)
+                    send = partial(self._write_chunk, asked, database, collection, left, mode, bytes_max)
+                    outcome = await earlier.replay_or_send(key, send)
                 except RaftdocError as error:
                     if not results:
                         raise

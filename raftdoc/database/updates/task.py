@@ -23,6 +23,7 @@ from raftdoc.database.updates.progress import Resume, missed, operation_id, resu
 from raftdoc.database.updates.rivals import Rivals
 from raftdoc.database.updates.search import Bounds, Overtaken, Replaced, Search
 from raftdoc.database.writes.bulk import chunk_key
+from raftdoc.database.writes.earlier_chunks import RECORDS_AT_ONCE
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, check_id, decode_key, id_key, id_text
 from raftdoc.document.json_writer import encode_json
@@ -67,8 +68,6 @@ CHUNK_DELETED_ENTRIES: Final = 8192
 CHUNK: Final = Bounds(STEPS_MAX, CHUNK_BYTES, CHUNK_KEY_BYTES, CHUNK_SEARCH_NS, CHUNK_DELETED_ENTRIES)
 """An entry that holds one is applied in one go, and its answer names the keys."""
 ATOMIC: Final = Bounds(ATOMIC_STEPS_MAX, ATOMIC_BATCH_BYTES_MAX, ATOMIC_BATCH_BYTES_MAX)
-RECORDS_AT_ONCE: Final = 16
-"""A retry counts this many earlier chunks before the loop gets its turn."""
 ERRORS_SHOWN_MAX: Final = 16
 NO_REVISION: Final = 1
 """No document has it: a step that expects it changes nothing."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
-from raftdoc.database.access.permits import as_told, judged, reads_what_he_writes
+from raftdoc.database.access.permits import judged, reads_what_he_writes
 from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk import (
     CHUNK_BYTES,
@@ -74,7 +75,7 @@ def permitted_items(request: Request, database: str, collection: str, items: Seq
 
 
 class BulkWrites:
-    def __init__(self, writes: Writes, find_record: FindRecord | None = None) -> None:
+    def __init__(self, writes: Writes, find_record: FindRecord) -> None:
         self._find_record = find_record
         self._writes = writes
 
@@ -102,8 +103,8 @@ class BulkWrites:
             mode = Mode.ORDERED
         chunks = chunks_of(items)
         job.whole = whole_of(self._writes.level, len(chunks), len(items), mode)
-        if self._find_record is not None and len(items) > 1:
-            await job.earlier.read(self._find_record, request, database, len(chunks))
+        if len(items) > 1:
+            await job.earlier.read(self._find_record, request, len(chunks))
         if mode.is_ordered:
             return _joined(await job.one_by_one(chunks, mode))
         return _joined(await job.together(chunks))
@@ -127,7 +128,7 @@ class _Job:
         self._collection = collection
         self._bytes_max = bytes_max
         self.whole: Whole | None = None
-        self.earlier = EarlierChunks()
+        self.earlier = EarlierChunks(request, database, collection)
 
     async def send(self, position: int, chunk: Sequence[BulkItem], mode: Mode) -> _Sent:
         """Do a chunk, with more commands where it reads or writes more than one may."""
@@ -158,13 +159,7 @@ class _Job:
 
     async def _send(self, chunk: Sequence[BulkItem], mode: Mode, key: Idempotency | None) -> _Sent:
         self._request.check_wanted()
-        outcome = self.earlier.get(key)
-        if outcome is None:
-            outcome = await self._write(chunk, mode, key)
-            self.earlier.confirm(key, outcome)
-        else:
-            await asyncio.sleep(0)
-            outcome = as_told(self._request, self._database, self._collection, outcome)
+        outcome = await self.earlier.replay_or_send(key, partial(self._write, chunk, mode, key))
         results = decode_results(outcome.data["results"])
         if mode == Mode.UNORDERED:
             check_piece(outcome, len(results), len(chunk))

@@ -6,9 +6,10 @@ A retry that sent each chunk through the log again would use up its time before 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, TypeAlias
 
+from raftdoc.database.access.permits import as_told
 from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk import chunk_key, rest_key
 from raftdoc.statemachine.outcome import Idempotency, Outcome, RequestRecord
@@ -23,15 +24,18 @@ RECORDS_AT_ONCE: Final = 16
 class EarlierChunks:
     """The caller reads the records, and then sends the first command. So the index of its answer covers them all."""
 
-    def __init__(self) -> None:
+    def __init__(self, request: Request, database: str, collection: str) -> None:
+        self._request = request
+        self._database = database
+        self._collection = collection
         self._outcomes: dict[str, Outcome] = {}
         self._is_confirmed = False
 
-    async def read(self, find: FindRecord, request: Request, database: str, chunk_count: int) -> None:
-        """Read the outcomes that this node has under the keys of a request."""
+    async def read(self, find: FindRecord, request: Request, chunk_count: int) -> None:
+        """Read the outcomes that this node has under the keys of a request, in the group that it is for."""
         for position in range(chunk_count):
             key, number = chunk_key(request.idempotency, position), 0
-            while key is not None and (record := find(request, database, key.key)) is not None:
+            while key is not None and (record := find(request, self._database, key.key)) is not None:
                 if record.fingerprint != key.fingerprint or not record.outcome.is_ok:
                     break
                 self._outcomes[key.key] = record.outcome._replace(replayed=True)
@@ -42,7 +46,16 @@ class EarlierChunks:
             if not self._outcomes:
                 return
 
-    def confirm(self, key: Idempotency | None, outcome: Outcome) -> None:
+    async def replay_or_send(self, key: Idempotency | None, send: Callable[[], Awaitable[Outcome]]) -> Outcome:
+        """Return the recorded outcome of a command, or send it."""
+        if key is not None and self._is_confirmed and key.key in self._outcomes:
+            await asyncio.sleep(0)
+            return as_told(self._request, self._database, self._collection, self._outcomes[key.key])
+        outcome = await send()
+        self._confirm(key, outcome)
+        return outcome
+
+    def _confirm(self, key: Idempotency | None, outcome: Outcome) -> None:
         """Take the answer of the log to a command. The first one decides whether the records count."""
         if key is None or self._is_confirmed:
             return
@@ -52,7 +65,3 @@ class EarlierChunks:
         if first is None or not outcome.replayed or first.time_ms != outcome.time_ms:
             self._outcomes.clear()
         self._outcomes = {name: each for name, each in self._outcomes.items() if each.time_ms >= outcome.time_ms}
-
-    def get(self, key: Idempotency | None) -> Outcome | None:
-        """Return the outcome of a command; None: the caller has to send it."""
-        return self._outcomes.get(key.key) if key is not None and self._is_confirmed else None
