@@ -449,6 +449,8 @@ def slow_down(monkeypatch: pytest.MonkeyPatch, database: Database, orders: Any =
             await orders.insert_one({})
         return reads[-1]
 
+    # A first batch then has time for four reads.
+    monkeypatch.setattr(change_streams, "FIRST_CATCH_UP_MS_MAX", 1000)
     monkeypatch.setattr(batches, "LOOKED_AT_MAX", 1)
     monkeypatch.setattr(database, "follow", slowly)
     monkeypatch.setattr(database, "now_ns", lambda: start_ns + len(reads) * 250 * NS_PER_MS)
