@@ -141,8 +141,8 @@ class Database:
         self._feeds = Feeds(node, directory, self._reads, router, self._queries)
         self.end_feeds = self._feeds.end
         over_groups = GroupTransactions(node, router, places, home, keeper, self._queries, random)
-        bulk, bulk_writes = Bulk(directory, router, places), BulkWrites(self._writes, self._reads.record_here)
-        bulks = PartBulks(places, home, bulk, bulk_writes, JoinedBulks(over_groups, router, self._reads.record_here))
+        bulk, bulk_writes = Bulk(directory, router, places), BulkWrites(self._writes, self._reads.replay_here)
+        bulks = PartBulks(places, home, bulk, bulk_writes, JoinedBulks(over_groups, router, self._reads.replay_here))
         self._places = places
         self.create_documents = places.bound_to_newest(bulks.create)
         self.write_bulk = places.bound_to_newest(bulks.write)

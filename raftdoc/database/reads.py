@@ -24,7 +24,7 @@ from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.open_transactions import OpenTransactions
-from raftdoc.statemachine.outcome import CollectionInfo, RequestRecord, StoredDocument
+from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, Outcome, RequestRecord, StoredDocument
 from raftdoc.statemachine.requests import has_expired
 
 SeeCommitted: TypeAlias = Callable[[Request, Replica, Sequence[bytes]], Awaitable[bool]]
@@ -155,10 +155,17 @@ class Reads:
         """Return whether this node knows an outcome under an idempotency key; None if it has no replica."""
         if self._replica_here(request, database) is None:
             return None
-        return self.record_here(request, database, key) is not None
+        return self._record_here(request, database, key) is not None
 
-    def record_here(self, request: Request, database: str, key: str) -> RequestRecord | None:
-        """Return what this node has under an idempotency key, unless it has expired. The node may be behind."""
+    def replay_here(self, request: Request, database: str, key: Idempotency) -> Outcome | None:
+        """Return the outcome of an earlier attempt at the same command, if this node has it. The node may be behind."""
+        record = self._record_here(request, database, key.key)
+        if record is None or record.fingerprint != key.fingerprint:
+            return None
+        return record.outcome._replace(replayed=True)
+
+    def _record_here(self, request: Request, database: str, key: str) -> RequestRecord | None:
+        """Return what this node has under an idempotency key, unless it has expired."""
         replica = self._replica_here(request, database)
         record = None if replica is None else database_machine(replica).request_outcome(key)
         return None if record is None or has_expired(record, self._node.passed_time_ms()) else record

@@ -96,9 +96,8 @@ async def test_rest_of_a_bulk_that_meets_a_busy_node_is_left_for_the_retry() -> 
     writes = Busy()
     items = [BulkItem(n, update_steps.insert(n, b"{}"), None, 2) for n in range(3)]
     request = Request(NS_PER_S, idempotency=Idempotency("k", b"\0" * 16))
-    done = await BulkWrites(writes, lambda *_: None).write(
-        request, "db", "c", items, mode=Mode.UNORDERED, bytes_max=MIB
-    )  # type: ignore[arg-type]
+    bulk = BulkWrites(writes, lambda *_: None)  # type: ignore[arg-type]
+    done = await bulk.write(request, "db", "c", items, mode=Mode.UNORDERED, bytes_max=MIB)
     assert [result.code for result in done.results] == ["ok", "over_budget", "over_budget"]
     assert writes.keys == ["k", "k\x1f0\x1f1"]
 
@@ -120,9 +119,8 @@ async def test_a_node_that_missed_the_upgrade_refuses_no_line_for_good(rest: Ste
     """Another node had done the line, and the refusal told the caller to send it under a new key."""
     items = [BulkItem(n, update_steps.insert(n, b"{}"), None, 2) for n in range(2)]
     request = Request(NS_PER_S, idempotency=Idempotency("k", b"\0" * 16))
-    done = await BulkWrites(AtLevel1(rest), lambda *_: None).write(
-        request, "db", "c", items, mode=Mode.ORDERED, bytes_max=MIB
-    )  # type: ignore[arg-type]
+    bulk = BulkWrites(AtLevel1(rest), lambda *_: None)  # type: ignore[arg-type]
+    done = await bulk.write(request, "db", "c", items, mode=Mode.ORDERED, bytes_max=MIB)
     assert [result.code for result in done.results] == ["ok", code]
 
 

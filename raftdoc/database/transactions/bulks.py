@@ -20,7 +20,7 @@ from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.writes.bulk import check_atomic, chunk_key, done_count, rest_key, whole_of
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, chunks_of, failed_results
-from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindRecord
+from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindReplay
 from raftdoc.errors import CATALOGUE, Moved, PreconditionFailed, RaftdocError
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.statemachine.outcome import Outcome
@@ -31,8 +31,8 @@ REFUSALS: Final = frozenset(CATALOGUE) | {MISSING, NO_COLLECTION}
 
 
 class JoinedBulks:
-    def __init__(self, transactions: GroupTransactions, router: Router, find_record: FindRecord) -> None:
-        self._find_record = find_record
+    def __init__(self, transactions: GroupTransactions, router: Router, find_replay: FindReplay) -> None:
+        self._find_replay = find_replay
         self._transactions = transactions
         self._router = router
 
@@ -58,7 +58,7 @@ class JoinedBulks:
         earlier = EarlierChunks(request, database, collection)
         if request.idempotency is not None:
             at_home = await self._transactions.at_home(request, database)
-            await earlier.read(self._find_record, at_home, len(chunks))
+            await earlier.read(self._find_replay, at_home, len(chunks))
         results: list[StepResult] = []
         is_replayed, time_ms = True, 0
         for position, chunk in enumerate(chunks):

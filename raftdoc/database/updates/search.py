@@ -251,10 +251,7 @@ class Search:
 
     def recorded(self, key: Idempotency) -> Outcome | None:
         """Return the outcome of an earlier attempt at a command, if this node has it."""
-        record = self._reads.record_here(self._request, self._database, key.key)
-        if record is None or record.fingerprint != key.fingerprint:
-            return None
-        return record.outcome._replace(replayed=True)
+        return self._reads.replay_here(self._request, self._database, key)
 
     def restart(self, life: int | None = None) -> None:
         """Have the next batch look again for what an index finds, and for the end of the collection.

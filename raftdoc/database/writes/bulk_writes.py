@@ -20,7 +20,7 @@ from raftdoc.database.writes.bulk import (
     rest_key,
     whole_of,
 )
-from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindRecord
+from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindReplay
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
 from raftdoc.errors import RaftdocError
@@ -75,8 +75,8 @@ def permitted_items(request: Request, database: str, collection: str, items: Seq
 
 
 class BulkWrites:
-    def __init__(self, writes: Writes, find_record: FindRecord) -> None:
-        self._find_record = find_record
+    def __init__(self, writes: Writes, find_replay: FindReplay) -> None:
+        self._find_replay = find_replay
         self._writes = writes
 
     async def write(
@@ -104,7 +104,7 @@ class BulkWrites:
         chunks = chunks_of(items)
         job.whole = whole_of(self._writes.level, len(chunks), len(items), mode)
         if len(items) > 1:
-            await job.earlier.read(self._find_record, request, len(chunks))
+            await job.earlier.read(self._find_replay, request, len(chunks))
         if mode.is_ordered:
             return _joined(await job.one_by_one(chunks, mode))
         return _joined(await job.together(chunks))

@@ -12,10 +12,10 @@ from typing import Final, TypeAlias
 from raftdoc.database.access.permits import as_told
 from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk import chunk_key, rest_key
-from raftdoc.statemachine.outcome import Idempotency, Outcome, RequestRecord
+from raftdoc.statemachine.outcome import Idempotency, Outcome
 
-FindRecord: TypeAlias = Callable[[Request, str, str], RequestRecord | None]
-"""See `Reads.record_here`."""
+FindReplay: TypeAlias = Callable[[Request, str, Idempotency], Outcome | None]
+"""See `Reads.replay_here`."""
 
 RECORDS_AT_ONCE: Final = 16
 """A retry reads this many records before the loop gets its turn."""
@@ -31,14 +31,12 @@ class EarlierChunks:
         self._outcomes: dict[str, Outcome] = {}
         self._is_confirmed = False
 
-    async def read(self, find: FindRecord, request: Request, chunk_count: int) -> None:
+    async def read(self, find: FindReplay, request: Request, chunk_count: int) -> None:
         """Read the outcomes that this node has under the keys of a request, in the group that it is for."""
         for position in range(chunk_count):
             key, number = chunk_key(request.idempotency, position), 0
-            while key is not None and (record := find(request, self._database, key.key)) is not None:
-                if record.fingerprint != key.fingerprint or not record.outcome.is_ok:
-                    break
-                self._outcomes[key.key] = record.outcome._replace(replayed=True)
+            while key is not None and (outcome := find(request, self._database, key)) is not None and outcome.is_ok:
+                self._outcomes[key.key] = outcome
                 number += 1
                 key = rest_key(request.idempotency, position, number)
                 if len(self._outcomes) % RECORDS_AT_ONCE == 0:
