@@ -32,7 +32,7 @@ from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.statemachine.catalog_machine import CatalogMachine
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome, RequestRecord, Whole
-from raftdoc.statemachine.requests import PART_MARK, has_expired, uuid7_time_ms
+from raftdoc.statemachine.requests import PART_MARK, has_expired, is_chunk, uuid7_time_ms
 from raftdoc.statemachine.service import is_claim
 from raftdoc.statemachine.update_steps import MISSING, StepResult, decode_results
 
@@ -132,7 +132,7 @@ class RequestFates:
             return Fate(record.key, record.outcome, record.expires_ms, total=total, groups=groups)
         if not isinstance(machine, DatabaseMachine):
             return fate_of_one(_last_attempt(machine, record))
-        if _is_chunk(record):
+        if is_chunk(record.outcome):
             fate = fate_of_chunks(record, newest(machine, key) or record)
         elif record.whole is not None or _has_rest(record):
             others = await _others(machine, record)
@@ -155,7 +155,7 @@ class RequestFates:
             raise NotFound("operation", id)
         machine = database_machine(await self._reads.barrier(request, database))
         record = _told(request, database, machine.request_outcome(match[2]))
-        if record is None or not _is_chunk(record):
+        if record is None or not is_chunk(record.outcome):
             raise NotFound("operation", id)
         return progress_of_change(id, fate_of_chunks(record, newest(machine, match[2]) or record))
 
@@ -317,8 +317,3 @@ def _results(data: Any) -> list[StepResult]:
     if isinstance(data, tuple):
         return [StepResult(result[0]) for result in data]
     return decode_results(data.get("results", ())) if isinstance(data, dict) else []
-
-
-def _is_chunk(record: RequestRecord) -> bool:
-    data = record.outcome.data
-    return isinstance(data, dict) and data.get("resume") is not None and "results" in data
