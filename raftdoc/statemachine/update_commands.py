@@ -90,7 +90,7 @@ class Written(NamedTuple):
 
 
 class Run:
-    """The state of one command: its collection and its changes. Each change is parsed when a step first needs it."""
+    """The state of one command: its collection and its changes. Equal changes in a row are parsed once."""
 
     def __init__(
         self,
@@ -104,7 +104,8 @@ class Run:
         self._target = target
         self._name = name
         self._changes = changes
-        self._parsed: dict[int, Change] = {}
+        self._parsed: tuple[EncodedChange, Change] | None = None
+        """Only the last one: thousands of them would keep the garbage collector busy."""
         self._bytes_max = bytes_max
         self._answered_bytes_max = answered_bytes_max
         self._work_before = target.staged.work_bytes
@@ -221,18 +222,15 @@ class Run:
         return StepResult(OK, Flag.MODIFIED if old is not None else Flag.CREATED, revision)
 
     def _change(self, number: int) -> Change:
-        if number not in self._parsed:
+        encoded = self._changes[number]
+        if self._parsed is None or self._parsed[0] != encoded:
             staged = self._target.staged
-            _, body, array_filters, guard = self._changes[number]
+            _, body, array_filters, guard = encoded
             # Only `$pull` and `$pullAll` have conditions. Other operators store their values.
             staged.spend(effort_of_parsing(guard, array_filters, body if b'"$pull' in body else None))
-            self._parsed[number] = Change(
-                self._changes[number],
-                bytes_max=self._bytes_max,
-                now_ms=staged.time_ms,
-                level=staged.progress.feature_level,
-            )
-        return self._parsed[number]
+            level = staged.progress.feature_level
+            self._parsed = encoded, Change(encoded, bytes_max=self._bytes_max, now_ms=staged.time_ms, level=level)
+        return self._parsed[1]
 
     def _shown(self, answer: Answer, old: bytes | None, after: bytes) -> bytes | None:
         """Return the document for the answer. This is decided before anything is written.

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftdoc.database.updates.plan import Plan, Wanted
 from raftdoc.document import id_key
 from raftdoc.errors import InvalidQuery, TooLarge
 from raftdoc.levels import LEVEL_MAX
@@ -545,3 +546,54 @@ def test_changes_that_change_nothing_are_counted_as_work(level: int, done: int) 
     outcome = runner.one(commands.write_many("c", steps, [change], mode=Mode.UNORDERED, bytes_max=16 << 20))
     codes = [result.code for result in decode_results(outcome.data["results"])]
     assert codes == ["ok"] * done + ["over_budget"] * (STEPS_MAX - done)
+
+
+IDS = [
+    *[0, -0.0, False, 1, 1.0, True, "1", 2**53, 2**53 + 1, float(2**53), 0.1],
+    *[{"$numberDecimal": text} for text in ("1.00", "0.1")],
+    *[{"a": 1, "b": [2]}, {"a": 1.0, "b": [2.0]}, {"b": [2], "a": 1}],
+]
+
+
+@pytest.mark.parametrize("stored_id", IDS, ids=repr)
+def test_a_step_without_a_guard_changes_the_document_that_its_filter_by_id_matches(stored_id: Any) -> None:
+    runner = Runner()
+    runner.one(commands.put("c", stored_id, orjson.dumps({"_id": stored_id})))
+    for id in IDS:
+        plan = Plan(Wanted(filter={"_id": id}, update={"$inc": {"n": 1}}), 0)
+        step = plan.by_id_step()
+        assert step is not None
+        assert plan.changes() == [INCREMENT]
+        assert runner.one(commands.modify("c", step, plan.changes())).is_ok == plan.matches({"_id": stored_id}), id
+
+
+UPDATES = [
+    {"$set": {"a": {"b": [2, 1]}}},
+    {"$push": {"a.b": {"$each": [3, 0], "$sort": 1}}},
+    {"$setOnInsert": {"a": {}}, "$inc": {"n": 1}},
+    {"$addToSet": {"a": {"$each": [1, 1]}}},
+    {"a": [1]},
+    {"_id": "a", "n": 5},
+]
+
+
+@settings(max_examples=examples(50), deadline=None)
+@given(
+    st.lists(
+        st.tuples(st.sampled_from(UPDATES), st.sampled_from([None, {"n": 1}]), st.text("ab", max_size=3)), max_size=8
+    )
+)
+def test_equal_changes_in_one_command_do_what_they_do_one_by_one(runs: list[tuple[Any, Any, str]]) -> None:
+    lines = [(id, update_steps.change(ChangeKind.UPDATE, body, guard=guard)) for body, guard, ids in runs for id in ids]
+    lines.append(("a", INCREMENT))
+    changes = [change for _, change in lines]
+    steps = [
+        update_steps.update(id_key(id), change=number, base=orjson.dumps({"_id": id}))
+        for number, (id, _) in enumerate(lines)
+    ]
+    together, apart = Runner(), Runner()
+    results = decode_results(
+        together.one(commands.write_many("c", steps, changes, mode=Mode.UNORDERED)).data["results"]
+    )
+    assert [each.code for each in results] == [apart.one(commands.modify("c", step, changes)).code for step in steps]
+    assert [stored(together, id) for id in "ab"] == [stored(apart, id) for id in "ab"]

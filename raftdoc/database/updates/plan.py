@@ -30,6 +30,7 @@ from raftdoc.query.context import PAUSE_STEPS, Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.filters.ast import And, Compare, Node
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.named import only_names_id
 from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.plans.brevity import is_brief
 from raftdoc.query.projections.projection import parse_projection
@@ -232,9 +233,14 @@ class Plan:
         """Return the changes that the steps of this plan refer to."""
         if not self.runs_at_apply:
             return []
-        guard = self.wanted.filter if self._has_portable_filter else None
+        guard = self.wanted.filter if self._has_portable_filter and not self._key_says_all else None
         body = {} if self._update is None else self.wanted.update
         return [update_steps.change(ChangeKind.UPDATE, body, array_filters=self.wanted.array_filters, guard=guard)]
+
+    @property
+    def _key_says_all(self) -> bool:
+        """Whether the key of a step leaves nothing to the filter. Then no replica has to parse and match it."""
+        return only_names_id(self.wanted.filter) and not (self._update is not None and self._update.uses_position)
 
     def by_id_step(self) -> Step | None:
         """Return the step that does everything at apply, if the filter has the id and all of it can be checked
