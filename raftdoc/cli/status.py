@@ -109,7 +109,8 @@ def _busy(groups: list[dict[str, Any]]) -> list[str]:
 def _held(node: str, groups: list[dict[str, Any]]) -> tuple[object, ...]:
     """Return what a node has of all databases: replicas, leaderships, bytes, and what that takes of a core."""
     held = [group for group in groups if group["id"] and node in [replica["node"] for replica in group["replicas"]]]
-    size = sum(group.get("document_bytes") or 0 for group in held)
+    is_known = all(group.get("document_bytes") is not None for group in held)
+    size = sum(group["document_bytes"] for group in held) if is_known else "?"
     loads = [(group["leader"] == node, group.get("load")) for group in held]
     share = sum(load["leader" if leads else "follower"] for leads, load in loads if load)
     return len(held), sum(leads for leads, _ in loads), size, f"{share:.0%}"

@@ -101,3 +101,9 @@ def test_term_and_commit_of_a_group_on_other_nodes_are_not_shown_as_zero() -> No
 def test_the_view_of_a_node_that_lacks_changes_of_the_catalog_is_called_old() -> None:
     catalog, part = CLUSTER["groups"]
     assert "this view is old" in describe(CLUSTER | {"groups": [catalog | {"commit_index": 41}, part]})
+
+
+def test_a_node_with_a_group_of_unknown_size_does_not_look_empty() -> None:
+    home, part = CLUSTER["groups"]
+    row = describe(CLUSTER | {"groups": [home, part | {"document_bytes": None}]}).splitlines()[4].split()
+    assert (row[0], row[-2]) == ("n2", "?")
