@@ -144,6 +144,8 @@ class Folder:
         except OSError as error:
             if error.errno in FULL:
                 raise OSError(error.errno, f"there is no room left for {len(data)} bytes", str(self.path)) from error
+            # The errors of an open file have no name.
+            error.filename = error.filename or str(path)
             raise
         finally:
             part.unlink(missing_ok=True)

@@ -276,3 +276,12 @@ def test_a_folder_says_that_it_is_full_and_keeps_no_part(
         Folder(tmp_path).write("shop/a/b", b"abc")
     assert str(tmp_path) in str(told.value)
     assert not [path for path in tmp_path.rglob("*") if path.is_file()]
+
+
+def test_a_write_that_fails_names_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(file: int) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    monkeypatch.setattr(os, "fsync", fail)
+    with pytest.raises(OSError, match="shop/a/b"):
+        Folder(tmp_path).write("shop/a/b", b"abc")
