@@ -248,7 +248,8 @@ def make_call(
         fields += f"Accept: {accept}\r\n"
     for name, value in conditions:
         fields += f"{name}: {_field_value(value)}\r\n"
-    if is_read and options.consistency != "linearizable":
+    may_go_back = options.consistency == "stale" and options.session and options.session.needs_leader(database)
+    if is_read and options.consistency != "linearizable" and not may_go_back:
         fields += f"Raftdoc-Consistency: {options.consistency}\r\n"
         if options.max_staleness_ms is not None:
             fields += f"Raftdoc-Max-Staleness: {options.max_staleness_ms}ms\r\n"

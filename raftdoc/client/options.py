@@ -153,12 +153,13 @@ class Session:
     one session may run at once: each sees what was answered before it began.
     """
 
-    __slots__ = ("_groups", "_indexes")
+    __slots__ = ("_groups", "_indexes", "_watched")
 
     def __init__(self) -> None:
         self._indexes: dict[str, int] = {}
         self._groups: dict[str | None, dict[str, None]] = {}
         """Those that have answered, by the database of the call, in the order of their last answers."""
+        self._watched: set[str] = set()
 
     def note(self, token: str, database: str | None = None) -> None:
         """Take the `Raftdoc-Index` of an answer."""
@@ -169,6 +170,14 @@ class Session:
                 groups.pop(group, None)
                 groups[group] = None
                 self._indexes[group] = max(int(index), self._indexes.get(group, 0))
+
+    def note_change(self, database: str) -> None:
+        """Remember that a watch has shown a change of a database."""
+        self._watched.add(database)
+
+    def needs_leader(self, database: str | None) -> bool:
+        """Return whether the session may have seen more than its token names: a change has no `Raftdoc-Index`."""
+        return database in self._watched
 
     @property
     def token(self) -> str:

@@ -114,6 +114,8 @@ class AsyncWatch(Generic[DocumentT]):
                     if change.operation == "token":
                         self.token = change.token
                         continue
+                    if self._options.session is not None:
+                        self._options.session.note_change(self._database)
                     # In this order: another thread may look.
                     self._token_before = self.token
                     self._change_count += 1

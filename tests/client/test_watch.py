@@ -312,3 +312,20 @@ async def test_a_token_that_has_no_room_beside_the_filter_is_sent_as_a_header() 
                 break
     first, second = requests
     assert (second.path, second.fields.get("last-event-id")) == (first.path, token)
+
+
+async def test_a_session_reads_no_state_from_before_a_change_that_its_watch_has_shown() -> None:
+    found: list[bytes | None] = [answer(200, b'{"_id":"1"}')]
+    server = ScriptedServer(Script([HEAD, chunk(insert(1))], found, found, found, found))
+    async with running(server) as urls, AsyncClient(urls) as client:
+        mine = client.with_options(session=client.session(), consistency="stale", max_staleness_ms=200)
+        docs = mine["d"]["c"]
+        async with aclosing(aiter(docs.watch())) as changes:
+            await anext(changes)
+            await docs.get("1")
+        await docs.with_options(consistency="snapshot", max_staleness_ms=None).get("1")
+        await docs.with_options(session=client.session()).get("1")
+        await mine["other"]["c"].get("1")
+    asked = [request.fields for request in server.received[1:]]
+    assert [fields.get("raftdoc-consistency") for fields in asked] == [None, "snapshot", "stale", "stale"]
+    assert "raftdoc-max-staleness" not in asked[0]
