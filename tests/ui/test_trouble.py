@@ -411,3 +411,15 @@ def test_an_earlier_state_of_the_nodes_is_not_shown_as_the_present_one(look: Loo
     page.route("**/v1/**", lambda route: route.abort())
     page.clock.fast_forward(10_000)
     expect(heading).to_be_visible()
+
+
+def test_the_size_of_some_parts_is_not_shown_as_that_of_their_database(look: Look) -> None:
+    cluster = look.page.request.get(f"{look.url}/v1/cluster").json()
+    catalog = cluster["groups"][0]
+    cluster["groups"][1:] = [
+        catalog | {"id": id, "database": "wide", "part": part, "document_bytes": size}
+        for id, part, size in ((1, None, 0), (2, 1, 500), (3, 2, None))
+    ]
+    look.page.route("**/v1/cluster", lambda route: route.fulfill(headers=OF_A_NODE, json=cluster))
+    expect(look.at("cluster").locator(".map-data th").filter(has_text="500")).to_have_text([re.compile("part 1")])
+    look.page.unroute("**/v1/cluster")

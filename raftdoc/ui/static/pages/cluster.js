@@ -175,8 +175,8 @@ function percent(cores) {
  */
 function sizeOf(group, groups) {
   const own = typeof group.part === "number" || group.database === null ? [group] : groups.filter(({ database }) => database === group.database);
-  const sizes = own.map((each) => each.document_bytes).filter((size) => typeof size === "number");
-  return sizes.length ? sizes.reduce((sum, size) => sum + size, 0) : null;
+  const sizes = own.map((each) => each.document_bytes);
+  return sizes.every((size) => typeof size === "number") ? sizes.reduce((sum, size) => sum + size, 0) : null;
 }
 
 /**
