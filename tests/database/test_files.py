@@ -9,6 +9,7 @@ import hashlib
 import weakref
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from random import Random
 from typing import Any
@@ -41,6 +42,7 @@ from raftdoc.errors import (
     MalformedHttp,
     NotFound,
     OutcomeUnknown,
+    OverBudget,
     PreconditionFailed,
     Unavailable,
 )
@@ -493,6 +495,51 @@ async def test_an_upload_holds_a_few_chunks_however_long_it_is(world: World) -> 
     written = await upload
     assert written.file is not None
     assert written.file.length == taken * CHUNK_BYTES
+
+
+@pytest.mark.parametrize("chunk_count", [1, 3])
+async def test_uploads_to_a_database_take_turns(
+    world: World, monkeypatch: pytest.MonkeyPatch, chunk_count: int
+) -> None:
+    monkeypatch.setattr("raftdoc.database.files.upload.FILE_STARTS_MAX", 1)
+    await world.create("other")
+    write, content = partial(world.database("n1").files.write, media_type="x/y"), bytes(chunk_count * CHUNK_BYTES)
+    make, has_turn, goes_on = Turns.make_collections, asyncio.Event(), asyncio.Event()
+
+    async def hold_first(*arguments: Any) -> None:
+        if not has_turn.is_set():
+            has_turn.set()
+            await goes_on.wait()
+        await make(*arguments)
+
+    monkeypatch.setattr(Turns, "make_collections", hold_first)
+    early = asyncio.gather(*[write(world.request(timeout_ms=60_000), "shop", name, pieces(content)) for name in "ab"])
+    await has_turn.wait()
+    with pytest.raises(OverBudget) as refused:
+        await write(world.request(timeout_ms=20), "shop", "late", pieces(content))
+    assert refused.value.outcome == "not_applied"
+    await put(world, "tiny", SMALL)
+    await write(world.request(), "other", "a", pieces(content))
+    assert len(await documents(world, CHUNKS)) == 1
+    goes_on.set()
+    await early
+    assert await content_of(world, "b") == content
+
+
+async def test_a_long_upload_has_no_turn_while_it_reads_and_then_queues_again(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.files.upload.FILE_STARTS_MAX", 1)
+    has_turn = asyncio.Event()
+
+    async def slow() -> AsyncIterator[bytes]:
+        yield bytes(SENT_MAX * CHUNK_BYTES + 1)
+        short = asyncio.ensure_future(put(world, "short", bytes(CHUNK_BYTES), check=lambda _: has_turn.set()))
+        await has_turn.wait()
+        yield bytes(CHUNK_BYTES)
+        assert short.result().is_new
+
+    await world.database("n1").files.write(world.request(), "shop", "film", slow(), media_type="x/y")
 
 
 @pytest.mark.parametrize("content", [SMALL, LARGE])

@@ -11,10 +11,11 @@ import asyncio
 import hashlib
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final, TypeAlias
+from weakref import WeakValueDictionary
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.files.layout import (
@@ -33,13 +34,17 @@ from raftdoc.database.store import Store, fate_of, find, get
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.document import DocumentId
 from raftdoc.errors import Conflict, DeadlineExceeded, OverBudget, PreconditionFailed, RaftdocError
-from raftdoc.limits import FILE_CHUNKS_SENT_MAX, FILE_KEPT_MS, FILE_UPLOADS_MAX, NS_PER_S
+from raftdoc.limits import FILE_CHUNKS_SENT_MAX, FILE_KEPT_MS, FILE_STARTS_MAX, FILE_UPLOADS_MAX, KIB, NS_PER_S
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 HELD_CHUNKS_MAX: Final = 2
 """A file with more is stored piece by piece."""
 SENT_MAX: Final = 4
 """Chunks of one upload that are sent, and not yet stored."""
+TINY_BYTES_MAX: Final = 32 * KIB
+"""Such a file costs no more than a document, so it does not wait for other uploads."""
+WAIT_SHARE: Final = 0.8
+"""Of its time, an upload waits this much for its start. It needs the rest to store what it holds."""
 LATE_MS: Final = 60 * 1000
 """A chunk that was given up may still be stored for this long."""
 LAST_WORD_NS: Final = 2 * NS_PER_S
@@ -53,6 +58,8 @@ class Uploads:
         self._store = store
         self._turns = turns
         self._gate = asyncio.Semaphore(FILE_CHUNKS_SENT_MAX)
+        self._starts: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        """By database: one without a leader must not hold up the short files of another."""
         self._count = 0
 
     async def write(
@@ -73,7 +80,7 @@ class Uploads:
 
         Raises:
             PreconditionFailed: see `Condition`.
-            OverBudget: this node has too many uploads.
+            OverBudget: this node has too many uploads, or those before this one take too long.
             DeadlineExceeded: the upload stood still for so long that it was taken for lost.
             Conflict: somebody dropped the chunks meanwhile.
         """
@@ -82,7 +89,8 @@ class Uploads:
         if self._count >= FILE_UPLOADS_MAX:
             raise OverBudget(f"this node takes {FILE_UPLOADS_MAX} uploads at a time")
         self._count += 1
-        upload = _Upload(self._store, self._turns, self._gate, request, database)
+        starts = self._starts.setdefault(database, asyncio.Semaphore(FILE_STARTS_MAX))
+        upload = _Upload(self._store, self._turns, self._gate, starts, request, database)
         is_done = False
         try:
             if condition is not None:
@@ -93,11 +101,14 @@ class Uploads:
             if check is not None:
                 check(digest)
             await upload.end()
-            file = StoredFile(
-                upload.id, name, upload.length, CHUNK_BYTES, self._store.wall_ms(), media_type, digest.hex()
-            )
             key = None if identify is None else identify(digest)
-            written = await self._turns.change(request, database, name, file, condition, own=upload.own_writes, key=key)
+            async with upload.starting() if upload.held_bytes > TINY_BYTES_MAX else nullcontext():
+                file = StoredFile(
+                    upload.id, name, upload.length, CHUNK_BYTES, self._store.wall_ms(), media_type, digest.hex()
+                )
+                written = await self._turns.change(
+                    request, database, name, file, condition, own=upload.own_writes, key=key
+                )
             is_done = written.file == file
             return written
         finally:
@@ -121,10 +132,19 @@ class Uploads:
 
 
 class _Upload:
-    def __init__(self, store: Store, turns: Turns, gate: asyncio.Semaphore, request: Request, database: str) -> None:
+    def __init__(
+        self,
+        store: Store,
+        turns: Turns,
+        gate: asyncio.Semaphore,
+        starts: asyncio.Semaphore,
+        request: Request,
+        database: str,
+    ) -> None:
         self._store = store
         self._turns = turns
         self._gate = gate
+        self._starts = starts
         self._request = request
         self._database = database
         self.id = turns.new_id()
@@ -140,6 +160,30 @@ class _Upload:
         """Of the note in `fs.upkeep`; None: there is none yet."""
         self._noted_ms = 0
         self._is_ended = False
+
+    @property
+    def held_bytes(self) -> int:
+        return sum(map(len, self._held))
+
+    @asynccontextmanager
+    async def starting(self) -> AsyncIterator[None]:
+        """Wait for a turn to send the held chunks. If all uploads started at once, all would time out half done.
+
+        The caller reads no body in its turn, so a slow client holds up nobody.
+
+        Raises:
+            OverBudget: the turn did not come in time.
+        """
+        # Safety: the deadline stays. The client gives up then, and a late file could replace its next one.
+        try:
+            async with asyncio.timeout((self._request.deadline_ns - self._store.now_ns()) * WAIT_SHARE / NS_PER_S):
+                await self._starts.acquire()
+        except TimeoutError:
+            raise OverBudget(f"earlier uploads to {self._database} take too long: send the file again") from None
+        try:
+            yield
+        finally:
+            self._starts.release()
 
     async def add(self, piece: bytes) -> None:
         """Take the next bytes. Returns when there is room for more."""
@@ -203,17 +247,20 @@ class _Upload:
             self._held.append(data)
             if len(self._held) <= HELD_CHUNKS_MAX:
                 return
-            await self._turns.make_collections(self._request, self._database)
-            # Safety: if another database had the name for a while, the file would lack the chunks of that time.
-            await self._store.bind(self._request, self._database)
-            await self._note(FILE_KEPT_MS)
-            held, self._held = self._held, []
-            for n, chunk in enumerate(held):
-                await self._send(n, chunk)
+            async with self.starting():
+                await self._turns.make_collections(self._request, self._database)
+                # Safety: if another database had the name for a while, the file would lack the chunks of that time.
+                await self._store.bind(self._request, self._database)
+                await self._note(FILE_KEPT_MS)
+                held, self._held = self._held, []
+                for n, chunk in enumerate(held):
+                    await self._send(n, chunk)
             return
         if self._store.wall_ms() - self._noted_ms > FILE_KEPT_MS // 4:
             await self._note(FILE_KEPT_MS)
-        await self._send(self._count - 1, data)
+        # A file of a few chunks ends first. A longer one queues with those that start, or it would keep them out.
+        async with self._starts if self._count > SENT_MAX else nullcontext():
+            await self._send(self._count - 1, data)
 
     async def _note(self, after_ms: int) -> None:
         """Note when the chunks are to be deleted if nothing else is heard of this upload.
