@@ -13,6 +13,7 @@ import orjson
 
 from raftdoc.backup.schedule import Status
 from raftdoc.program import own_command
+from raftdoc.threads import finished
 
 END_S: Final = 5.0
 """How long it may tidy up."""
@@ -77,9 +78,12 @@ async def end_process(process: Process, patience_s: float) -> None:
     process.stdin.close()
     # In a task that was cancelled, the `asyncio.timeout` of Python 3.11.2 raises no TimeoutError.
     ending = asyncio.create_task(process.wait())
-    await asyncio.wait([ending], timeout=patience_s)
-    if process.returncode is None:
-        process.kill()
+    try:
+        # A node that stops after it has lost a leadership cancels this wait. A hung process must not outlive it.
+        await finished(asyncio.create_task(asyncio.wait([ending], timeout=patience_s)))
+    finally:
+        if process.returncode is None:
+            process.kill()
     await ending
     # Input that it has not read breaks the pipe. Unless that error is taken here, the loop logs it as unexpected.
     with suppress(ConnectionError):

@@ -8,6 +8,7 @@ import os
 import signal
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from types import SimpleNamespace
 
 import orjson
@@ -35,6 +36,24 @@ async def test_a_cancelled_task_kills_a_process_that_does_not_end_in_time() -> N
         with pytest.raises(asyncio.CancelledError):
             await attending
         assert process.returncode == -signal.SIGKILL
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.wait()
+
+
+async def test_a_node_that_stops_while_it_waits_for_a_hung_process_still_kills_it() -> None:
+    process = await asyncio.create_subprocess_exec("sleep", "600", stdin=PIPE)
+    ending = asyncio.create_task(end_process(process, 0))
+    await asyncio.sleep(0)
+    ending.cancel()
+    try:
+        with pytest.raises(asyncio.CancelledError):
+            await ending
+        # The first of the two signals decides the exit code.
+        with suppress(ProcessLookupError):
+            os.kill(process.pid, signal.SIGTERM)
+        assert await process.wait() == -signal.SIGKILL
     finally:
         if process.returncode is None:
             process.kill()
