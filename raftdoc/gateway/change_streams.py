@@ -28,7 +28,7 @@ from raftdoc.database.database import Database
 from raftdoc.database.feeds.batches import EVENT_BYTES, Event, Told
 from raftdoc.database.feeds.feeds import Since
 from raftdoc.database.feeds.scope import Scope, Subject
-from raftdoc.database.feeds.token import Joint, Reached, encode_token
+from raftdoc.database.feeds.token import Holder, Joint, Reached, encode_token
 from raftdoc.document import JsonValue
 from raftdoc.errors import AccessDenied, Compacted, DatabaseReplaced, InvalidCursor
 from raftdoc.errors.mongo_codes import BAD_VALUE
@@ -125,6 +125,7 @@ class ChangeStream:
         self._collection = collection
         self._sight = self._find_sight(command)
         check_size_with_grants(self._sight)
+        self._holder = Holder.of(self._name, self._sight)
         self._options = self._read(pipeline)
         self._since = self._options.since
         self.is_resumed = self._since != "now"
@@ -378,18 +379,13 @@ class ChangeStream:
         if not isinstance(data, str) or not data.isascii():
             raise CommandRefused("the resume token is not one of this cluster", INVALID_TOKEN)
         try:
-            return self._database.cursor_key().open(self._owner, data)
+            return self._holder.open(self._database.cursor_key(), data)
         except InvalidCursor as error:
             raise CommandRefused(error.detail, INVALID_TOKEN) from None
 
     def _token_of(self, told: Told, reached: Reached | Joint) -> dict[str, str]:
         token = encode_token(told.life, self._scope.name, reached)
-        return {TOKEN_DATA: self._database.cursor_key().seal(self._owner, token)}
-
-    @property
-    def _owner(self) -> tuple[str, str]:
-        """What a token belongs to: the same as over HTTP."""
-        return "$changes", self._name
+        return {TOKEN_DATA: self._holder.seal(self._database.cursor_key(), token)}
 
 
 def refuse_start_time(pipeline: object) -> None:

@@ -309,6 +309,27 @@ async def test_a_snapshot_tells_only_the_removals_of_ones_own_documents(bobs: As
     assert told == [("leave", "3", None), ("delete", "5", None), ("ready", None, None)]
 
 
+@pytest.mark.parametrize("before", [OWN, {}])
+@pytest.mark.parametrize("after", [OWN, {}, {"filter": {"customer": "eve"}}])
+async def test_a_token_is_refused_if_its_reader_sees_other_documents_now(bobs: Ask, before: Any, after: Any) -> None:
+    async def poll(by: str, since: str) -> Any:
+        return await bobs("GET", f"{ORDERS}/changes?{since}", by=by, Accept="application/json")
+
+    async def grant(**verbs: Any) -> None:
+        grants = [{"database": "shop", "collection": "orders", "verbs": verbs}]
+        assert (await bobs("PATCH", "/v1/users/bob", {"grants": grants}, by="ada")).status == 200
+
+    await grant(read=before)
+    tokens = {by: (await poll(by, "snapshot=true")).json()["token"] for by in ("bob", "ada")}
+    await bobs("PUT", f"{DOCS}/5", {"customer": "bob"}, by="ada")
+    # Both get the same event, and a node keeps its line for the next reader.
+    for by in ("ada", "bob"):
+        tokens[by] = (await poll(by, f"since={tokens[by]}")).json()["changes"][0]["token"]
+    await grant(read=after, write={})
+    await bobs("PUT", f"{DOCS}/1", {"customer": "eve"}, by="ada")
+    assert (await poll("bob", f"since={tokens['bob']}")).status == (200 if before == after else 403)
+
+
 async def test_only_filters_that_every_node_judges_alike_can_be_granted(locked: Ask) -> None:
     for filter_ in ({"a": {"$regex": "x"}}, {"$expr": {"$eq": [1, 1]}}, {"$nothing": 1}):
         grants = [{"database": "shop", "verbs": {"read": {"filter": filter_}}}]

@@ -11,7 +11,7 @@ import pytest
 from raftdoc.database.cursors import CursorKey
 from raftdoc.database.feeds.batches import NOTHING, Batch, Event, Told
 from raftdoc.database.feeds.joining import ALIGN, join, put_off
-from raftdoc.database.feeds.token import BEGINNING, LIFE_BYTES, Joint, Reached, encode_token
+from raftdoc.database.feeds.token import BEGINNING, LIFE_BYTES, Holder, Joint, Reached, encode_token
 from raftdoc.document import id_key
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
 from raftdoc.limits import CURSOR_BYTES_MAX, DOCUMENT_ID_BYTES_MAX, NAME_LENGTH_MAX, PARTS_MAX
@@ -117,4 +117,4 @@ def test_a_token_can_be_sent_back_however_long_ids_are_and_however_many_parts_ha
             # It begins, and ends when it is asked again.
             reached[number] = Reached(1 << 60, longest if reached[number].watermark == BEGINNING else None, 1 << 42)
             token = encode_token(life, b"12345678", Joint(0, longest, None, tuple(reached)))
-            assert len(key.seal(("$changes", "d" * NAME_LENGTH_MAX), token)) <= CURSOR_BYTES_MAX
+            assert len(Holder.of("d" * NAME_LENGTH_MAX, None).seal(key, token)) <= CURSOR_BYTES_MAX

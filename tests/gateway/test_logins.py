@@ -579,3 +579,17 @@ async def test_an_upsert_passes_over_a_document_that_its_user_may_only_read(worl
         with pytest.raises(OperationFailure) as refused:
             await bob.items.update_one(filter, update, upsert=True)
         assert refused.value.code == code
+
+
+async def test_a_stream_does_not_resume_under_another_filter(world: World, connect: Connect) -> None:
+    await add_user(world, "ada", "root")
+    await (await connect("ada")).shop.orders.insert_one({"_id": 1, "team": 2})
+    await add_user(world, "bob", grants=(Grant("shop", "orders", {Verb.READ: {"team": 1}}),))
+    bob = (await connect("bob")).shop.orders
+    async with await bob.watch() as stream:
+        token = stream.resume_token
+    await (await bob.watch(resume_after=token)).close()
+    await add_user(world, "bob", password=None, grants=(Grant("shop", "orders", {Verb.READ: {"team": 2}}),))
+    with pytest.raises(OperationFailure, match="what you may read has changed") as refused:
+        await bob.watch(resume_after=token)
+    assert refused.value.code == 13

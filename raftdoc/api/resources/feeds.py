@@ -32,7 +32,7 @@ from raftdoc.database.cancellation import told_if_cancelled
 from raftdoc.database.feeds.batches import Event, Told
 from raftdoc.database.feeds.feeds import Since
 from raftdoc.database.feeds.scope import Scope, Subject
-from raftdoc.database.feeds.token import Joint, Reached, encode_token
+from raftdoc.database.feeds.token import Holder, Joint, Reached, encode_token
 from raftdoc.database.requests import Request
 from raftdoc.document import JsonValue
 from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError
@@ -54,6 +54,7 @@ class Feed(NamedTuple):
 
     database: str
     scope: Scope
+    holder: Holder
     sight: JsonValue = None
     """The filter of the documents that there are for the reader; None: all."""
 
@@ -70,7 +71,7 @@ class Line(NamedTuple):
 class Quiet(NamedTuple):
     """A line that says only how far feeds are. It is told to many."""
 
-    database: str
+    holder: Holder
     life: bytes
     position: int
     made_ns: int
@@ -79,7 +80,7 @@ class Quiet(NamedTuple):
     def serves(self, feed: Feed, told: Told, shown: int, now_ns: int) -> bool:
         """Return whether a feed may tell it that has shown a position, and has come to another."""
         return (
-            self.database == feed.database
+            self.holder == feed.holder
             and self.life == told.life
             and shown <= self.position <= told.batch.reached.position
             and now_ns - self.made_ns < QUIET_NS
@@ -98,7 +99,7 @@ class Feeds:
         self._waiting: set[asyncio.Task[Any]] = set()
         self._is_ending = False
         self._random = Random()
-        self._lines: tuple[object, str, bytes, list[Line]] = None, "", b"", []
+        self._lines: tuple[object, Holder | None, bytes, list[Line]] = None, None, b"", []
         """Of the last batch: it is mostly told to many."""
         self._quiet: Quiet | None = None
 
@@ -124,7 +125,7 @@ class Feeds:
         until = call.query.get("until")
         end = () if until is None else indexes_of("until", until.encode())
         subject = Subject(collection[0] if collection else None, asked, until=end)
-        feed = Feed(database, Scope(subject), sight)
+        feed = Feed(database, Scope(subject), Holder.of(database, sight), sight)
         since = self._since(call, feed)
         media = accepted_media(call.fields, MEDIA)
         if media == JSON:
@@ -150,6 +151,7 @@ class Feeds:
         Raises:
             InvalidRequest: it is asked to begin at two places.
             InvalidCursor: the token was not given by this cluster for this database.
+            AccessDenied: the reader could see other documents then.
         """
         since = call.fields.get(b"last-event-id", b"").decode("latin-1") or call.query.get("since", "now")
         has_snapshot = read_flag(call.query, "snapshot", default=False)
@@ -165,7 +167,7 @@ class Feeds:
                 )
             return "start"
         try:
-            return self._backend.cursor_key().open(_owner(feed), since)
+            return feed.holder.open(self._backend.cursor_key(), since)
         except InvalidCursor:
             detail = (
                 "since is now, start, or a token of this database: this was changed, or is of another one or cluster"
@@ -284,12 +286,12 @@ class Feeds:
     def _lines_of(self, feed: Feed, told: Told) -> list[Line]:
         """Return a line for each event."""
         batch = told.batch
-        if self._lines[:3] == (batch, feed.database, told.life):
+        if self._lines[:3] == (batch, feed.holder, told.life):
             return self._lines[3]
         lines = [_line(event, self._token(feed, told, event.reached)) for event in batch.events]
         if lines and batch.events[0].reached.watermark is None:
             # Tokens within a snapshot are of one feed, also in the batch that ends it.
-            self._lines = batch, feed.database, told.life, lines
+            self._lines = batch, feed.holder, told.life, lines
         return lines
 
     def _quiet_line(self, feed: Feed, told: Told, shown: int) -> Line:
@@ -301,17 +303,12 @@ class Feeds:
         line = _line(Event("token", reached), self._token(feed, told, reached), _waits_for(told))
         if reached.watermark is None and isinstance(reached, Reached) and not told.missing:
             # Feeds over parts are hardly ever at the same place.
-            self._quiet = Quiet(feed.database, told.life, reached.position, now_ns, line)
+            self._quiet = Quiet(feed.holder, told.life, reached.position, now_ns, line)
         return line
 
     def _token(self, feed: Feed, told: Told, reached: Reached | Joint) -> bytes:
         token = encode_token(told.life, feed.scope.name, reached)
-        return self._backend.cursor_key().seal(_owner(feed), token).encode()
-
-
-def _owner(feed: Feed) -> tuple[str, str]:
-    """Return what a token belongs to, beside what it says itself."""
-    return "$changes", feed.database
+        return feed.holder.seal(self._backend.cursor_key(), token).encode()
 
 
 def _waits_for(told: Told) -> bytes:

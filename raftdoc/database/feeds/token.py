@@ -4,7 +4,7 @@
 
 The bytes name no node and no group. There is a position for each range of places (see `document.place`): a database of
 one group has one range, from place 0. One with parts has one for each part, after that of home, whose place is nil. A
-client gets them encrypted (`database.cursors`).
+client gets them encrypted, behind a digest of what it may read: see `Holder`.
 """
 
 from __future__ import annotations
@@ -16,13 +16,16 @@ from typing import Final, NamedTuple
 
 import msgpack
 
+from raftdoc.database.cursors import CursorKey
+from raftdoc.document import JsonValue, encode_json
 from raftdoc.document.place import spans
-from raftdoc.errors import DatabaseReplaced, InvalidCursor
+from raftdoc.errors import AccessDenied, DatabaseReplaced, InvalidCursor
 from raftdoc.ids import GroupId
 
 FORM: Final = 1
 FIRST_PLACE: Final = 0
 LIFE_BYTES: Final = 8
+SIGHT_BYTES: Final = 8
 NOTHING_LOST: Final = bytes(LIFE_BYTES)
 REPLACED: Final = (
     "the token is of an earlier database of this name, or of changes that the cluster has lost: begin again, without a "
@@ -52,6 +55,35 @@ class Joint(NamedTuple):
     """The first place of the group of the event. None: it is home."""
     groups: tuple[Reached, ...]
     """Of home, then of each part."""
+
+
+class Holder(NamedTuple):
+    """Who can use a token: readers of one database whose grants have the same filter, over HTTP or with a driver."""
+
+    database: str
+    sight_digest: bytes
+
+    @classmethod
+    def of(cls, database: str, sight: JsonValue) -> Holder:
+        """`sight` is the filter of the documents that the reader may see; None: all."""
+        return cls(database, hashlib.sha256(encode_json(sight)).digest()[:SIGHT_BYTES])
+
+    def seal(self, key: CursorKey, token: bytes) -> str:
+        """Return a token as the reader gets it."""
+        return key.seal(("$changes", self.database), self.sight_digest + token)
+
+    def open(self, key: CursorKey, text: str) -> bytes:
+        """Return the token that a reader has brought back.
+
+        Raises:
+            InvalidCursor: this cluster has not given it for this database.
+            AccessDenied: it was given under another filter.
+        """
+        opened = key.open(("$changes", self.database), text)
+        # Safety: no event tells which documents the reader has gained or lost, and clients reconnect by themselves.
+        if opened[:SIGHT_BYTES] != self.sight_digest:
+            raise AccessDenied("what you may read has changed since the token was given: begin again, without a token")
+        return opened[SIGHT_BYTES:]
 
 
 BEGINNING: Final = "", b""
