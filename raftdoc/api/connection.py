@@ -275,8 +275,11 @@ class Connection(asyncio.Protocol):
 
     # What the dispatcher calls ----------------------------------------------------------------------
 
+    def has_ended(self) -> bool:
+        return has_ended(self._transport)
+
     def is_given_up(self, call: Call) -> bool:
-        return self._host.standstills.may_have_waited(call.started_ns) and has_ended(self._transport)
+        return self._host.standstills.may_have_waited(call.started_ns) and self.has_ended()
 
     def respond(self, call: Call, status: int, fields: str, body: bytes) -> None:
         if self._transport is None:

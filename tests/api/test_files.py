@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import gzip
 import hashlib
@@ -9,12 +10,15 @@ from collections.abc import Callable
 
 import pytest
 
+from raftdoc.api.connection import Connection
 from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, FILES
+from raftdoc.database.files.upload import _Upload
 from raftdoc.levels import LEVEL_MAX
+from raftdoc.limits import NS_PER_S
 
 from .conftest import Api
 from .fake_backend import FakeBackend
-from .wire import Wire
+from .wire import Wire, request_bytes
 
 PICTURE = b"\x89PNG" + bytes(range(256))
 LARGE = bytes(range(251)) * 5000
@@ -75,6 +79,38 @@ async def test_names_can_have_any_signs(shop: Api, path: str, name: str) -> None
 async def test_names_that_clients_would_change_are_refused(shop: Api, path: str) -> None:
     refused = await shop("PUT", f"{PATH}/{path}", b"x")
     assert (refused.status, refused.code) == (400, "invalid_name")
+
+
+@pytest.mark.parametrize(("took_s", "has_closed", "status"), [(61, True, 504), (61, False, 200), (0, True, 200)])
+async def test_an_upload_that_its_client_has_given_up_replaces_no_later_file(
+    shop: Api,
+    wire: Wire,
+    backend: FakeBackend,
+    monkeypatch: pytest.MonkeyPatch,
+    took_s: int,
+    has_closed: bool,
+    status: int,
+) -> None:
+    add, eof_received, is_closed = _Upload.add, Connection.eof_received, asyncio.Event()
+
+    def note_close(connection: Connection) -> bool:
+        is_closed.set()
+        return eof_received(connection)
+
+    async def add_slowly(upload: _Upload, piece: bytes) -> None:
+        if piece == b"1":
+            if has_closed:
+                wire.end()
+                await is_closed.wait()
+            await shop("PUT", f"{PATH}/a", b"2")
+            backend.ahead_ns += took_s * NS_PER_S
+        await add(upload, piece)
+
+    monkeypatch.setattr(Connection, "eof_received", note_close)
+    monkeypatch.setattr(_Upload, "add", add_slowly)
+    await wire.send(request_bytes("PUT", f"{PATH}/a", b"1", Raftdoc_Timeout="60s"))
+    assert (await wire.answer()).status == status
+    assert (await shop("GET", f"{PATH}/a")).body == (b"1" if status == 200 else b"2")
 
 
 async def test_the_refusal_of_a_null_character_names_it(shop: Api) -> None:

@@ -90,6 +90,9 @@ class Channel(Protocol):
     def is_local(self) -> bool:
         """Whether the client is on this machine."""
 
+    def has_ended(self) -> bool:
+        """Return whether the client has closed its side."""
+
     def is_given_up(self, call: Call) -> bool:
         """Return whether the client may have given up a call while this node stood still."""
 

@@ -28,7 +28,14 @@ from raftdoc.database.cancellation import Cancellation
 from raftdoc.database.files.layout import StoredFile, guessed_type, is_media_type
 from raftdoc.database.files.turns import Condition, Written
 from raftdoc.database.files.upload import Identify
-from raftdoc.errors import InvalidRequest, PreconditionFailed, UnsupportedMediaType, WrongChecksum, shown
+from raftdoc.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    PreconditionFailed,
+    UnsupportedMediaType,
+    WrongChecksum,
+    shown,
+)
 from raftdoc.limits import FILE_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.wire.http_fields import Fields
@@ -113,6 +120,7 @@ class Files:
             condition=condition_of(call.fields, is_write=True),
             check=partial(_check, wanted, packed),
             identify=self._identify(call),
+            check_awaited=partial(self._check_awaited, call, call.request.deadline_ns),
         )
         assert written.file is not None, name
         fields = f"ETag: {_tag(written.file)}\r\n{self._replay_fields(call, written)}"
@@ -143,6 +151,14 @@ class Files:
             if piece is None:
                 return
             yield piece
+
+    def _check_awaited(self, call: Call, first_deadline_ns: int) -> None:
+        """Raise DeadlineExceeded if the client may have given up an upload.
+
+        Safety: pieces that wait in buffers still move the deadline, and a late file would replace the client's next.
+        """
+        if self._backend.now_ns() >= first_deadline_ns and call.channel.has_ended():
+            raise DeadlineExceeded("the upload took longer than its timeout, and the client has closed the connection")
 
     def _identify(self, call: Call) -> Identify | None:
         key = idempotency_key(call.fields)

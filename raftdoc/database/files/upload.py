@@ -73,10 +73,12 @@ class Uploads:
         condition: Condition | None = None,
         check: Callable[[bytes], None] | None = None,
         identify: Identify | None = None,
+        check_awaited: Callable[[], None] | None = None,
     ) -> Written:
         """Store a file, and return what became of its name. Whoever gives the pieces moves the deadline with each.
 
         `check` is given the SHA-256 of all bytes, and refuses them if the sender has said something else.
+        `check_awaited` runs before each attempt to commit, and refuses the file if the sender has given up.
 
         Raises:
             PreconditionFailed: see `Condition`.
@@ -106,9 +108,8 @@ class Uploads:
                 file = StoredFile(
                     upload.id, name, upload.length, CHUNK_BYTES, self._store.wall_ms(), media_type, digest.hex()
                 )
-                written = await self._turns.change(
-                    request, database, name, file, condition, own=upload.own_writes, key=key
-                )
+                own = partial(upload.own_writes, check_awaited)
+                written = await self._turns.change(request, database, name, file, condition, own=own, key=key)
             is_done = written.file == file
             return written
         finally:
@@ -202,8 +203,11 @@ class _Upload:
         while self._sent:
             await self._sent.popleft()
 
-    async def own_writes(self) -> Sequence[TransactionWrite]:
+    async def own_writes(self, check_awaited: Callable[[], None] | None) -> Sequence[TransactionWrite]:
         """Return what the transaction writes for the chunks: themselves, or the end of the note about them."""
+        if check_awaited is not None:
+            # The attempt has read the turn of the name. If the sender changes the file after this, it is overtaken.
+            check_awaited()
         if self._revision is None:
             return [
                 insert(CHUNKS, chunk_id(self.id, n), chunk_document(self.id, n, data))
