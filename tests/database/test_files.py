@@ -530,6 +530,9 @@ async def test_a_long_upload_has_no_turn_while_it_reads_and_then_queues_again(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftdoc.database.files.upload.FILE_STARTS_MAX", 1)
+    write: Any = world.database("n1").files.write
+    # Chunks have to wait for room.
+    monkeypatch.setattr(write.__self__, "_gate", asyncio.Semaphore(1))
     has_turn = asyncio.Event()
 
     async def slow() -> AsyncIterator[bytes]:
@@ -539,7 +542,24 @@ async def test_a_long_upload_has_no_turn_while_it_reads_and_then_queues_again(
         yield bytes(CHUNK_BYTES)
         assert short.result().is_new
 
-    await world.database("n1").files.write(world.request(), "shop", "film", slow(), media_type="x/y")
+    await write(world.request(), "shop", "film", slow(), media_type="x/y")
+
+
+async def test_a_long_upload_does_not_queue_while_its_chunks_have_room(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftdoc.database.files.upload.FILE_STARTS_MAX", 1)
+    write: Any = world.database("n1").files.write
+
+    async def film() -> AsyncIterator[bytes]:
+        yield bytes(SENT_MAX * CHUNK_BYTES)
+        # Another upload takes the only turn.
+        (starts,) = write.__self__._starts.values()
+        await starts.acquire()
+        yield bytes(CHUNK_BYTES)
+
+    written = await asyncio.wait_for(write(world.request(), "shop", "film", film(), media_type="x/y"), 30)
+    assert written.file.length == (SENT_MAX + 1) * CHUNK_BYTES
 
 
 @pytest.mark.parametrize("content", [SMALL, LARGE])

@@ -263,7 +263,8 @@ class _Upload:
         if self._store.wall_ms() - self._noted_ms > FILE_KEPT_MS // 4:
             await self._note(FILE_KEPT_MS)
         # A file of a few chunks ends first. A longer one queues with those that start, or it would keep them out.
-        async with self._starts if self._count > SENT_MAX else nullcontext():
+        # While the gate has room, it keeps nobody out, and a wait for each chunk would outlast its client.
+        async with self._starts if self._count > SENT_MAX and self._gate.locked() else nullcontext():
             await self._send(self._count - 1, data)
 
     async def _note(self, after_ms: int) -> None:
