@@ -526,6 +526,17 @@ async def test_uploads_to_a_database_take_turns(
     assert await content_of(world, "b") == content
 
 
+async def test_small_files_have_turns_of_their_own(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    write, content = partial(world.database("n1").files.write, media_type="x/y"), bytes(CHUNK_BYTES // 2)
+    with monkeypatch.context() as patch:
+        patch.setattr("raftdoc.database.files.upload.FILE_STARTS_MAX", 0)
+        assert (await write(world.request(), "shop", "a", pieces(content))).is_new
+    await world.create("other")
+    monkeypatch.setattr("raftdoc.database.files.upload.FILE_SMALL_STARTS_MAX", 0)
+    with pytest.raises(OverBudget):
+        await write(world.request(timeout_ms=20), "other", "a", pieces(content))
+
+
 async def test_a_long_upload_has_no_turn_while_it_reads_and_then_queues_again(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

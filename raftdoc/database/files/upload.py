@@ -34,7 +34,15 @@ from raftdoc.database.store import Store, fate_of, find, get
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.document import DocumentId
 from raftdoc.errors import Conflict, DeadlineExceeded, OverBudget, PreconditionFailed, RaftdocError
-from raftdoc.limits import FILE_CHUNKS_SENT_MAX, FILE_KEPT_MS, FILE_STARTS_MAX, FILE_UPLOADS_MAX, KIB, NS_PER_S
+from raftdoc.limits import (
+    FILE_CHUNKS_SENT_MAX,
+    FILE_KEPT_MS,
+    FILE_SMALL_STARTS_MAX,
+    FILE_STARTS_MAX,
+    FILE_UPLOADS_MAX,
+    KIB,
+    NS_PER_S,
+)
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 HELD_CHUNKS_MAX: Final = 2
@@ -43,6 +51,8 @@ SENT_MAX: Final = 4
 """Chunks of one upload that are sent, and not yet stored."""
 TINY_BYTES_MAX: Final = 32 * KIB
 """Such a file costs no more than a document, so it does not wait for other uploads."""
+SMALL_BYTES_MAX: Final = 128 * KIB
+"""Such files take turns only with each other."""
 WAIT_SHARE: Final = 0.8
 """Of its time, an upload waits this much for its start. It needs the rest to store what it holds."""
 LATE_MS: Final = 60 * 1000
@@ -60,6 +70,7 @@ class Uploads:
         self._gate = asyncio.Semaphore(FILE_CHUNKS_SENT_MAX)
         self._starts: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         """By database: one without a leader must not hold up the short files of another."""
+        self._small_starts: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._count = 0
 
     async def write(
@@ -104,7 +115,9 @@ class Uploads:
                 check(digest)
             await upload.end()
             key = None if identify is None else identify(digest)
-            async with upload.starting() if upload.held_bytes > TINY_BYTES_MAX else nullcontext():
+            if upload.length <= SMALL_BYTES_MAX:
+                starts = self._small_starts.setdefault(database, asyncio.Semaphore(FILE_SMALL_STARTS_MAX))
+            async with upload.starting(starts) if upload.held_bytes > TINY_BYTES_MAX else nullcontext():
                 file = StoredFile(
                     upload.id, name, upload.length, CHUNK_BYTES, self._store.wall_ms(), media_type, digest.hex()
                 )
@@ -167,7 +180,7 @@ class _Upload:
         return sum(map(len, self._held))
 
     @asynccontextmanager
-    async def starting(self) -> AsyncIterator[None]:
+    async def starting(self, starts: asyncio.Semaphore) -> AsyncIterator[None]:
         """Wait for a turn to send the held chunks. If all uploads started at once, all would time out half done.
 
         The caller reads no body in its turn, so a slow client holds up nobody.
@@ -178,13 +191,13 @@ class _Upload:
         # Safety: the deadline stays. The client gives up then, and a late file could replace its next one.
         try:
             async with asyncio.timeout((self._request.deadline_ns - self._store.now_ns()) * WAIT_SHARE / NS_PER_S):
-                await self._starts.acquire()
+                await starts.acquire()
         except TimeoutError:
             raise OverBudget(f"earlier uploads to {self._database} take too long: send the file again") from None
         try:
             yield
         finally:
-            self._starts.release()
+            starts.release()
 
     async def add(self, piece: bytes) -> None:
         """Take the next bytes. Returns when there is room for more."""
@@ -251,7 +264,7 @@ class _Upload:
             self._held.append(data)
             if len(self._held) <= HELD_CHUNKS_MAX:
                 return
-            async with self.starting():
+            async with self.starting(self._starts):
                 await self._turns.make_collections(self._request, self._database)
                 # Safety: if another database had the name for a while, the file would lack the chunks of that time.
                 await self._store.bind(self._request, self._database)
