@@ -9,7 +9,7 @@ from typing import Final, Literal, NamedTuple
 from raftdoc.access.caller import Caller
 from raftdoc.database.cancellation import Cancellation
 from raftdoc.errors import NoLeader, NotFound
-from raftdoc.ids import ClusterId, GroupId, Index, NodeId, StoreId, Term
+from raftdoc.ids import REVISION_ORDINAL_BITS, ClusterId, GroupId, Index, NodeId, StoreId, Term
 from raftdoc.levels import LEVEL_MIN
 from raftdoc.query.context import Budget
 from raftdoc.sharding import Load, NodeState
@@ -161,6 +161,13 @@ class Request:
         self.take_in_age(part)
         if part.violations is not None:
             self._add_violations(*part.violations)
+
+    def take_in_entry(self, group: GroupId, outcome: Outcome) -> None:
+        """Have the answer's token name the entry by which a group has taken part."""
+        seen = self.in_part(group)
+        index = outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS
+        seen.group, seen.indexes = group, ((group, Index(index)),)
+        self.take_in(seen)
 
     def take_in_age(self, part: Request) -> None:
         """Take in only how old the state of a group may be."""

@@ -163,6 +163,11 @@ async def test_a_file_that_a_retry_has_called_missing_does_not_come_back(parts: 
     assert await status_behind(parts, [PUT_FILE], [DELETE_FILE] * 3, GET_FILE, Idempotency_Key="k") == 404
 
 
+async def test_a_collection_that_a_change_of_many_under_a_key_has_called_missing_does_not_come_back() -> None:
+    delete = Ask("POST", f"{ORDERS}/delete", {"filter": {}, "multi": True})
+    assert await status_behind(2, [PUT], [Ask("DELETE", ORDERS), delete, delete], GET, Idempotency_Key="k") == 404
+
+
 @pytest.mark.parametrize("ask", [GET, COUNT])
 async def test_the_token_of_a_drop_hides_the_documents_in_every_part(ask: Ask) -> None:
     assert await status_behind(2, [PUT], [Ask("DELETE", ORDERS)], ask) == 404

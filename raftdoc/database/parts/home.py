@@ -153,6 +153,9 @@ class Home:
             await self.finish_drop(record, request.deadline_ns)
             command = commands.refuse(NO_COLLECTION, idempotency=key)
         outcome = await self._router.write(record.group, command, request.deadline_ns, has_key=True)
+        if not outcome.is_ok:
+            # Safety: no part will answer. Without a token, a session could still read the collection that is missing.
+            request.take_in_entry(record.group, outcome)
         outcome = result_of(outcome, {"database": database, "collection": collection})
         claimed = outcome.data[CLAIMED] if is_claim(outcome.data) else None
         # The write that had the key first may have made a collection, which was spread in the ordinary way.

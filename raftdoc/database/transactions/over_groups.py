@@ -36,7 +36,7 @@ from raftdoc.database.transactions.keeper import TransactionKeeper
 from raftdoc.database.writes.bulk_writes import encode_items
 from raftdoc.document import DocumentId
 from raftdoc.errors import KeyExpired, Moved, PreconditionFailed, RaftdocError
-from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
+from raftdoc.ids import GroupId
 from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.spread.targets import choices_of_parts
@@ -110,7 +110,7 @@ class GroupTransactions:
             )
             if outcome.code != Moved.code:
                 for group, told in answers.items():
-                    _note(request, group, told)
+                    request.take_in_entry(group, told)
                     self._router.note_violations(request, as_told(request, database, "", told))
                 refuse_claim(outcome)
                 if outcome.is_ok and not isinstance(outcome.data, dict):
@@ -141,7 +141,7 @@ class GroupTransactions:
         home = (await self._places.record(database, deadline_ns=request.deadline_ns)).group
         command = commands.refuse(error.code, reason_of(error), idempotency=key)
         outcome = await self._send(request, database, home, command, request.deadline_ns)
-        _note(request, home, outcome)
+        request.take_in_entry(home, outcome)
         if not outcome.replayed and outcome.code == error.code:
             raise error
         refuse_claim(outcome)
@@ -338,14 +338,6 @@ async def _ask_beside(
         return await ask(group, command, deadline_ns)
     vote, kept = await asyncio.gather(ask(group, command, deadline_ns), claiming)
     return Outcome(KEPT, time_ms=vote.time_ms) if kept else vote
-
-
-def _note(request: Request, group: GroupId, outcome: Outcome) -> None:
-    """Have the answer's token name the entry by which a group has taken part."""
-    seen = request.in_part(group)
-    index = outcome.entry_index or outcome.revision >> REVISION_ORDINAL_BITS
-    seen.group, seen.indexes = group, ((group, Index(index)),)
-    request.take_in(seen)
 
 
 def _part(checks: Mapping[int, tuple[str, Check]], writes: Sequence[TransactionWrite], written: Sequence[int]) -> Part:
