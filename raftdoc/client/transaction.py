@@ -516,7 +516,7 @@ class Attempts:
         assert key is not None
         path = outcome_path(key_of_run(key, number), self._database)
         with missing_is_answer("request_not_found"):
-            return (await self._caller.call("GET", path, run.left(), database=self._database)).object()
+            return (await self._caller.call("GET", path, run.left().for_outcome(), database=self._database)).object()
         return {}
 
     async def _is_done(self, run: Run) -> bool:

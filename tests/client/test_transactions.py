@@ -199,6 +199,15 @@ async def test_the_outcome_of_a_named_transaction_is_that_of_its_last_run(outcom
             assert await client.request_outcome(key, database="shop") == shop.decided[last]
 
 
+async def test_a_key_is_never_looked_up_in_a_stale_state() -> None:
+    shop = Remembering({"k": {"outcome": "applied", "answer": {"returned": "first"}}}, DONE)
+    stale = CallOptions(consistency="stale", max_staleness_ms=200)
+    async with running(shop.server) as urls, AsyncClient(urls, call_options=stale) as client:
+        await client.request_outcome("k", database="shop")
+        await client["shop"].with_options(idempotency_key="k").transaction(take)
+    assert {request.fields.get("raftdoc-consistency") for request in shop.server.received} == {None}
+
+
 OF_ANOTHER_DATABASE = answer(
     400,
     b'{"status":400,"code":"invalid_request","outcome":"not_applied","errors":[{"pointer":"/checks/0/since"}]}',
