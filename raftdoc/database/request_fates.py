@@ -28,7 +28,7 @@ from raftdoc.database.router import Router
 from raftdoc.database.updates.progress import missed, newest, resume_of
 from raftdoc.database.writes.bulk import chunk_key, rest_key
 from raftdoc.errors import NotFound
-from raftdoc.ids import CATALOG_GROUP, GroupId, Index
+from raftdoc.ids import GroupId, Index
 from raftdoc.statemachine.catalog_machine import CatalogMachine
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome, RequestRecord, Whole
@@ -113,7 +113,7 @@ class RequestFates:
         """
         machine: CatalogMachine | DatabaseMachine
         if database is None:
-            replica = await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
+            await self._router.catalog_barrier(request)
             machine = self._directory.catalog
         else:
             replica = await self._reads.barrier(request, database)

@@ -12,7 +12,7 @@ from world import World
 from raftdoc.api.protocol.answers import state_fields
 from raftdoc.api.protocol.request_fields import indexes_of
 from raftdoc.database.requests import Request
-from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.statemachine.outcome import StoredDocument
 
 TURNS = 50
@@ -185,6 +185,17 @@ async def test_a_session_finds_its_write_in_a_collection_that_is_spread_in_anoth
 async def test_a_read_that_waits_for_a_peer_follows_the_name_to_a_database_with_parts() -> None:
     missed = [Ask("DELETE", SHOP), Ask("PUT", SHOP, {"parts": 2}), PUT]
     assert await status_behind(1, [], missed, GET, nodes=4) == 200
+
+
+async def test_the_outcome_of_the_deletion_of_a_database_names_a_state_that_includes_it() -> None:
+    async with World(1) as world:
+        await world.create()
+        client = Client(world, world.ids[0])
+        deleted = await client.send(Ask("DELETE", SHOP), Idempotency_Key="k")
+        told = await client.send(Ask("GET", "/v1/requests/k"))
+        await client.server.close(drain_s=0)
+    before, after = (dict(indexes_of("token", each["Raftdoc-Index"].encode())) for each in (deleted, told))
+    assert after[CATALOG_GROUP] >= before[CATALOG_GROUP]
 
 
 def test_a_token_names_the_last_rename_of_any_of_its_groups() -> None:
