@@ -563,6 +563,7 @@ def test_a_stream_that_breaks_off_has_not_ended(run: Any) -> None:
     ("message", "help"),
     [
         ("the deadline passed; the last attempt failed with: group 1 has no leader now", "Too few nodes answer"),
+        ("none of the nodes that have this database can be reached", "Too few nodes answer"),
         ("the read could not be confirmed by a quorum in time", "The request waited for the cluster"),
         ("this node did not apply in time the writes that the read has to see", "The request waited for the cluster"),
         ("the write was not committed in time", "The request waited for the cluster"),

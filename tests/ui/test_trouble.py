@@ -423,3 +423,11 @@ def test_the_size_of_some_parts_is_not_shown_as_that_of_their_database(look: Loo
     look.page.route("**/v1/cluster", lambda route: route.fulfill(headers=OF_A_NODE, json=cluster))
     expect(look.at("cluster").locator(".map-data th").filter(has_text="500")).to_have_text([re.compile("part 1")])
     look.page.unroute("**/v1/cluster")
+
+
+def test_the_copies_of_a_database_include_those_of_its_parts(look: Look) -> None:
+    parts = [{"replicas": ["n3", "n1"]}, {"replicas": ["n2", "n4"]}]
+    databases = [{"name": "wide", "created_ms": 0, "replicas": ["n1", "n2"], "parts": parts}]
+    look.page.route("**/v1/dbs", lambda route: route.fulfill(headers=OF_A_NODE, json={"databases": databases}))
+    expect(look.at("data").locator("tr[data-key=wide]")).to_contain_text("n1, n2, n3, n4")
+    look.page.unroute("**/v1/dbs")

@@ -148,7 +148,7 @@ const HELP = /** @type {Record<string, string>} */ ({
  */
 export function helpFor({ code, message }) {
   // The time was not spent on documents.
-  if (code === "deadline_exceeded" && message.includes("has no leader")) return "Too few nodes answer. The page Cluster says which do not.";
+  if (code === "deadline_exceeded" && /has no leader|be reached/.test(message)) return "Too few nodes answer. The page Cluster says which do not.";
   if (code === "deadline_exceeded" && /by a quorum|did not apply|not committed/.test(message)) return "The request waited for the cluster. The page Cluster says what is wrong.";
   if (code === "no_leader" && message.includes("not hear the catalog")) return "The page Cluster says which nodes do not answer.";
   return HELP[code];

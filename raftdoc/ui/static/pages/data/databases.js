@@ -52,12 +52,21 @@ function databaseTable(databases, cluster) {
           { "data-key": database.name },
           h("td", null, h("a", { href: link("data", [database.name]) }, database.name)),
           h("td", { class: "number" }, sizeOf(database.name)),
-          h("td", { class: "wide-only" }, (database.replicas ?? []).join(", ")),
+          h("td", { class: "wide-only" }, nodesOf(database).join(", ")),
           h("td", { class: "muted wide-only" }, date(database.created_ms)),
         ),
       ),
     ),
   );
+}
+
+/**
+ * Return the nodes that have some of a database. Its own `replicas` are only those of its home group.
+ *
+ * @param {any} database
+ */
+function nodesOf(database) {
+  return [...new Set([database, ...(database.parts ?? [])].flatMap((group) => group.replicas ?? []))].sort();
 }
 
 function askForDatabase() {
