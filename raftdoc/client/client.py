@@ -518,5 +518,10 @@ class AsyncClientView(NamesElsewhere):
 def database_info(info: dict[str, Any]) -> DatabaseInfo:
     """Return the description of a database in an answer."""
     return DatabaseInfo(
-        info["name"], info["group"], info["created_ms"], info.get("options", {}), tuple(info.get("replicas", ()))
+        info["name"],
+        info["group"],
+        info["created_ms"],
+        info.get("options", {}),
+        tuple(info.get("replicas", ())),
+        tuple([tuple(part["replicas"]) for part in info.get("parts", ())]),
     )

@@ -121,6 +121,9 @@ class DatabaseInfo:
     created_ms: int
     options: Mapping[str, Any]
     replicas: tuple[str, ...]
+    """The nodes of its `group`. With parts, that is only the home group."""
+    part_replicas: tuple[tuple[str, ...], ...] = ()
+    """The nodes of each part."""
 
 
 def encode(value: object, *, typed: bool = False) -> bytes:

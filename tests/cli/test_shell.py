@@ -23,7 +23,7 @@ from prompt_toolkit.output import DummyOutput
 from raftdoc.cli.main import main
 from raftdoc.cli.shell import _converse, _run, _run_all, history
 from raftdoc.cli.shell_completion import ShellCompleter, wanted
-from raftdoc.cli.shell_session import COMMANDS, COMPLETION_S_MAX, ShellSession, run_line
+from raftdoc.cli.shell_session import COMMANDS, COMPLETION_S_MAX, ShellSession, dbs, run_line
 from raftdoc.cli.shell_words import BadLine, Json, cut, is_open
 from raftdoc.client.blocking import Client, Database
 from raftdoc.client.errors import Conflict
@@ -458,3 +458,10 @@ def test_indexes_shows_the_rules_of_each_index(raftdoc_cluster: LocalCluster) ->
     lines = shell(raftdoc_cluster, "use ruled", "indexes users", "drop-database ruled").stdout.splitlines()
     assert lines[-3].endswith('unique, only for {"active":true}')
     assert lines[-2].endswith("expires after 0 s, sparse")
+
+
+@pytest.mark.processes
+def test_the_replicas_of_a_database_include_those_of_its_parts() -> None:
+    with LocalCluster(nodes=3, settings={"replicas": "1"}) as cluster, Client(cluster.urls) as client:
+        client.create_database("wide", {"parts": 3})
+        assert set(dbs(ShellSession(client)).replace(",", "").split()[-3:]) == {"n1", "n2", "n3"}
