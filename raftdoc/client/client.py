@@ -181,7 +181,7 @@ class AsyncClient(NamesElsewhere):
     async def _record_of(self, key: str, database: str | None, options: CallOptions) -> dict[str, Any] | None:
         path = outcome_path(key, database)
         with missing_is_answer("request_not_found"):
-            return (await self.call("GET", path, options.for_outcome(), database=database)).object()
+            return (await self.call("GET", path, options.never_stale(), database=database)).object()
         return None
 
     # Backups --------------------------------------------------------------------------------------

@@ -109,8 +109,10 @@ class CallOptions:
         if self.session is not None and not isinstance(self.session, Session):
             raise InvalidUse(f"session must be the result of client.session(), not {self.session!r:.60}")
 
-    def for_outcome(self) -> CallOptions:
-        """Return the options for the lookup of a key. A node that lags would deny a write that was done."""
+    def never_stale(self) -> CallOptions:
+        """Return the options for a read that decides something. A node that lags would deny a write that was done."""
+        if self.consistency != "stale":
+            return self
         return self.changed({"consistency": "linearizable", "max_staleness_ms": None})
 
     def changed(self, changes: Mapping[str, Any]) -> CallOptions:

@@ -391,7 +391,8 @@ class Attempts:
             _refuse_nested(caller, database, options.idempotency_key)
         self._caller = caller
         self._database = database
-        self._options = options
+        # Safety: no commit checks a run that reads once and then returns or raises.
+        self._options = options.never_stale()
         self._random = Random()
         self._deadline_s: float | None = None
         self._count = 0
@@ -516,7 +517,7 @@ class Attempts:
         assert key is not None
         path = outcome_path(key_of_run(key, number), self._database)
         with missing_is_answer("request_not_found"):
-            return (await self._caller.call("GET", path, run.left().for_outcome(), database=self._database)).object()
+            return (await self._caller.call("GET", path, run.left(), database=self._database)).object()
         return {}
 
     async def _is_done(self, run: Run) -> bool:

@@ -208,6 +208,17 @@ async def test_a_key_is_never_looked_up_in_a_stale_state() -> None:
     assert {request.fields.get("raftdoc-consistency") for request in shop.server.received} == {None}
 
 
+@pytest.mark.parametrize(
+    ("options", "sent"),
+    [(CallOptions(consistency="stale", max_staleness_ms=200), None), (CallOptions(consistency="snapshot"), "snapshot")],
+)
+async def test_a_transaction_reads_no_stale_state(options: CallOptions, sent: str | None) -> None:
+    shop = Shop()
+    async with running(shop.server) as urls, AsyncClient(urls, call_options=options) as client:
+        await client["shop"].transaction(lambda txn: txn["stock"].get("ink"))
+    assert [request.fields.get("raftdoc-consistency") for request in shop.server.received] == [sent]
+
+
 OF_ANOTHER_DATABASE = answer(
     400,
     b'{"status":400,"code":"invalid_request","outcome":"not_applied","errors":[{"pointer":"/checks/0/since"}]}',
