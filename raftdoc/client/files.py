@@ -383,6 +383,10 @@ class AsyncDownload:
                 if self._length is None or self._at >= self._length:
                     break
             except (PreconditionFailed, NotFound) as error:
+                if self._tag and self._options.consistency == "stale":
+                    # This node may lag behind the one that has named the revision.
+                    self._options = self._options.never_stale()
+                    continue
                 if self._at == self._start:
                     raise
                 raise InvalidAnswer(f"{self._name} was replaced or deleted during the download") from error

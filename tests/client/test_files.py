@@ -325,6 +325,29 @@ async def test_a_download_goes_on_where_it_was() -> None:
     assert asked == [None, "bytes=300000-", "bytes=600000-"]
 
 
+@pytest.mark.parametrize("is_gone", [False, True])
+@pytest.mark.parametrize(("status", "code"), [(404, "file_not_found"), (412, "precondition_failed")])
+async def test_only_the_newest_state_says_that_the_file_of_a_download_is_gone(
+    status: int, code: str, is_gone: bool
+) -> None:
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        whole = answer(200, b"ink", fields='ETag: "1"\r\n')
+        if "range" not in request.fields:
+            await write_in_pieces(writer, whole[:-1])
+            writer.close()
+        else:
+            writer.write(problem(status, code) if is_gone or "stale" in request.fields.values() else whole)
+
+    server = ScriptedServer(act)
+    async with running(server) as urls, AsyncClient(urls, call_options=CallOptions(consistency="stale")) as client:
+        if is_gone:
+            with pytest.raises(errors.InvalidAnswer, match="replaced or deleted"):
+                await client["d"].download("a").read()
+        else:
+            assert await client["d"].download("a").read() == b"ink"
+    assert [request.fields.get("raftdoc-consistency") for request in server.received] == ["stale", "stale", None]
+
+
 async def test_a_download_finds_its_place_in_an_answer_with_the_whole() -> None:
     async def act(request: Received, writer: asyncio.StreamWriter) -> None:
         # A driver has written the file, so there is no checksum.
