@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
-from raftdoc.cli.access.grants import tell_hidden
+from raftdoc.cli.access.grants import telling_hidden
 from raftdoc.cli.commands import (
     EXIT_BAD_NEWS,
     EXIT_READER_GONE,
@@ -87,7 +87,8 @@ def run(arguments: argparse.Namespace) -> int:
         return EXIT_USAGE
     assert kind is not None
     try:
-        count = _to_folder(arguments, fields) if is_folder else _to_file(arguments, kind, fields)
+        with telling_hidden(arguments, arguments.collection, "documents", "the export has no others"):
+            count = _to_folder(arguments, fields) if is_folder else _to_file(arguments, kind, fields)
     except BrokenPipeError:
         return EXIT_READER_GONE
     except BadFile as error:
@@ -99,7 +100,6 @@ def run(arguments: argparse.Namespace) -> int:
     except RaftdocError as error:
         complain(refusal(arguments, error))
         return EXIT_BAD_NEWS
-    tell_hidden(arguments, arguments.collection, "documents", "the export has no others")
     if arguments.file != STANDARD and not is_device(Path(arguments.file)):
         print(f"{counted(count, 'document')} written to {arguments.file}")
     return 0

@@ -11,7 +11,7 @@ import sys
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from itertools import groupby
 from pathlib import Path
@@ -19,7 +19,7 @@ from stat import S_ISREG
 from tempfile import NamedTemporaryFile
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from raftdoc.cli.access.grants import tell_hidden
+from raftdoc.cli.access.grants import telling_hidden
 from raftdoc.cli.commands import (
     EXIT_BAD_NEWS,
     EXIT_READER_GONE,
@@ -120,17 +120,16 @@ def _add(
     def start(arguments: argparse.Namespace) -> int:
         from raftdoc.client.options import CallOptions
 
+        warning = telling_hidden(arguments, "fs.files", "files", "any others were left out")
         with client_of(arguments, CallOptions(timeout_s=TIMEOUT_S)) as client:
             try:
-                code = run(client.database(arguments.database), arguments)
+                with warning if name in ("get", "rm") and arguments.recursive else nullcontext():
+                    return run(client.database(arguments.database), arguments)
             except BrokenPipeError:
                 return EXIT_READER_GONE
             except OSError as error:
                 complain(f"{error.filename or 'the standard input or output'}: {error.strerror or error}")
                 return EXIT_USAGE
-        if name in ("get", "rm") and arguments.recursive:
-            tell_hidden(arguments, "fs.files", "files", "any others were left out")
-        return code
 
     parser = add_command(group, name, start, summary=summary, description=description)
     add_connection(parser)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from raftdoc.cli.commands import complain, whole_object
@@ -72,21 +73,37 @@ def _permits(me: dict[str, Any], verb: str, database: str, collection: str) -> I
         yield rights.permit(Verb(verb), database, collection)
 
 
+@contextmanager
+def telling_hidden(arguments: argparse.Namespace, collection: str, things: str, effect: str) -> Iterator[None]:
+    """Do as `tell_hidden` after a block that reads pages. A filter may be gone by then, so ask before it too."""
+    before = _warning(arguments, collection, things, "some may have been left out")
+    yield
+    if warning := _warning(arguments, collection, things, effect):
+        complain(warning)
+    elif before:
+        complain(f"at the start of the command: {before}")
+
+
 def tell_hidden(arguments: argparse.Namespace, collection: str, things: str, effect: str) -> None:
     """Say if a grant has narrowed a command. The user may come from a login that the caller has forgotten."""
+    if warning := _warning(arguments, collection, things, effect):
+        complain(warning)
+
+
+def _warning(arguments: argparse.Namespace, collection: str, things: str, effect: str) -> str | None:
     from raftdoc.client.errors import NotFound, RaftdocError
 
     if not options_of(arguments).credentials and arguments.tls_cert is None:
-        return
+        return None
     try:
         with client_of(arguments) as client:
             me = client.whoami()
     except NotFound:
         # A node of release 0.1.0 has no users.
-        return
+        return None
     except RaftdocError as error:
-        complain(f"the cluster did not say whether a grant hides {things}: {error}")
-        return
+        return f"the cluster did not say whether a grant hides {things}: {error}"
     if not covers_all(me, "read", arguments.database, collection):
         who = f"this token of {me['user']}" if me.get("within") else me["user"]
-        complain(f"{who} may read only the {things} that match the filter of a grant: {effect}")
+        return f"{who} may read only the {things} that match the filter of a grant: {effect}"
+    return None

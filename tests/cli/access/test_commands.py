@@ -216,6 +216,29 @@ def test_a_folder_and_a_snapshot_say_if_their_user_may_read_only_a_part(
         assert [info.name for info in client["shop"].files()] == (["d/b"] if is_narrowed else [])
 
 
+@pytest.mark.parametrize("is_widened", [False, True])
+def test_an_export_warns_of_a_filter_that_held_for_a_part_of_its_time(
+    cluster: LocalCluster,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    is_widened: bool,
+) -> None:
+    def grants(*, has_filter: bool) -> list[dict[str, Any]]:
+        return [{"database": "shop", "verbs": {"read": {"filter": {"qty": 3}} if has_filter else {}}}]
+
+    with Client(cluster.urls, user="ada", password=PASSWORD) as client:
+        client.create_user("changed", grants=grants(has_filter=is_widened))
+        monkeypatch.setenv("RAFTDOC_TOKEN", client.create_token("changed", user="changed").token)
+        later = grants(has_filter=not is_widened)
+        monkeypatch.setattr(
+            "raftdoc.cli.progress.Progress.show", lambda *_: client.change_user("changed", grants=later)
+        )
+        assert main(["export", "shop", "orders", str(tmp_path / "out.json"), "--url", cluster.urls[0]]) == 0
+        client.drop_user("changed")
+    assert capsys.readouterr().err.count("the filter of a grant") == 1
+
+
 def test_an_export_says_if_it_cannot_ask_for_its_grants(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
