@@ -383,13 +383,7 @@ class AsyncDownload:
                 if self._length is None or self._at >= self._length:
                     break
             except (PreconditionFailed, NotFound) as error:
-                if self._tag and self._options.consistency == "stale":
-                    # This node may lag behind the one that has named the revision.
-                    self._options = self._options.never_stale()
-                    continue
-                if self._at == self._start:
-                    raise
-                raise InvalidAnswer(f"{self._name} was replaced or deleted during the download") from error
+                self._doubt_or_raise(error)
             except RaftdocError as error:
                 if error.status == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE and self._at > self._start:
                     # Nobody has said how long the file is, and the answer broke off behind its last byte.
@@ -400,6 +394,16 @@ class AsyncDownload:
                 await asyncio.sleep(wait_s(attempt, error, random))
         if self._sha256 and not self._start and checksum.hexdigest() != self._sha256:
             raise InvalidAnswer(f"the bytes of {self._name} that arrived are not those that were stored")
+
+    def _doubt_or_raise(self, error: PreconditionFailed | NotFound) -> None:
+        """End the download because a node lacks its file, unless only a stale state says so."""
+        if self._tag and self._options.consistency == "stale":
+            # This node may lag behind the one that has named the revision.
+            self._options = self._options.never_stale()
+        elif self._at == self._start:
+            raise error
+        else:
+            raise InvalidAnswer(f"{self._name} was replaced or deleted during the download") from error
 
     def _pieces(self) -> AsyncIterator[bytes]:
         conditions = [("Range", f"bytes={self._at}-")] if self._at else []
