@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from base64 import urlsafe_b64decode
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 import pytest_asyncio
+from aiohttp import encode_basic_auth
 
 from raftdoc.access.grants import Grant, Verb
 from raftdoc.access.rights import Rights
+from raftdoc.api.server import HttpServer
 from raftdoc.database.outputs.outputs import Outputs
 from raftdoc.query.reads import by_index
 from raftdoc.query.reads.asked import KINDS
+from tests.api.wire import Wire, request_bytes
 
 from .conftest import PASSWORD, Ask
 
@@ -328,6 +332,26 @@ async def test_a_token_is_refused_if_its_reader_sees_other_documents_now(bobs: A
     await grant(read=after, write={})
     await bobs("PUT", f"{DOCS}/1", {"customer": "eve"}, by="ada")
     assert (await poll("bob", f"since={tokens['bob']}")).status == (200 if before == after else 403)
+
+
+@pytest.mark.parametrize("readers", [("ada", "bob"), ("bob", "ada")])
+async def test_each_reader_can_resume_from_the_line_of_a_quiet_feed(
+    bobs: Ask, serve: Callable[[str], Awaitable[HttpServer]], monkeypatch: pytest.MonkeyPatch, readers: tuple[str, str]
+) -> None:
+    # A node keeps this line for the next reader. A slow machine must not let it expire.
+    monkeypatch.setattr("raftdoc.api.resources.feeds.QUIET_NS", 1 << 62)
+    server, tokens = await serve("n1"), {}
+    for by in readers:
+        wire, login = await Wire.open(server.port), encode_basic_auth(by, PASSWORD)
+        await wire.send(request_bytes("GET", f"{ORDERS}/changes", Accept="text/event-stream", Authorization=login))
+        await wire.until(b"event: token\nid: ")
+        tokens[by] = (await wire.until(b"\n")).decode().strip()
+        await wire.close()
+    await bobs("PUT", f"{DOCS}/5", {"customer": "bob"}, by="ada")
+    for by, token in tokens.items():
+        answer = await bobs("GET", f"{ORDERS}/changes?since={token}", by=by, Accept="application/json")
+        assert answer.status == 200, answer.body
+        assert [change["_id"] for change in answer.json()["changes"]] == ["5"]
 
 
 async def test_only_filters_that_every_node_judges_alike_can_be_granted(locked: Ask) -> None:
