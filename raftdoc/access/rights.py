@@ -147,6 +147,10 @@ class Rights:
             filters.append(_filled_in(filter_, self.name))
         if not filters:
             return None
+        if len(filters) > 1:
+            # Feeds and their tokens compare this text. Another order of roles, or a repeated grant, must not end them.
+            by_text = {repr(each): each for each in filters}
+            filters = [by_text[text] for text in sorted(by_text)]
         return filters[0] if len(filters) == 1 else {"$or": filters}
 
 

@@ -334,21 +334,32 @@ async def test_a_token_is_refused_if_its_reader_sees_other_documents_now(bobs: A
     assert (await poll("bob", f"since={tokens['bob']}")).status == (200 if before == after else 403)
 
 
-@pytest.mark.parametrize("readers", [("ada", "bob"), ("bob", "ada")])
+async def test_a_token_outlasts_another_order_of_the_same_filters_and_their_repetition(bobs: Ask) -> None:
+    async def poll(since: str, *values: int) -> Any:
+        grants = [{"database": "shop", "verbs": {"read": {"filter": {"qty": value}}}} for value in values]
+        assert (await bobs("PATCH", "/v1/users/bob", {"grants": grants}, by="ada")).status == 200
+        return await bobs("GET", f"{ORDERS}/changes?{since}", by="bob", Accept="application/json")
+
+    for before, after, status in (((1, 2), (2, 1), 200), ((1,), (1, 1), 200), ((1,), (1, True), 403)):
+        token = (await poll("snapshot=true", *before)).json()["token"]
+        await bobs("POST", DOCS, {"qty": 1}, by="ada")
+        assert (await poll(f"since={token}", *after)).status == status
+
+
 async def test_each_reader_can_resume_from_the_line_of_a_quiet_feed(
-    bobs: Ask, serve: Callable[[str], Awaitable[HttpServer]], monkeypatch: pytest.MonkeyPatch, readers: tuple[str, str]
+    bobs: Ask, serve: Callable[[str], Awaitable[HttpServer]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A node keeps this line for the next reader. A slow machine must not let it expire.
     monkeypatch.setattr("raftdoc.api.resources.feeds.QUIET_NS", 1 << 62)
-    server, tokens = await serve("n1"), {}
-    for by in readers:
+    server, tokens = await serve("n1"), []
+    for by in ("bob", "ada", "bob"):
         wire, login = await Wire.open(server.port), encode_basic_auth(by, PASSWORD)
         await wire.send(request_bytes("GET", f"{ORDERS}/changes", Accept="text/event-stream", Authorization=login))
         await wire.until(b"event: token\nid: ")
-        tokens[by] = (await wire.until(b"\n")).decode().strip()
+        tokens.append((by, (await wire.until(b"\n")).decode().strip()))
         await wire.close()
     await bobs("PUT", f"{DOCS}/5", {"customer": "bob"}, by="ada")
-    for by, token in tokens.items():
+    for by, token in tokens:
         answer = await bobs("GET", f"{ORDERS}/changes?since={token}", by=by, Accept="application/json")
         assert answer.status == 200, answer.body
         assert [change["_id"] for change in answer.json()["changes"]] == ["5"]
