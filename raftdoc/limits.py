@@ -84,8 +84,8 @@ FILE_UPLOADS_MAX: Final = 256
 """That a node takes at a time. Each holds up to 1 MiB of its file, and the CHUNKS_SENT_MAX that all may have sent."""
 FILE_STARTS_MAX: Final = 4
 """Uploads of a node to one database that have a turn at a time, for their first chunks or for a later one."""
-FILE_SMALL_STARTS_MAX: Final = 16
-"""The same for small files. They have a quarter of the bytes, and spend their turn on round trips."""
+FILE_SMALL_STARTS_MAX: Final = 64
+"""The same for small files, which spend their turn on round trips. Together they are as large as the chunks below."""
 FILE_CHUNKS_SENT_MAX: Final = 32
 """Of all uploads of a node: sent, and not yet stored."""
 FILE_KEPT_MS: Final = 10 * 60 * 1000
