@@ -149,7 +149,7 @@ class Rights:
             return None
         if len(filters) > 1:
             # Feeds and their tokens compare this text. Another order of roles, or a repeated grant, must not end them.
-            by_text = {repr(each): each for each in filters}
+            by_text = {ascii(each): each for each in filters}
             filters = [by_text[text] for text in sorted(by_text)]
         return filters[0] if len(filters) == 1 else {"$or": filters}
 
