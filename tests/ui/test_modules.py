@@ -1064,3 +1064,10 @@ def test_completion_offers_what_a_filter_can_have(run: Any, typed: str, offer: s
     }"""
     document = '{"First Name": "Ada", "größe": 1, "born": {"$date": {"$numberLong": "-86400000"}}}'
     assert run("core/filter.js", offers, document, typed) == [offer]
+
+
+def test_a_reader_whose_filter_has_changed_is_told_to_start_again(run: Any) -> None:
+    helps = "(m, message) => m.helpFor({code: 'access_denied', message})"
+    assert run("widgets/dialog.js", helps, "what you may read has changed: begin the feed anew").startswith(
+        "Start again"
+    )

@@ -151,6 +151,7 @@ export function helpFor({ code, message }) {
   if (code === "deadline_exceeded" && /has no leader|be reached/.test(message)) return "Too few nodes answer. The page Cluster says which do not.";
   if (code === "deadline_exceeded" && /by a quorum|did not apply|not committed/.test(message)) return "The request waited for the cluster. The page Cluster says what is wrong.";
   if (code === "no_leader" && message.includes("not hear the catalog")) return "The page Cluster says which nodes do not answer.";
+  if (code === "access_denied" && message.includes("what you may read has changed")) return "Start again to see what your rights allow now.";
   return HELP[code];
 }
 
