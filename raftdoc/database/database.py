@@ -463,6 +463,9 @@ class Database:
             return self._fates.get(request, database, key)
         return self._road.do(calls.REQUEST, request, database, key)
 
+    def transaction_outcome(self, request: Request, database: str, key: str) -> Awaitable[Fate]:
+        return self._road.do_at_home(calls.REQUEST, request, database, key)
+
     def elsewhere(self, database: str) -> tuple[str, ...]:
         """Return the URLs to which a request about a database has to be handed on, the best first; else nothing.
 

@@ -7,6 +7,7 @@ This loop repeats what certainly did not happen, as that of `router` does for co
     await road.do(QUERY, request, "shop", ...)                  in the database's group, or see `open_over_parts`
     await road.do_in(group, QUERY, request, "shop", ...)        in one group of a database with parts
     await road.do_in_each(groups, QUERY, request, "shop", ...)  in several of them, at the same time
+    await road.do_at_home(REQUEST, request, "shop", ...)        in its home group
     await road.do_at_leader(group, QUERY, request, "shop", ...) in one group, by the node that leads it
     await road.do_on(node, DIAGNOSE, request, ...)              by one node, about itself
     await road.do_at(node, group, QUERY, request, "shop", ...)  in one group, by this node or none
@@ -128,6 +129,17 @@ class Road:
             return await self._do(kind, asked, database, arguments)
         finally:
             request.take_in(asked)
+
+    async def do_at_home(self, kind: Kind[Result], request: Request, database: str, *arguments: Any) -> Result:
+        """Return the result of an operation in the home group, or in the only group. Raises as `do` does."""
+
+        async def act() -> Result:
+            record = await self._places.record(database, deadline_ns=request.deadline_ns)
+            if record.parts:
+                return await self.do_in(record.group, kind, request, database, *arguments)
+            return await self._do(kind, request, database, arguments)
+
+        return await self._places.in_newest(request, database, act)
 
     async def do_at_leader(
         self, group: GroupId, kind: Kind[Result], request: Request, database: str, *arguments: Any

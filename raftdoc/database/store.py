@@ -206,6 +206,13 @@ class Store(DocumentStore, QueryStore, CatalogStore, IndexStore, Protocol):
     @property
     def access(self) -> Access: ...
 
+    def transaction_outcome(self, request: Request, database: str, key: str, /) -> Awaitable[Fate]:
+        """Return the outcome of a transaction whose key did not count as fresh. Home decides these: no part is asked.
+
+        Raises:
+            NotFound: home has decided nothing under the key.
+        """
+
     def output_lease(self, request: Request, database: str, collection: str, /) -> OutputLease:
         """Return the lease of one attempt at `$out`, which is not taken yet."""
 
@@ -279,16 +286,16 @@ async def ensure_collection(
 
 
 async def fate_of(store: Store, request: Request, database: str, key: str) -> Fate | None:
-    """Return what was decided under an idempotency key, also for another user; None: nothing was.
+    """Return what home has decided under the key of a transaction, also for another user; None: nothing.
 
-    If something was, `request` takes in the state that has told it.
+    If there is something, `request` takes in the state that has told it.
 
     Raises:
         KeyExpired: something may have been, and is forgotten.
     """
     own = store.own_step(request)
     try:
-        fate = await store.request_outcome(own, database, key)
+        fate = await store.transaction_outcome(own, database, key)
     except NotFound as error:
         if error.what != "request":
             raise

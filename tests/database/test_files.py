@@ -315,8 +315,8 @@ async def test_a_retry_that_comes_while_the_first_is_done_is_told_what_that_did(
     stored = await put(world, "film", SMALL, identify=lambda _: key, condition=is_new)
     earlier, looked = Turns.earlier, iter([True])
 
-    async def too_early(self: Turns, request: Request, database: str, key: Idempotency | None) -> Any:
-        return (key, None) if next(looked, False) else await earlier(self, request, database, key)
+    async def too_early(self: Turns, request: Request, database: str, name: str, key: Idempotency | None) -> Any:
+        return (key, None) if next(looked, False) else await earlier(self, request, database, name, key)
 
     monkeypatch.setattr(Turns, "earlier", too_early)
     again = await put(world, "film", SMALL, on="n2", identify=lambda _: key, condition=is_new)
@@ -385,6 +385,31 @@ async def test_a_late_deletion_finds_no_file_also_if_one_part_has_all_that_it_wr
             monkeypatch.setattr(Turns, "earlier", be_overtaken)
             await be_refused()
             assert await content_of(world, name) == b""
+
+
+async def test_a_change_with_a_key_needs_no_part_that_it_does_not_write() -> None:
+    async with World(5) as world:
+        files = world.database("n1").files
+        await world.database("n1").create_database(world.request(), "shop", {"parts": 4})
+        await put(world, "first", b"")
+        await world.lose_parts("shop")
+        for is_retry in (False, True):
+            # An empty file has no chunks, so only home is written.
+            stored = await put(world, "empty", b"", identify=lambda digest: Idempotency("k1", digest[:16]))
+            deleted = await files.delete(world.request(), "shop", "empty", key=Idempotency("k2", bytes(16)))
+            assert (stored.replayed, deleted.replayed) == (is_retry, is_retry)
+
+
+async def test_a_repeated_deletion_of_no_file_has_the_token_of_all_parts_that_could_have_it() -> None:
+    async with World(1) as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": 2})
+        await database.create_collection(world.request(), "shop", FILES, {})
+        parts = {part.group for part in (await database.database_info(world.request(), "shop")).parts}
+        for request in (world.request(), world.request()):
+            with pytest.raises(NotFound, match="file"):
+                await database.files.delete(request, "shop", "film", key=Idempotency("k1", bytes(16)))
+            assert parts <= dict(request.indexes).keys()
 
 
 async def test_lists_have_the_newest_version_of_each_name(world: World) -> None:

@@ -78,6 +78,16 @@ async def report(world: World) -> list[dict[str, Any]]:
     return [orjson.loads(document.body) for document in found if document is not None]
 
 
+async def test_a_merge_with_a_key_needs_no_part_that_it_does_not_write() -> None:
+    async with World(5) as world:
+        await world.database("n1").create_database(world.request(), "shop", {"parts": 4})
+        await world.database("n1").create_collection(world.request(), "shop", "report", {"whole": True})
+        await world.lose_parts("shop")
+        stage = {"$merge": {"into": "report", "whenMatched": ADD}}
+        assert [(await write(world, stage, MADE, key="k")).replayed for _ in range(2)] == [False, True]
+        assert await report(world) == [{"_id": "a", "n": 111}, {"_id": "b", "n": 5}]
+
+
 @pytest.mark.parametrize("is_done", [False, True])
 @pytest.mark.parametrize("at", range(4))
 async def test_a_merge_that_was_broken_off_goes_on_behind_its_last_step(world: World, at: int, is_done: bool) -> None:

@@ -380,7 +380,7 @@ def swap_after_a_repeated_commit(world: World, patch: pytest.MonkeyPatch, failur
         replayed = await commit(*arguments, **options)
         await swap_databases(world)
         if failure is not None:
-            patch.setattr(database, "request_outcome", fail)
+            patch.setattr(database, "transaction_outcome", fail)
         return replayed
 
     database = world.database("n1")

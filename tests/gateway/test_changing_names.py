@@ -258,7 +258,7 @@ async def test_a_change_of_settings_is_not_answered_with_those_of_another_databa
     assert raised.value.outcome == "applied"
 
 
-@pytest.mark.parametrize("method", ["commit_transaction", "request_outcome"])
+@pytest.mark.parametrize("method", ["commit_transaction", "transaction_outcome"])
 async def test_a_commit_is_not_denied_if_its_database_is_renamed_while_a_node_looks_for_it(
     client: Any, world: World, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:

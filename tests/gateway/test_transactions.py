@@ -789,7 +789,7 @@ async def test_a_database_without_a_leader_does_not_hide_the_commit_of_another(
 
 
 @pytest.mark.parametrize(
-    ("method", "name"), [("records", None), ("commit_transaction", "shop"), ("request_outcome", "shop")]
+    ("method", "name"), [("records", None), ("commit_transaction", "shop"), ("transaction_outcome", "shop")]
 )
 async def test_a_node_that_cannot_find_out_about_a_commit_soon_has_the_driver_ask_again(
     world: World, wires: tuple[Wire, Wire], monkeypatch: pytest.MonkeyPatch, method: str, name: str | None

@@ -191,19 +191,22 @@ class Turns:
         """
         once = partial(self._attempt, request, database, name, file, condition, own)
         # Safety: another database that gets the name can have the same turn, but other versions of the file.
-        return await self._store.in_one_database(request, database, partial(self._repeat, request, database, key, once))
+        return await self._store.in_one_database(
+            request, database, partial(self._repeat, request, database, name, key, once)
+        )
 
     async def _repeat(
         self,
         request: Request,
         database: str,
+        name: str,
         key: Idempotency | None,
         once: Callable[[Idempotency | None], Awaitable[Written]],
     ) -> Written:
         """Try a change until it is done or refused. `once` takes the key of one attempt."""
         attempt = 0
         while True:
-            keyed, done = await self.earlier(request, database, key)
+            keyed, done = await self.earlier(request, database, name, key)
             if done is not None:
                 return done
             try:
@@ -213,7 +216,7 @@ class Turns:
                     # Safety: the next look could fail as `not_applied`, and all would begin again in another database.
                     raise
                 # The same request may have been done since it was looked for: then that is the reason.
-                keyed, done = await self.earlier(request, database, key)
+                keyed, done = await self.earlier(request, database, name, key)
                 if done is not None:
                     return done
                 if keyed is None or error.code != NO_FILE:
@@ -228,7 +231,7 @@ class Turns:
             attempt += 1
 
     async def earlier(
-        self, request: Request, database: str, key: Idempotency | None
+        self, request: Request, database: str, name: str, key: Idempotency | None
     ) -> tuple[Idempotency | None, Written | None]:
         """Return what an earlier request with a key has done; else the key for the next attempt.
 
@@ -248,6 +251,7 @@ class Turns:
             raise error_of(KeyReused.code, {})
         if fate.outcome.code == NO_FILE:
             # Safety: without a token, a session could find the file again on a node that is behind.
+            await self._versions(looking, database, name, 1)
             request.take_in(looking)
             result_of(fate.outcome._replace(replayed=True), {})
         if not fate.outcome.is_ok:
@@ -321,7 +325,7 @@ class Turns:
         if done.replayed and key is not None:
             # The commit was sent again after a lost answer, or the same request was here at the same time.
             with applied():
-                _, earlier = await self.patiently(request, partial(self.earlier, request, database, key))
+                _, earlier = await self.patiently(request, partial(self.earlier, request, database, name, key))
             if earlier is None:
                 raise _Overtaken(OutcomeUnknown("the idempotency key has expired, and is not forgotten yet"))
             return earlier

@@ -362,7 +362,7 @@ class Commits:
             raise OutcomeUnknown(error.detail) from None
         except KeyReused:
             try:
-                fate = await self._database.request_outcome(self._short_step(command, record), record.name, key)
+                fate = await self._database.transaction_outcome(self._short_step(command, record), record.name, key)
                 return fate.outcome.is_ok
             except NotFound as error:
                 # A missing request was another user's.
