@@ -21,7 +21,6 @@ from bson.raw_bson import RawBSONDocument
 from bson.timestamp import Timestamp
 
 from raftdoc.access.grants import Verb
-from raftdoc.access.rights import is_written_alike
 from raftdoc.database.access.permits import filter_of, require_whole
 from raftdoc.database.calls.route import ELSEWHERE
 from raftdoc.database.database import Database
@@ -123,13 +122,13 @@ class ChangeStream:
         self._parser = parser
         self._name = command.database
         self._collection = collection
-        self._sight = self._find_sight(command)
-        check_size_with_grants(self._sight)
-        self._holder = Holder.of(self._name, self._sight)
+        sight = self._find_sight(command)
+        check_size_with_grants(sight)
+        self._holder = Holder.of(self._name, sight)
         self._options = self._read(pipeline)
         self._since = self._options.since
         self.is_resumed = self._since != "now"
-        self._scope = Scope(Subject(collection, self._sight, with_old=True))
+        self._scope = Scope(Subject(collection, sight, with_old=True))
         self._left: deque[_Shown] = deque()
         self._token: dict[str, str] = {}
         """How far the stream is."""
@@ -344,7 +343,7 @@ class ChangeStream:
 
     def _check_sight(self, command: Command) -> None:
         """Raises: AccessDenied: the reader may not see what he could see when the stream began, or more."""
-        if not is_written_alike(self._find_sight(command), self._sight):
+        if Holder.of(self._name, self._find_sight(command)) != self._holder:
             raise AccessDenied("what you may read has changed: begin the change stream anew")
 
     def _read(self, pipeline: list[Any]) -> StreamOptions:

@@ -14,7 +14,6 @@ import orjson
 
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
-from raftdoc.access.rights import is_written_alike
 from raftdoc.api.backend import FeedBackend
 from raftdoc.api.operations.feeds import MEDIA
 from raftdoc.api.operations.operation import EVENTS, JSON, NDJSON
@@ -55,8 +54,6 @@ class Feed(NamedTuple):
     database: str
     scope: Scope
     holder: Holder
-    sight: JsonValue = None
-    """The filter of the documents that there are for the reader; None: all."""
 
 
 class Line(NamedTuple):
@@ -125,7 +122,7 @@ class Feeds:
         until = call.query.get("until")
         end = () if until is None else indexes_of("until", until.encode())
         subject = Subject(collection[0] if collection else None, asked, until=end)
-        feed = Feed(database, Scope(subject), Holder.of(database, sight), sight)
+        feed = Feed(database, Scope(subject), Holder.of(database, sight))
         since = self._since(call, feed)
         media = accepted_media(call.fields, MEDIA)
         if media == JSON:
@@ -260,7 +257,7 @@ class Feeds:
         caller = call.request.caller = self._backend.access.renewed(call.request.caller)
         if caller is not None:
             check_rights(caller, call.route, call.parameters)
-        if not is_written_alike(self._sight(call, *call.parameters), feed.sight):
+        if Holder.of(feed.database, self._sight(call, *call.parameters)) != feed.holder:
             raise AccessDenied("what you may read has changed: begin the feed anew")
         return caller
 
