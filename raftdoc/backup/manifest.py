@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.backup.renames import Rename
-from raftdoc.document.json_writer import encode_to_keep, is_same_json
+from raftdoc.document.json_writer import encode_json, encode_to_keep, is_same_json
 
 FORMAT: Final = 1
 MANIFEST: Final = "manifest.json"
@@ -204,7 +204,9 @@ def encode_checked(members: dict[str, Any]) -> bytes:
 
 
 def _checksum_of(members: dict[str, Any]) -> str:
-    return hashlib.sha256(orjson.dumps(members, option=orjson.OPT_SORT_KEYS)).hexdigest()
+    # orjson only sorts here. Its versions write some numbers differently, and another one may read the file.
+    ordered = orjson.loads(orjson.dumps(members, option=orjson.OPT_SORT_KEYS))
+    return hashlib.sha256(encode_json(ordered)).hexdigest()
 
 
 SEALED: Final = b"raftdoc sealed"

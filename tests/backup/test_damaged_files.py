@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import orjson
 import pytest
 
-from raftdoc.backup.manifest import MANIFEST, Manifest, shown_time
+from raftdoc.backup.manifest import MANIFEST, Manifest, encode_checked, parse_checked, shown_time
 from raftdoc.backup.sealed import KEY_BYTES, Sealed, make_key
 from raftdoc.backup.target import Folder
 from raftdoc.cli.backup_restoring import tell_of_doubts
@@ -101,3 +102,13 @@ def test_a_backup_without_a_manifest_is_named_until_a_later_one_is_whole(
     assert told().count(f"shop/{last.name}, has no {MANIFEST}") == 3
     archive.add(2, 6, base=base)
     assert told() == ""
+
+
+def test_a_file_is_not_damaged_for_another_version_of_orjson(monkeypatch: pytest.MonkeyPatch) -> None:
+    members, dumps = {"schema": {"maximum": 1e18}}, orjson.dumps
+    ours = encode_checked(members)
+    with monkeypatch.context() as other:
+        other.setattr(orjson, "dumps", lambda value, option=None: dumps(value, option=option).replace(b":1e", b":1.0e"))
+        assert parse_checked(MANIFEST, ours) == members
+        theirs = encode_checked(members)
+    assert parse_checked(MANIFEST, theirs) == members
