@@ -6,10 +6,7 @@ Such a collection has the documents of its target, so the grants of the target h
 from __future__ import annotations
 
 import re
-from hashlib import blake2b
 from typing import Final, NamedTuple
-
-import orjson
 
 _NAME: Final = re.compile(r"(.+)\.out-([1-9][0-9]*)-([0-9a-f]{8})[0-9a-f]{8}")
 EVERYTHING: Final = "0" * 8
@@ -23,15 +20,10 @@ class Staged(NamedTuple):
     document_count: int
     """Only this tells a whole result from one that a dead node left unfinished."""
     scope: str
-    """Which documents of the target the result replaces: see `scope_of`."""
+    """Which documents of the target the result replaces: see `database.access.permits.scope_of`."""
 
     def name(self, attempt: int) -> str:
         return f"{self.target}.out-{self.document_count}-{self.scope}{attempt % 16**8:08x}"
-
-
-def scope_of(writable: object) -> str:
-    """Return a digest of the filter of a caller's right to write; `writable` is None without a filter."""
-    return EVERYTHING if writable is None else blake2b(orjson.dumps(writable), digest_size=4).hexdigest()
 
 
 def parse_staged(collection: str) -> Staged | None:

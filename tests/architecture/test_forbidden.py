@@ -151,7 +151,7 @@ def test_bytes_from_outside_never_become_code() -> None:
 
 def test_replicated_json_is_written_by_one_function() -> None:
     """Two versions of a library may write one number in two ways, and replicas would part."""
-    floors = {"document", "query", "statemachine", "database"}
+    floors = {"access", "document", "query", "statemachine", "database"}
     writers = [
         f"{source.name}:{line} {name}"
         for source in product()

@@ -7,6 +7,7 @@ their `sight`; writes are judged where they are applied (`statemachine.guards`),
 from __future__ import annotations
 
 from collections.abc import Iterator
+from hashlib import blake2b
 from typing import Any, Final
 
 import msgpack
@@ -15,7 +16,7 @@ import orjson
 from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.access.rights import Everything, is_written_alike
-from raftdoc.access.staging import parse_staged, scope_of
+from raftdoc.access.staging import EVERYTHING, parse_staged
 from raftdoc.database.requests import Request
 from raftdoc.document import JsonValue, encode_json
 from raftdoc.errors import AccessDenied, DuplicateKey, SchemaViolation
@@ -56,6 +57,11 @@ def filter_of(request: Request, verb: Verb, database: str, collection: str) -> J
     if verb == Verb.WRITE and (staged := parse_staged(collection)) is not None and staged.scope != scope_of(permit):
         raise AccessDenied(f"you may not write {collection}: that name is for the result of an $out with other rights")
     return permit
+
+
+def scope_of(writable: object) -> str:
+    """Return a digest of the filter of a caller's right to write; `writable` is None without a filter."""
+    return EVERYTHING if writable is None else blake2b(encode_json(writable), digest_size=4).hexdigest()
 
 
 def sight_of(request: Request, database: str, collection: str) -> Filter | None:

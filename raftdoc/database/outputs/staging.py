@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftdoc.access.grants import Verb
-from raftdoc.access.staging import EVERYTHING, Staged, parse_staged, scope_of
-from raftdoc.database.access.permits import filter_of, reads_what_he_writes
+from raftdoc.access.staging import EVERYTHING, Staged, parse_staged
+from raftdoc.database.access.permits import filter_of, reads_what_he_writes, scope_of
 from raftdoc.database.outcomes import error_of, not_applied
 from raftdoc.database.outputs.asked import Output
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
