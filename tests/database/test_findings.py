@@ -303,3 +303,11 @@ def test_after_a_recovery_the_lost_nodes_are_to_be_removed(count: int, survivors
 def test_the_last_days_of_a_certificate_are_told_in_plain_words(days: float, told: str) -> None:
     (found,) = findings(with_report(N2, certificates={"tls_cert": days}))
     assert found.text.endswith(f"expires in {told}.")
+
+
+def test_a_full_node_is_not_said_to_catch_up_by_itself() -> None:
+    slow = with_report(N1, lags=[(SHOP, N2, 9000)])
+    full = replace(slow, reports={**slow.reports, N2: replace(slow.reports[N2], is_disk_full=True)})
+    assert "by itself" in findings(slow)[0].help
+    helps = {each.code: each.help for each in findings(full)}
+    assert helps["replica_lags"] == "It cannot catch up while its disk is full."

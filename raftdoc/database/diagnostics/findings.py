@@ -179,7 +179,10 @@ def _replica_lags(cluster: Cluster) -> Iterator[Finding]:
                     "warning",
                     "replica_lags",
                     f"{node} is {entries:,} log entries behind in {group.name}.",
-                    "It catches up by itself. If the number grows, its disk, its processor or its network is too slow.",
+                    "It cannot catch up while its disk is full."
+                    if cluster.reports[node].is_disk_full
+                    else "It catches up by itself. "
+                    "If the number grows, its disk, its processor or its network is too slow.",
                     node,
                     id,
                     group.database,
