@@ -60,7 +60,7 @@ class ClusterHealth:
         names = {
             group: (record.name, part or None)
             for record in directory.catalog.databases.values()
-            if record.state == "open" and (caller is None or caller.rights.sees(record.name))
+            if caller is None or caller.rights.sees(record.name)
             for part, group in enumerate((record.group, *record.parts))
         }
         groups = {
