@@ -52,6 +52,7 @@ from raftdoc.backup.writer import FILE_BYTES_MAX, moment_name
 
 NEAR_MS: Final = 3600 * SECOND_MS
 """A backup has its name by the clock of its writer, which may be ahead or behind."""
+LOOK_ABOVE: Final = "If this is the folder of one database, name the folder above it"
 READERS: Final = 16
 AHEAD_FILES_MAX: Final = 8
 AHEAD_BYTES_MAX: Final = 1 << 20
@@ -160,6 +161,13 @@ class Archive:
     def __init__(self, target: Target, database: str) -> None:
         self.target = target
         self.database = database
+
+    @property
+    def absence(self) -> str:
+        """What to say if the place has no backup of the database."""
+        text = f"there is no backup of {self.database} in {self.target}"
+        is_named_alike = str(self.target).rstrip("/").rpartition("/")[2] == self.database
+        return f"{text}. {LOOK_ABOVE}" if is_named_alike else text
 
     def listing(self) -> Listing:
         """Return what is there.
@@ -305,7 +313,7 @@ class Archive:
         if not chains and listing.faults:
             raise ArchiveFault(f"none of the backups of {self.database} can be used: {listing.faults[0]}")
         if not chains:
-            raise ArchiveFault(f"there is no backup of {self.database} in {self.target}")
+            raise ArchiveFault(self.absence)
         last = newest(chains)
         # Safety: an encrypted backup cannot be read under another name, and that name does not tell its age.
         renamed = (listing.unusable[name] for name in sorted(listing.unread) if not NAME.fullmatch(name))

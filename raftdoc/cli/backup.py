@@ -475,7 +475,8 @@ def _prune(arguments: argparse.Namespace) -> int:
     complain(*listing.faults)
     print(f"{arguments.database}: {counted(count, 'backup')} deleted")
     if not listing.chains:
-        complain(f"there is no backup of {archive.database} in {archive.target} that can be used")
+        unusable = f"there is no backup of {archive.database} in {archive.target} that can be used"
+        complain(unusable if listing.faults else archive.absence)
         return EXIT_BAD_NEWS
     return 0
 
@@ -502,13 +503,13 @@ def _archive(arguments: argparse.Namespace) -> Archive:
 
 
 def _archives(arguments: argparse.Namespace) -> list[Archive]:
-    from raftdoc.backup.archive import Archive, databases_in
+    from raftdoc.backup.archive import LOOK_ABOVE, Archive, databases_in
     from raftdoc.backup.manifest import ArchiveFault
 
     target = _target(arguments)
     names = [arguments.database] if arguments.database else databases_in(target)
     if not names:
-        raise ArchiveFault(f"there are no backups in {arguments.place}")
+        raise ArchiveFault(f"there are no backups in {arguments.place}. {LOOK_ABOVE}")
     return [Archive(target, name) for name in names]
 
 
@@ -518,7 +519,7 @@ def _listing_of(archive: Archive) -> Listing:
     if unfinished := listing.unfinished:
         complain(unfinished)
     if not listing.chains and not listing.faults:
-        return listing._replace(faults=[f"there is no backup of {archive.database} in {archive.target}"])
+        return listing._replace(faults=[archive.absence])
     return listing
 
 

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from raftdoc.backup.archive import Archive
+from raftdoc.backup.manifest import ArchiveFault
 from raftdoc.backup.places import open_place
 from raftdoc.backup.schedule import check_place
 from raftdoc.backup.sealed import KEY_BYTES, Sealed
@@ -103,3 +105,25 @@ def test_a_url_is_refused_if_the_backups_would_go_elsewhere(rest: str, says: str
 def test_a_schedule_does_not_move_to_a_url_that_no_node_can_open(place: str) -> None:
     with pytest.raises(InvalidRequest):
         check_place(place, None)
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["prune shop {} --keep=1d", "show {} shop", "verify {} shop", "verify {}", "list {}"],
+)
+def test_the_folder_of_a_database_is_told_from_its_place(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], command: str
+) -> None:
+    SmallArchive(Folder(tmp_path)).add(0, 5)
+    assert main(["backup", *(word.format(tmp_path / "shop") for word in command.split())]) == 1
+    assert "name the folder above it" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("folder", ["shop", "workshop"])
+def test_a_restore_is_sent_upwards_only_from_a_folder_with_the_name_of_its_database(
+    tmp_path: Path, folder: str
+) -> None:
+    (tmp_path / folder).mkdir()
+    with pytest.raises(ArchiveFault, match="there is no backup of shop") as caught:
+        Archive(Folder(tmp_path / folder), "shop").moment_at(None)
+    assert ("name the folder above it" in str(caught.value)) == (folder == "shop")
