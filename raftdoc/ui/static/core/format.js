@@ -49,6 +49,17 @@ export function bytes(value) {
   return `${short.format(value / 1024 ** power)} ${units[power]}`;
 }
 
+/**
+ * The size of the documents of these groups together. Null: not known.
+ *
+ * @param {any[]} groups
+ * @returns {number | null}
+ */
+export function documentBytes(groups) {
+  const sizes = groups.map((group) => group.document_bytes);
+  return sizes.length && sizes.every((size) => typeof size === "number") ? sizes.reduce((sum, size) => sum + size, 0) : null;
+}
+
 /** 3.2 s; 45 ms @param {number} ms */
 export function duration(ms) {
   if (ms < 1000) return `${(ms < 10 ? fine : whole).format(ms)} ms`;

@@ -3,7 +3,7 @@
 import * as api from "../core/api.js";
 import * as store from "../core/store.js";
 import { h, show } from "../core/dom.js";
-import { bytes, count, duration, groupName, rough, things } from "../core/format.js";
+import { bytes, count, documentBytes, duration, groupName, rough, things } from "../core/format.js";
 import { latest, recent } from "../core/history.js";
 import { link } from "../core/router.js";
 import { Plot } from "../widgets/plot.js";
@@ -175,8 +175,7 @@ function percent(cores) {
  */
 function sizeOf(group, groups) {
   const own = typeof group.part === "number" || group.database === null ? [group] : groups.filter(({ database }) => database === group.database);
-  const sizes = own.map((each) => each.document_bytes);
-  return sizes.every((size) => typeof size === "number") ? sizes.reduce((sum, size) => sum + size, 0) : null;
+  return documentBytes(own);
 }
 
 /**

@@ -3,7 +3,7 @@
 import * as api from "../../core/api.js";
 import * as store from "../../core/store.js";
 import { freshId, h, show } from "../../core/dom.js";
-import { bytes, count, date, things } from "../../core/format.js";
+import { bytes, count, date, documentBytes, things } from "../../core/format.js";
 import { go, link } from "../../core/router.js";
 import { confirm, note, noteProblem, openForm } from "../../widgets/dialog.js";
 import { followRename } from "./undo.js";
@@ -34,11 +34,8 @@ export async function openDatabases(view, signal) {
  * @param {any} cluster
  */
 function databaseTable(databases, cluster) {
+  /** @type {any[]} */
   const groups = cluster?.groups ?? [];
-  const sizeOf = (/** @type {string} */ name) => {
-    const sizes = groups.filter((/** @type {any} */ group) => group.database === name).map((/** @type {any} */ group) => group.document_bytes);
-    return sizes.length && sizes.every((/** @type {any} */ size) => typeof size === "number") ? bytes(sizes.reduce((/** @type {number} */ sum, /** @type {number} */ size) => sum + size, 0)) : "–";
-  };
   return h(
     "table",
     { class: "plain" },
@@ -51,7 +48,7 @@ function databaseTable(databases, cluster) {
           "tr",
           { "data-key": database.name },
           h("td", null, h("a", { href: link("data", [database.name]) }, database.name)),
-          h("td", { class: "number" }, sizeOf(database.name)),
+          h("td", { class: "number" }, bytes(documentBytes(groups.filter((group) => group.database === database.name)))),
           h("td", { class: "wide-only" }, nodesOf(database).join(", ")),
           h("td", { class: "muted wide-only" }, date(database.created_ms)),
         ),
