@@ -238,6 +238,27 @@ async def test_upserts_at_once_all_count_on_nodes_that_do_not_know_yet_that_the_
     assert sorted(orjson.loads(changed.document or b"")["hits"] for changed in changes) == [1, 2, 3, 4]
 
 
+@pytest.mark.parametrize("rival", [{"update": TAKE}, {"is_delete": True}], ids=["update", "deletion"])
+async def test_a_writer_that_loses_its_document_while_it_learns_that_the_collection_is_whole_takes_the_next(
+    world: World, monkeypatch: pytest.MonkeyPatch, rival: dict[str, Any]
+) -> None:
+    database = world.database("n1")
+    await database.drop_collection(world.request(), "work", "jobs")
+    await database.create_collection(world.request(), "work", "jobs", {"whole": True})
+    for id in JOBS[:2]:
+        await database.create_document(world.request(), "work", "jobs", id, orjson.dumps({"_id": id, **FREE}))
+    find = FoundChanges._find
+
+    async def find_and_lose(*arguments: Any) -> Any:
+        found = await find(*arguments)
+        await change(world, "n1", filter={"_id": JOBS[0]}, **rival)
+        return found
+
+    monkeypatch.setattr(FoundChanges, "_find", find_and_lose)
+    taken = await change(world, "n2", "k", filter=FREE, update=TAKE, sort={"_id": 1}, answer=Answer.AFTER)
+    assert orjson.loads(taken.document or b"") == {"_id": JOBS[1], "state": "taken"}
+
+
 async def test_a_document_that_is_due_only_since_the_request_began_is_taken(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -159,11 +159,11 @@ class FoundChanges:
         step, id, after = await self._queries.aside_if_large(size, plan.replacement, found)
         if found is None:
             await self._check_free(request, database, collection, plan, id)
-            if len(self._places.all(database, collection)) < 2:
-                # This node has just learned that the collection is whole, so it may have a unique index. A transaction
-                # would take it for a refusal if another upsert has been quicker to create the document.
-                return Outcome(PreconditionFailed.code)
         answer, remembered = await self._queries.aside_if_large(max(size, len(after)), _answers, plan, found, id, after)
+        if len(self._places.all(database, collection)) < 2:
+            # Safety: this node has just learned that the collection is whole. In a transaction, home would remember a
+            # refusal under the key if another write was quicker to change the document, or to take a unique value.
+            return Outcome(PreconditionFailed.code)
         write = TransactionWrite(collection, BulkItem(id, step, None, len(after)))
         outcome = await commit([write], bytes_max=wanted.bytes_max, answer=remembered, undecided=MISSED)
         if not outcome.is_ok or outcome.replayed:
