@@ -21,7 +21,7 @@ from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.writes.bulk import check_atomic, chunk_key, done_count, rest_key, whole_of
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, chunks_of, failed_results
 from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindReplay
-from raftdoc.errors import CATALOGUE, Moved, PreconditionFailed, RaftdocError
+from raftdoc.errors import CATALOGUE, KeyExpired, Moved, PreconditionFailed, RaftdocError
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import DEFERRED, MISSING, Mode, StepResult, decode_results
@@ -135,6 +135,9 @@ class JoinedBulks:
                     await self._router.back_off(moved_count, request.deadline_ns, Moved())
                 moved_count += 1
                 continue
+            if outcome.replayed:
+                # Unlike a part, home remembers the refusal of a line. Each further try would get the same one.
+                raise KeyExpired(f"{collection} was created again as a whole collection during this bulk")
             reason = dict(outcome.data)
             position = reason.pop("position")
             # Safety: the locks are gone, so the lines in front of it may have another effect when they are done.
