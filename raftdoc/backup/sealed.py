@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from raftdoc.backup.manifest import Undecrypted
 from raftdoc.backup.target import Target
 from raftdoc.errors import InvalidRequest
-from raftdoc.storage.folders import sync_folder
+from raftdoc.storage.folders import naming, sync_folder
 
 MAGIC: Final = b"raftdoc sealed 1\n"
 KEY_BYTES: Final = 32
@@ -66,7 +66,7 @@ def make_key(path: Path) -> None:
     """
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
-        with open(descriptor, "wb") as file:
+        with naming(path), open(descriptor, "wb") as file:
             file.write(base64.b64encode(secrets.token_bytes(KEY_BYTES)) + b"\n")
             file.flush()
             os.fsync(descriptor)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from raftdoc.backup.manifest import MANIFEST, NAME
-from raftdoc.storage.folders import link_fault, sync_folder
+from raftdoc.storage.folders import link_fault, naming, sync_folder
 
 PART: Final = ".part"
 FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -135,7 +135,7 @@ class Folder:
             )
         part = path.with_name(path.name + PART)
         try:
-            with part.open("wb") as file:
+            with naming(path), part.open("wb") as file:
                 _give_to_owner(part)
                 file.write(data)
                 file.flush()
@@ -144,8 +144,6 @@ class Folder:
         except OSError as error:
             if error.errno in FULL:
                 raise OSError(error.errno, f"there is no room left for {len(data)} bytes", str(self.path)) from error
-            # The errors of an open file have no name.
-            error.filename = error.filename or str(path)
             raise
         finally:
             part.unlink(missing_ok=True)

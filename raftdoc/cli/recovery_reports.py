@@ -16,6 +16,7 @@ from raftdoc.ids import CATALOG_GROUP, ClusterId, GroupId, Index, NodeId, Term
 from raftdoc.raft import Configuration
 from raftdoc.raft.membership import decode_configuration
 from raftdoc.statemachine.catalog_records import DatabaseRecord, GroupRecord, NodeRecord, PartRecord
+from raftdoc.storage.folders import naming
 
 HEAD: Final = b"raftdoc report of a survivor, format 1\n"
 TERM_BLOCK: Final = 1 << 20
@@ -122,7 +123,8 @@ def write_report(path: Path, report: Report) -> None:
             if not HEAD.startswith(file.read(len(HEAD))):
                 raise FileExistsError(f"{path} exists, and is not a report: choose another name")
     body = msgpack.packb(report)
-    path.write_bytes(HEAD + sha256(body).digest() + body)
+    with naming(path):
+        path.write_bytes(HEAD + sha256(body).digest() + body)
 
 
 def read_report(path: Path) -> Report | None:

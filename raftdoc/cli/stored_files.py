@@ -11,7 +11,7 @@ import sys
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
 from itertools import groupby
 from pathlib import Path
@@ -39,7 +39,7 @@ from raftdoc.cli.connection import add_connection, client_of
 from raftdoc.cli.files.names import behind_links, is_device, is_standard_input, output_name
 from raftdoc.cli.progress import Progress
 from raftdoc.limits import FILE_NAME_BYTES_MAX
-from raftdoc.storage.folders import make_folder, mode_of, sync_folder
+from raftdoc.storage.folders import make_folder, mode_of, naming, sync_folder
 
 if TYPE_CHECKING:
     from raftdoc.client.blocking import Database
@@ -137,17 +137,6 @@ def _add(
     return parser
 
 
-@contextmanager
-def _naming(path: Path) -> Iterator[None]:
-    """Give a path to an error that has none. The system names no file that is open already."""
-    try:
-        yield
-    except OSError as error:
-        if error.filename is None:
-            raise OSError(error.errno, error.strerror or str(error), str(path)) from error
-        raise
-
-
 # put ----------------------------------------------------------------------------------------------
 
 
@@ -166,7 +155,7 @@ def run_put(database: Database, arguments: argparse.Namespace) -> int:
         source = Path(arguments.source)
         if source.is_dir():
             raise CannotRun(f"{source} is a folder: use --recursive")
-        with _naming(source):
+        with naming(source):
             info = database.upload(arguments.name or source.name, source, content_type=arguments.content_type)
     print(f"{info.name}: {info.length} bytes stored")
     return 0
@@ -196,7 +185,7 @@ def _put_folder(database: Database, source: Path, name: str | None) -> int:
 
     def put(path: Path) -> int | None:
         target = targets[path]
-        with _naming(path):
+        with naming(path):
             return None if _is_same(path, stored.get(target)) else database.upload(target, path).length
 
     return _report("stored", _each(put, found), len(found)) or (EXIT_BAD_NEWS if unfit else os.EX_OK)
@@ -271,7 +260,7 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
             raise CannotRun("a folder cannot be written to the standard output")
         _check_folder(database, arguments.name, name)
         folder = Path(arguments.target or own_name)
-        with _naming(folder):
+        with naming(folder):
             return _get_folder(database, name, folder)
     if not name:
         raise CannotRun("/ stands for all files of the database: use --recursive")
@@ -285,7 +274,7 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
         return 0
     target = Path(arguments.target or own_name)
     if is_device(target):
-        with _naming(target), target.open("wb") as device:
+        with naming(target), target.open("wb") as device:
             device.writelines(database.download(name))
         return 0
     info = database.file_info(name)
@@ -294,10 +283,10 @@ def run_get(database: Database, arguments: argparse.Namespace) -> int:
         return EXIT_BAD_NEWS
     # A `Path` forgets that it was written as a folder.
     if arguments.target is not None and arguments.target.endswith(("/", "/.")):
-        with _naming(target):
+        with naming(target):
             make_folder(target)
     path = behind_links(target / own_name if target.is_dir() else target)
-    with _naming(path), Progress("MiB") as shown:
+    with naming(path), Progress("MiB") as shown:
         _fetch(database, info, path, lambda at: shown.show(at // MIB, at / info.length if info.length else None))
     _delete_old_parts({path})
     print(f"{path}: {info.length} bytes written")
@@ -326,7 +315,7 @@ def _get_folder(database: Database, name: str, target: Path) -> int:
 
     def get(info: FileInfo) -> int | None:
         path = paths[info.name]
-        with _naming(path):
+        with naming(path):
             if path.is_file() and _is_same(path, info):
                 return None
             make_folder(path.parent)

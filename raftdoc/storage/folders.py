@@ -5,7 +5,20 @@ from __future__ import annotations
 import errno
 import os
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+
+
+@contextmanager
+def naming(path: Path) -> Iterator[None]:
+    """Give a path to an error that has none. The system names no file that is open already."""
+    try:
+        yield
+    except OSError as error:
+        if error.filename is None:
+            raise OSError(error.errno, error.strerror or str(error), str(path)) from error
+        raise
 
 
 def sync_folder(folder: Path) -> None:
@@ -67,7 +80,7 @@ def write_private_file(file: Path, text: str) -> None:
     """Create or replace a file that only its owner can read. It appears whole, and is durable on return."""
     descriptor, name = tempfile.mkstemp(dir=file.parent, prefix=f"{file.name}.")
     try:
-        with os.fdopen(descriptor, "w", encoding="utf-8") as new:
+        with naming(file), os.fdopen(descriptor, "w", encoding="utf-8") as new:
             new.write(text)
             new.flush()
             os.fsync(descriptor)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftdoc.storage.folder_lock import alone_in
-from raftdoc.storage.folders import link_fault, make_folder, sync_folder
+from raftdoc.storage.folders import link_fault, make_folder, naming, sync_folder
 from raftdoc.tls.authority import Authority, Pair, make_authority
 from raftdoc.tls.certificates import Certificate, is_issued_by, read_certificates
 from raftdoc.tls.contexts import UnusableFile, server_context
@@ -189,7 +189,7 @@ def _write_beside(file: Path, text: bytes, mode: int) -> None:
     new = _beside(file)
     new.unlink(missing_ok=True)
     descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    with open(descriptor, "wb") as stream:
+    with naming(file), open(descriptor, "wb") as stream:
         # Where nodes have a user of their own, root replaces their files, and that user has to read the new ones.
         with suppress(OSError):
             old = file.stat()

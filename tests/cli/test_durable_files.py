@@ -46,3 +46,29 @@ _identity(pathlib.Path({str(tmp_path)!r}), 1)
 """
     assert b"File too large" in subprocess.run([sys.executable, "-c", script], capture_output=True, check=False).stderr
     assert os.listdir(tmp_path) == [SECRET]
+
+
+@pytest.mark.parametrize(
+    ("call", "name"),
+    [
+        ("make_key(top / 'key')", "key"),
+        ("Store(top / 'new').make_ca('ca', now_s=1e9, days=1)", "new/ca.key"),
+        ("Store(top).issue_for_client('ada', now_s=1e9, days=1)", "ada.key"),
+        ("replace_login(top / 'credentials', [], Login('http://n1', 'token'))", "credentials"),
+        ("write_report(top / 'report', ())", "report"),
+    ],
+)
+def test_a_write_without_room_names_its_file(tmp_path: Path, call: str, name: str) -> None:
+    Store(tmp_path).make_ca("ca", now_s=1e9, days=1)
+    script = f"""
+import pathlib, resource
+from raftdoc.backup.sealed import make_key
+from raftdoc.cli.access.logins import Login, replace_login
+from raftdoc.cli.recovery_reports import write_report
+from raftdoc.tls.store import Store
+top = pathlib.Path({str(tmp_path)!r})
+resource.setrlimit(resource.RLIMIT_FSIZE, (8, 8))
+{call}
+"""
+    said = subprocess.run([sys.executable, "-B", "-c", script], capture_output=True, text=True, check=False).stderr
+    assert said.endswith(f"File too large: '{tmp_path / name}'\n")
