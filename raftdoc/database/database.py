@@ -132,7 +132,7 @@ class Database:
         self._writes = Writes(directory, router, places, home)
         self._indexes = Indexes(directory, self._reads, self._writes)
         self._fates = RequestFates(directory, self._reads, router, node.passed_time_ms)
-        self._operations = self._all_operations()
+        self._operations = self._all_operations(router)
         self._changes = ChangeSettings(directory, places, road, self._reads, self._writes, home)
         self._queries = Queries(node, self._reads, diagnostics.indexes.uses, breaker)
         self.finish_steps, self.aside_if_large = self._queries.finish, self._queries.aside_if_large
@@ -165,9 +165,9 @@ class Database:
         self.note_restore = Restores(catalog, places, road, self.cuts, self._writes, self._queries).note
         FoundChanges(road, router, places, over_groups, self._updates, self._reads, self._queries, self._parts.change)
 
-    def _all_operations(self) -> Operations:
+    def _all_operations(self, router: Router) -> Operations:
         own = DatabaseOperations(
-            self._directory, self._road, {"index": self._indexes.operation, "update": self._fates.operation}
+            self._directory, router, self._road, {"index": self._indexes.operation, "update": self._fates.operation}
         )
         finders = dict.fromkeys(KINDS, self._membership.operation)
         finders |= {"index": own.get, "update": own.get, KIND: self._rebalancing.operation}

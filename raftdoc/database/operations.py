@@ -18,8 +18,9 @@ from raftdoc.database.access.permits import sees
 from raftdoc.database.calls.values import OPERATION
 from raftdoc.database.requests import OperationInfo, Request
 from raftdoc.database.road import Road
+from raftdoc.database.router import Router
 from raftdoc.errors import NotFound
-from raftdoc.ids import GroupId
+from raftdoc.ids import CATALOG_GROUP, GroupId
 
 Finder: TypeAlias = Callable[[Request, str], Awaitable[OperationInfo]]
 """Returns the progress of the operation with an id, or raises NotFound."""
@@ -45,8 +46,9 @@ class Operations:
 class DatabaseOperations:
     """The operations of one database. The second part of their ids is its group, which knows the progress."""
 
-    def __init__(self, directory: Directory, road: Road, finders: Mapping[str, Finder]) -> None:
+    def __init__(self, directory: Directory, router: Router, road: Road, finders: Mapping[str, Finder]) -> None:
         self._directory = directory
+        self._router = router
         self._road = road
         self._finders = finders
         road.open(OPERATION, self._get_here)
@@ -59,10 +61,23 @@ class DatabaseOperations:
         """
         pieces = id.split("-", 2)
         is_id = len(pieces) == 3 and pieces[1].isascii() and pieces[1].isdigit() and len(pieces[1]) <= 10
-        database = self._directory.database_of(GroupId(int(pieces[1]))) if is_id else None
-        if database is None or not sees(request, database):
+        if not is_id:
             raise NotFound("operation", id)
-        return await self._road.do(OPERATION, request, database, id)
+        group = GroupId(int(pieces[1]))
+        try:
+            return await self._get_in(group, request, id)
+        except NotFound:
+            # This node may have missed the creation of the database, or a rename.
+            await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
+        return await self._get_in(group, request, id)
+
+    async def _get_in(self, group: GroupId, request: Request, id: str) -> OperationInfo:
+        record = self._directory.owner_of(group)
+        if record is None or not sees(request, record.name):
+            raise NotFound("operation", id)
+        # Safety: another database may get the name, and have an operation with the same key.
+        request.bound_to = record
+        return await self._road.do(OPERATION, request, record.name, id)
 
     async def _get_here(self, request: Request, database: str, id: str) -> OperationInfo:
         return await self._finders[id.partition("-")[0]](request, id)

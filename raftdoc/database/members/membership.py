@@ -167,6 +167,9 @@ class Membership:
             Unavailable: it cannot be begun now.
             DeadlineExceeded: the leader was found too late.
         """
+        if group >= self._directory.catalog.next_group and deadline_ns is not None:
+            # This node may have missed its creation.
+            await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
         record = self._directory.group_record(group)
         if record is None and group != CATALOG_GROUP:
             raise NotFound("group", str(group))

@@ -1,0 +1,61 @@
+"""The id of an operation or a group means the same on every node."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from world import World
+
+from raftdoc.database.updates.plan import Wanted
+from raftdoc.ids import NodeId
+
+
+async def create_with_operations(world: World, name: str, parts: int, count: int) -> list[str]:
+    """Return the ids of a build and of an update in a new database."""
+    database = world.database("n1")
+    await database.create_database(world.request(key=name), name, {"parts": parts})
+    for id in map(str, range(count)):
+        await database.create_document(world.request(key=id), name, "orders", id, b'{"_id":"%s"}' % id.encode())
+    _, index = await database.create_index(world.request(key="index"), name, "orders", {"fields": {"n": 1}})
+    wanted = Wanted(filter={}, update={"$set": {"n": 1}}, multi=True)
+    await database.change_documents(world.request(key="all"), name, "orders", wanted)
+    return [index.operation, f"update-{database.home_of(name)}-all"]
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.parametrize("missed", ["creation", "rename", "successor"])
+async def test_a_node_with_an_old_catalog_finds_the_operations_of_a_database(missed: str, parts: int) -> None:
+    async with World() as world:
+        ids = []
+        if missed != "creation":
+            ids = await create_with_operations(world, "shop", parts, 3)
+            await world.database("n3").collections(world.request(), "shop")
+        for other in world.ids[:2]:
+            world.hub.cut(NodeId("n3"), other)
+        if missed == "creation":
+            ids = await create_with_operations(world, "shop", parts, 3)
+        else:
+            await world.database("n1").rename_database(world.request(key="rename"), "shop", "earlier")
+        if missed == "successor":
+            await create_with_operations(world, "next", parts, 1)
+            await world.database("n1").rename_database(world.request(key="succeed"), "next", "shop")
+        asking = asyncio.gather(*[world.database("n3").operation(world.request(), id) for id in ids])
+        await asyncio.sleep(0)
+        world.hub.heal()
+        assert [found.total for found in await asking] == [3, 3]
+
+
+async def test_a_node_with_an_old_catalog_transfers_the_leadership_of_a_new_group() -> None:
+    async with World() as world:
+        for other in world.ids[:2]:
+            world.hub.cut(NodeId("n3"), other)
+        await create_with_operations(world, "shop", 1, 1)
+        read = world.request()
+        await world.database("n1").collections(read, "shop")
+        assert read.group is not None
+        transfer = world.database("n3").transfer_leader(read.group, read.leader, world.request().deadline_ns)
+        asking = asyncio.ensure_future(transfer)
+        await asyncio.sleep(0)
+        world.hub.heal()
+        await asking
