@@ -76,7 +76,7 @@ from raftdoc.database.writes.bulk import Bulk
 from raftdoc.database.writes.bulk_writes import BulkWrites
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
-from raftdoc.errors import InvalidRequest, NoLeader, RaftdocError, Unfinished
+from raftdoc.errors import DatabaseReplaced, InvalidRequest, NoLeader, RaftdocError, Unfinished
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId, Term
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.limits import LIST_BYTES_MAX
@@ -258,7 +258,15 @@ class Database:
 
     async def follow(self, request: Request, database: str, scope: Scope, since: Since, *, wait_ms: int) -> Told:
         """Return what comes next in a feed, from a node that has the data."""
-        return told_to(request, database, await self._road.do(calls.FOLLOW, request, database, scope, since, wait_ms))
+        known = self.home_of(database)
+        try:
+            told = await self._road.do(calls.FOLLOW, request, database, scope, since, wait_ms)
+        except (DatabaseReplaced, InvalidRequest):
+            # The token or the end may be of a database that got the name while this node was away.
+            if (await self._places.record(database, deadline_ns=request.deadline_ns, is_doubted=True)).group == known:
+                raise
+            told = await self._road.do(calls.FOLLOW, request, database, scope, since, wait_ms)
+        return told_to(request, database, told)
 
     # Collections ----------------------------------------------------------------------------------
 

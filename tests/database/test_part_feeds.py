@@ -480,3 +480,32 @@ async def test_a_feed_begins_although_a_full_part_cannot_take_new_settings_of_th
                 await feed.next("n1")
         else:
             assert shown(await feed.until("n1", "insert")) == [("insert", "a")]
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 1), (1, 2), (2, 1), (2, 3)])
+@pytest.mark.parametrize("is_renamed", [False, True])
+async def test_a_feed_goes_on_at_a_node_that_knows_an_earlier_database_of_its_name(
+    before: int, after: int, is_renamed: bool
+) -> None:
+    async with World() as world:
+        database = world.database("n1")
+        await database.create_database(world.request(), "shop", {"parts": before})
+        await Feed(world).next("n3", 0)
+        for other in world.ids[:2]:
+            world.hub.cut(NodeId("n3"), other)
+        if is_renamed:
+            await database.rename_database(world.request(key="rename"), "shop", "earlier")
+        else:
+            await database.drop_database(world.request(key="drop"), "shop")
+        await database.create_database(world.request(key="create"), "shop", {"parts": after})
+        feed = Feed(world)
+        await feed.next("n1", 0)
+        await put(world, "n1", "a", 1)
+        state = world.request()
+        state.consistency = "snapshot"
+        await database.collections(state, "shop")
+        ending = Feed(world, ORDERS._replace(until=state.indexes), feed.since)
+        reading = asyncio.gather(feed.next("n3", 30_000), ending.next("n3", 30_000))
+        await asyncio.sleep(0)
+        world.hub.heal()
+        assert [events[0].operation for events in await reading] == ["insert", "insert"]

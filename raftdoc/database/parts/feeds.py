@@ -27,7 +27,6 @@ from raftdoc.document.place import spans
 from raftdoc.errors import DatabaseReplaced, InvalidRequest, OverBudget, RaftdocError
 from raftdoc.ids import GroupId, Index
 from raftdoc.limits import NS_PER_MS, NS_PER_S
-from raftdoc.statemachine.catalog_machine import DatabaseRecord
 from raftdoc.statemachine.change_log import end_of
 
 PAUSE_S: Final = 0.02
@@ -63,7 +62,7 @@ class PartFeeds:
         first: Sequence[Told] | None = None
         life: bytes | None = None
         if isinstance(since, bytes):
-            record, life, reached = await self._open(request, record, scope, since)
+            life, reached = decode_joint(since, life_of(record.group, record.created_ms), scope.name, len(record.parts))
         elif since == "start":
             first = await self._ask(request, database, of_part, groups, [since] * len(groups))
             reached = tuple(map(_start_of, first))
@@ -101,19 +100,6 @@ class PartFeeds:
                     first = [heard[number] for number in range(len(groups))]
 
     # Where it begins --------------------------------------------------------------------------------
-
-    async def _open(
-        self, request: Request, record: DatabaseRecord, scope: Scope, token: bytes
-    ) -> tuple[DatabaseRecord, bytes, tuple[Reached, ...]]:
-        """Return the database of a token, the life that it is of, and how far its feed is in each group."""
-        try:
-            life = life_of(record.group, record.created_ms)
-            return record, *decode_joint(token, life, scope.name, len(record.parts))
-        except DatabaseReplaced:
-            # This node may be the one that does not know yet.
-            record = await self._places.record(record.name, deadline_ns=request.deadline_ns, is_doubted=True)
-            life = life_of(record.group, record.created_ms)
-            return record, *decode_joint(token, life, scope.name, len(record.parts))
 
     async def _begin(
         self, request: Request, database: str, scope: Scope, groups: Sequence[GroupId], *, has_documents: bool
