@@ -1,7 +1,9 @@
-"""An ordered bulk over parts, whose collection is created again as a whole one."""
+"""An ordered bulk over parts, whose collection is created again with `whole` or `near`."""
 
 from __future__ import annotations
 
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -11,8 +13,9 @@ from world import World
 
 from raftdoc.database.transactions.bulks import JoinedBulks
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
+from raftdoc.document import id_key
 from raftdoc.errors import DuplicateKey, KeyExpired
-from raftdoc.statemachine.update_steps import Mode, insert
+from raftdoc.statemachine.update_steps import STEPS_MAX, ChangeKind, Mode, insert, update
 
 
 async def test_a_bulk_ends_if_home_remembers_the_refusal_of_a_line(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,3 +37,38 @@ async def test_a_bulk_ends_if_home_remembers_the_refusal_of_a_line(monkeypatch: 
         with pytest.raises(DuplicateKey):
             await send(world.request(key="k"), "work", "jobs", items)
         assert (await database.collection_info(world.request(), "work", "jobs")).document_count == 1
+
+
+@pytest.mark.parametrize("is_retry_first", [False, True])
+@pytest.mark.parametrize("earlier_count", [0, STEPS_MAX], ids=["first chunk", "later chunk"])
+async def test_a_part_that_gets_all_documents_during_a_bulk_does_no_line_twice(
+    monkeypatch: pytest.MonkeyPatch, earlier_count: int, is_retry_first: bool
+) -> None:
+    async with World(1) as world:
+        database, write_chunk = world.database("n1"), JoinedBulks._write_chunk
+        await database.create_database(world.request(), "work", {"parts": 3})
+        ids = [f"ada:{number}" for number in range(earlier_count + 9)]
+        change = int(ChangeKind.UPDATE), b'{"$inc":{"n":1}}', None, None
+        items = [BulkItem(id, update(id_key(id), base=orjson.dumps({"_id": id})), change, 40) for id in ids]
+
+        async def send() -> None:
+            request = replace(world.request(key="k", timeout_ms=30_000), is_key_fresh=True)
+            with suppress(KeyExpired):
+                await database.write_bulk(request, "work", "jobs", items, mode=Mode.ORDERED, bytes_max=1000)
+
+        async def replace_and_write(*arguments: Any) -> Any:
+            if items[earlier_count:] in arguments:
+                await database.drop_collection(world.request(), "work", "jobs")
+                await database.create_collection(world.request(), "work", "jobs", {"near": ":"})
+                if is_retry_first:
+                    await send()
+            return await write_chunk(*arguments)
+
+        monkeypatch.setattr(JoinedBulks, "_write_chunk", replace_and_write)
+        await send()
+        await send()
+        assert (await database.collection_info(world.request(), "work", "jobs")).options == {"near": ":"}
+        found = database.get_document(world.request(), "work", "jobs", ids[-1])
+        stored = found if found is None or isinstance(found, tuple) else await found
+        assert stored is not None
+        assert orjson.loads(stored.body)["n"] == 1
