@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Protocol, TypeVar
 
@@ -18,7 +19,14 @@ from raftdoc.database.parts.home import Home
 from raftdoc.database.places import Places
 from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk import Bulk, Items, error_of_all, failed_outcome
-from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, BulkWrites, failed_results, permitted_items
+from raftdoc.database.writes.bulk_writes import (
+    BulkItem,
+    BulkResult,
+    BulkWrites,
+    chunks_of,
+    failed_results,
+    permitted_items,
+)
 from raftdoc.document import DocumentId
 from raftdoc.errors import Moved, RaftdocError
 from raftdoc.limits import DOCUMENT_BYTES_MAX
@@ -107,8 +115,11 @@ class PartBulks:
         creates = any(creates_document(item.step) for item in items)
         ids = [item.id for item in items]
         await self._home.prepare_bulk(request, database, collection, ids, creates=creates)
+        has_chunks = mode != Mode.ATOMIC and len(chunks_of(items)) > 1
         try:
-            answers = await self._do(request, database, collection, ids, write, are_joined=mode != Mode.UNORDERED)
+            answers = await self._do(
+                request, database, collection, ids, write, are_joined=mode != Mode.UNORDERED, has_chunks=has_chunks
+            )
         except _Divided:
             return await self._joined.write(request, database, collection, items, mode=mode, bytes_max=bytes_max)
         if len(answers) == 1:
@@ -134,6 +145,7 @@ class PartBulks:
         act: Callable[[Request, Sequence[int]], Awaitable[T]],
         *,
         are_joined: bool,
+        has_chunks: bool = False,
     ) -> list[tuple[Sequence[int], T | RaftdocError]]:
         """Do what concerns each group there. Return the positions of its documents, and its answer.
 
@@ -172,7 +184,11 @@ class PartBulks:
                 # Perhaps only since the last attempt: the collection may have been made anew.
                 raise _Divided
             whole = Whole(len(pieces), len(ids), is_ordered=False) if len(pieces) > 1 else None
-            await self._home.claim(request, database, collection, whole)
+            claiming = request
+            if has_chunks and not self._places.spread(database, collection).is_whole:
+                # Safety: a later chunk may reach a new collection of this name, where a retry goes to other groups.
+                claiming = replace(request, is_key_fresh=False)
+            await self._home.claim(claiming, database, collection, whole)
             asked = [request.in_part(group) for group in pieces]
             acts = [do(part, positions) for part, positions in zip(asked, pieces.values(), strict=True)]
             answers = await asyncio.gather(*acts, return_exceptions=True)
