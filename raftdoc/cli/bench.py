@@ -6,6 +6,7 @@ import argparse
 import dataclasses
 import json
 import math
+import os
 import sys
 from typing import TYPE_CHECKING
 
@@ -159,9 +160,14 @@ def run(arguments: argparse.Namespace) -> int:
     except (LoadFailed, ValueError) as error:
         complain(str(error))
         return EXIT_BAD_NEWS
-    if watch is not None:
-        arguments.plot.write_text(plot(seconds, watch.stop()))
-    print(_as_json(report) if arguments.json else describe(report))
+    try:
+        if watch is not None:
+            arguments.plot.write_text(plot(seconds, watch.stop()))
+    except OSError as error:
+        complain(f"the picture cannot be written: {error}")
+        return os.EX_IOERR
+    finally:
+        print(_as_json(report) if arguments.json else describe(report))
     return EXIT_BAD_NEWS if report.errors or not report.requests else 0
 
 

@@ -101,6 +101,17 @@ def test_bench_reports_rate_latency_fsyncs_and_file_system(cluster: DevProcess, 
     assert ended.stderr.count("/s  p50") == 1
 
 
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="this system has no /dev/full")
+def test_bench_prints_its_report_although_its_picture_has_no_room(cluster: DevProcess) -> None:
+    ended = command(
+        *("bench", "--url", cluster.urls[2], "--seconds", "1"),
+        *("--connections", "4", "--keys", "100", "--plot", "/dev/full"),
+    )
+    assert "documents/s" in ended.stdout
+    assert "the picture cannot be written" in ended.stderr
+    assert ended.returncode == os.EX_IOERR
+
+
 def test_bench_tells_reads_with_and_without_scans_of_one_run(cluster: DevProcess) -> None:
     ended = command(
         *("bench", "--url", cluster.urls[2], "--workload", "mixed-scan", "--seconds", "2"),
