@@ -93,6 +93,8 @@ class Membership:
             raise OtherCluster(
                 f"this is cluster {cluster_id}, but the node was started for cluster {joining.cluster_id}"
             )
+        # Safety: this node may have missed the upgrade, and the catalog does not check the level of a new node.
+        await self._router.catalog_barrier(request)
         level = self._directory.level
         if joining.level_max < level:
             raise NodeTooOld(
