@@ -96,7 +96,8 @@ class Dispatcher:
         on_fatal: Callable[[BaseException], None],
         id_prefix: str,
         elsewhere: Callable[[str], Sequence[str]],
-        refuse_unfinished: Callable[[str], None],
+        may_be_unfinished: Callable[[str], bool],
+        refuse_unfinished: Callable[[Request, str], Awaitable[None]],
         renamed_at: Callable[[GroupId], Index | None],
         catalog_index: Callable[[], Index],
         level: Callable[[], int],
@@ -108,7 +109,7 @@ class Dispatcher:
         """`id_prefix` names this life of the node: the ids of its requests begin with it.
 
         `elsewhere` returns the URLs to which a request about a database has to be handed on: see `forwarding`.
-        `refuse_unfinished` raises Unfinished if a database is being restored.
+        `refuse_unfinished` raises Unfinished if a database is being restored. It is needed only if `may_be_unfinished`.
         """
         self._node = node
         self._now_ns = now_ns
@@ -142,6 +143,7 @@ class Dispatcher:
         self._id_count = 0
         self._refusals = RefusalLog()
         self._forwarding = Forwarding(node, now_ns, elsewhere)
+        self._may_be_unfinished = may_be_unfinished
         self._refuse_unfinished = refuse_unfinished
         self._renamed_at = renamed_at
         self._catalog_index = catalog_index
@@ -426,9 +428,13 @@ class Dispatcher:
             call.request.attempt = read_attempt(restore, route.id)
         if not route.has_database:
             return route.handler(call)
-        if restore is None:
-            self._refuse_unfinished(call.parameters[0])
+        if restore is None and self._may_be_unfinished(call.parameters[0]):
+            return self._handle_if_finished(call, route)
         return self._forwarding.hand_on(call) or route.handler(call)
+
+    async def _handle_if_finished(self, call: Call, route: Route) -> Reply:
+        await self._refuse_unfinished(call.request, call.parameters[0])
+        return await _settled(call, self._forwarding.hand_on(call) or route.handler(call))
 
     async def _receive(self, call: Call, route: Route, limit: int, room: int) -> Reply:
         call.body = await read_whole(call, limit, self._now_ns, room)

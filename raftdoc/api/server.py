@@ -77,6 +77,7 @@ class HttpServer:
             on_fatal=on_fatal,
             id_prefix=secrets.token_hex(4),
             elsewhere=backend.elsewhere,
+            may_be_unfinished=backend.may_be_unfinished,
             refuse_unfinished=backend.refuse_unfinished,
             renamed_at=backend.renamed_at,
             catalog_index=backend.catalog_index,

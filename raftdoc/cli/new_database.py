@@ -31,7 +31,7 @@ from raftdoc.document import check_id, id_key, is_same_json
 from raftdoc.errors import DuplicateKey, TooLarge
 from raftdoc.limits import NAME_LENGTH_MAX
 from raftdoc.query.rules.rules import SPREADING, needs_whole
-from raftdoc.statemachine.catalog_records import ATTEMPT, NO_ATTEMPT, attempt_of
+from raftdoc.statemachine.catalog_records import ATTEMPT, NO_ATTEMPT, RESTORING_SUFFIX, attempt_of
 from raftdoc.statemachine.checksum import Checksum
 
 if TYPE_CHECKING:
@@ -43,7 +43,6 @@ NDJSON: Final = "application/x-ndjson"
 CALL_TIMEOUT_S: Final = 120.0
 BATCHES_IN_FLIGHT: Final = 4
 CREATED_AT_ONCE: Final = 1000
-SUFFIX: Final = ".restoring"
 PAUSE_S: Final = 0.5
 VIOLATION: Final = "schema_violation"
 PASSING: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT})
@@ -90,7 +89,7 @@ class NewDatabase:
         self._client = client
         self._options = CallOptions(timeout_s=CALL_TIMEOUT_S)
         self.name = name
-        self.stored_name = name_with(name, SUFFIX)
+        self.stored_name = name_with(name, RESTORING_SUFFIX)
         """What it is called now: it gets its name at the end."""
         self._path = f"/v1/dbs/{self.stored_name}"
         self._created_ms: int | None = None

@@ -86,6 +86,7 @@ from raftdoc.query.reads.asked import Asked
 from raftdoc.query.rules.rules import check_options, new_options
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import DatabaseRecord, NodeRecord
+from raftdoc.statemachine.catalog_records import RESTORING_SUFFIX
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
 
 Found = TypeVar("Found")
@@ -126,13 +127,13 @@ class Database:
         self.backups = backups
         self.diagnostics = diagnostics
         self.wall_ms = node.time_ms
-        self._road = road
+        self._router, self._road = router, road
         self.own_step = road.own_step
         self._reads = Reads(node, directory, router, places, keeper.see_committed)
         self._writes = Writes(directory, router, places, home)
         self._indexes = Indexes(directory, self._reads, self._writes)
         self._fates = RequestFates(directory, self._reads, router, node.passed_time_ms)
-        self._operations = self._all_operations(router)
+        self._operations = self._all_operations()
         self._changes = ChangeSettings(directory, places, road, self._reads, self._writes, home)
         self._queries = Queries(node, self._reads, diagnostics.indexes.uses, breaker)
         self.finish_steps, self.aside_if_large = self._queries.finish, self._queries.aside_if_large
@@ -165,9 +166,12 @@ class Database:
         self.note_restore = Restores(catalog, places, road, self.cuts, self._writes, self._queries).note
         FoundChanges(road, router, places, over_groups, self._updates, self._reads, self._queries, self._parts.change)
 
-    def _all_operations(self, router: Router) -> Operations:
+    def _all_operations(self) -> Operations:
         own = DatabaseOperations(
-            self._directory, router, self._road, {"index": self._indexes.operation, "update": self._fates.operation}
+            self._directory,
+            self._router,
+            self._road,
+            {"index": self._indexes.operation, "update": self._fates.operation},
         )
         finders = dict.fromkeys(KINDS, self._membership.operation)
         finders |= {"index": own.get, "update": own.get, KIND: self._rebalancing.operation}
@@ -412,12 +416,16 @@ class Database:
         record = self._directory.database(database)
         return None if record is None else record.group
 
-    def refuse_unfinished(self, database: str) -> None:
-        """Refuse the use of a database that is being restored.
+    def may_be_unfinished(self, database: str) -> bool:
+        """Return whether only the catalog can tell if a database is being restored. This node may be behind."""
+        return database.endswith(RESTORING_SUFFIX) or database in self._directory.unfinished
 
-        Raises:
-            Unfinished: it is.
-        """
+    async def refuse_unfinished(self, request: Request, database: str) -> None:
+        """Raise Unfinished if a database is being restored."""
+        # A stale read of a known database needs no leader.
+        is_local = request.consistency == "stale" and not request.min_index and self.home_of(database) is not None
+        if self.may_be_unfinished(database) and not is_local:
+            await self._router.read_barrier(CATALOG_GROUP, request.deadline_ns)
         if database in self._directory.unfinished:
             raise Unfinished(database)
 

@@ -125,7 +125,10 @@ class QueryStore(Protocol):
 class CatalogStore(Protocol):
     """Databases, collections, and the outcomes of writes."""
 
-    def refuse_unfinished(self, database: str, /) -> None:
+    def may_be_unfinished(self, database: str, /) -> bool:
+        """Return False if `refuse_unfinished` would neither wait nor refuse."""
+
+    async def refuse_unfinished(self, request: Request, database: str, /) -> None:
         """Refuse the use of a database that is being restored.
 
         Raises:

@@ -177,7 +177,15 @@ class Dispatcher:
         if command.name in IN_STEPS:
             command.request.cancellation = Cancellation()
         self._check_rights(command, row)
-        self._database.refuse_unfinished(command.database)
+        if self._database.may_be_unfinished(command.database):
+            return self._do_if_finished(command, row)
+        return self._handle(command, row)
+
+    async def _do_if_finished(self, command: Command, row: Row) -> Body:
+        await self._database.refuse_unfinished(command.request, command.database)
+        return await settled(self._handle(command, row))
+
+    def _handle(self, command: Command, row: Row) -> Answer:
         if not command.is_in_transaction:
             return row.handle(command)
         return self._end_transaction(command, row) if command.name in ENDS else self._do_in_transaction(command, row)

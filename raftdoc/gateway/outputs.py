@@ -21,7 +21,9 @@ class Outputs:
         self._database = database
         self._bytes_max = settings.document_bytes_max
 
-    def split(self, command: Command, collection: str | None, pipeline: list[Any]) -> tuple[list[Any], Output | None]:
+    async def split(
+        self, command: Command, collection: str | None, pipeline: list[Any]
+    ) -> tuple[list[Any], Output | None]:
         """Return a pipeline without its last stage, and what that says; if it does not write: all of it, and None.
 
         Raises:
@@ -36,7 +38,7 @@ class Outputs:
                 detail = f"{output.name} cannot be used with a 'linearizable' read concern level"
                 raise CommandRefused(detail, INVALID_OPTIONS)
             command.to = f"{output.database}.{output.collection}"
-            self._database.outputs.check(command.request, output)
+            await self._database.outputs.check(command.request, output)
         return rest, output
 
     async def write(self, command: Command, output: Output, pipeline: Callable[[], Awaitable[Sequence[bytes]]]) -> None:

@@ -38,6 +38,8 @@ FIRST_GROUP: Final = GroupId(1)
 
 RESTORING: Final = "restoring"
 """The option of a database that is being restored: a note of who restores it. It has not all its documents yet."""
+RESTORING_SUFFIX: Final = ".restoring"
+"""Restores and copies add this to the name of a database until it is complete."""
 ATTEMPT: Final = "attempt"
 """The member of that note that names the attempt that has the database: see `fences`."""
 NO_ATTEMPT: Final = "none"

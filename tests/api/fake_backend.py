@@ -472,7 +472,10 @@ class FakeBackend:
     async def in_one_database(self, request: Request, database: str, act: Callable[[], Any]) -> Any:
         return await act()
 
-    def refuse_unfinished(self, database: str) -> None:
+    def may_be_unfinished(self, database: str) -> bool:
+        return database in self.unfinished
+
+    async def refuse_unfinished(self, request: Request, database: str) -> None:
         if database in self.unfinished:
             raise Unfinished(database)
 

@@ -258,10 +258,10 @@ async def test_a_database_that_is_being_restored_is_refused_on_every_node_until_
             info = await world.database(node).database_info(world.request(), "new")
             assert info.options == {"restoring": {"of": "shop"}}
             with pytest.raises(Unfinished, match="new does not have all its documents yet"):
-                world.database(node).refuse_unfinished("new")
+                await world.database(node).refuse_unfinished(world.request(), "new")
         _, info = await world.database("n1").rename_database(world.request(), "new", "shop")
         assert info.options == {}
-        world.database("n1").refuse_unfinished("shop")
+        await world.database("n1").refuse_unfinished(world.request(), "shop")
 
 
 @pytest.mark.parametrize("parts", [1, 3])

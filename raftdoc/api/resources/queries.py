@@ -130,7 +130,7 @@ class Queries:
         if self._audit is not None and self._audit.has(READ_WRITE, is_change=True):
             self._audit.check()
         outputs, bytes_max = self._backend.outputs, self._bytes_max
-        outputs.check(call.request, output)
+        await outputs.check(call.request, output)
         stats = Stats(0, 0, None)
         if call.request.consistency == "stale":
             # Safety: old documents would replace acknowledged writes.

@@ -52,7 +52,7 @@ class Outputs:
     def __init__(self, store: Store) -> None:
         self._store = store
 
-    def check(self, request: Request, output: Output) -> None:
+    async def check(self, request: Request, output: Output) -> None:
         """Refuse what cannot be, before the pipeline is done.
 
         Raises:
@@ -61,7 +61,7 @@ class Outputs:
         """
         for verb in verbs_of(output):
             filter_of(request, verb, output.database, output.collection)
-        self._store.refuse_unfinished(output.database)
+        await self._store.refuse_unfinished(request.step(), output.database)
 
     async def earlier(self, request: Request, output: Output, *, bytes_max: int) -> Written | None:
         """Return what an earlier request with the same idempotency key has done; None: not all of it.

@@ -74,7 +74,7 @@ class BulkWrites:
         for place in {(each.database, each.collection) for each in operations}:
             if command.request.caller is not None:
                 command.request.caller.rights.require(Verb.WRITE, *place)
-            self._database.refuse_unfinished(place[0])
+            await self._database.refuse_unfinished(command.request, place[0])
         made = {each.database for each in operations if each.kind == "insert" or each.asked.get("upsert")}
         results: list[tuple[Operation, Result]] = []
         for _, group in groupby(operations, lambda each: (each.kind, each.database, each.collection)):

@@ -270,7 +270,7 @@ class Catalog:
                 'copy it with {$out: {db: "...", coll: "..."}}, and drop it when nobody writes to it any more'
             )
             raise CommandRefused(detail, ILLEGAL_OPERATION)
-        self._database.refuse_unfinished(database)
+        await self._database.refuse_unfinished(command.request, database)
         drops_target = command.flag("dropTarget")
         try:
             await self._database.rename_collection(command.request, database, collection, to, drop_target=drops_target)

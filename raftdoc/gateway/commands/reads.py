@@ -232,7 +232,7 @@ class Reads:
         collection = None if command.body[command.name] == 1 else command.collection()
         if pipeline and STAGE in pipeline[0]:
             return await self._watch(command, collection, pipeline)
-        pipeline, output = self._outputs.split(command, collection, pipeline)
+        pipeline, output = await self._outputs.split(command, collection, pipeline)
         size = _size(command.cursor_options())
         run = partial(self._aggregated, command, collection, pipeline)
         if output is None:

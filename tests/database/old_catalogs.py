@@ -1,0 +1,318 @@
+"""Sends every HTTP operation and every command of the gateway to a node that has missed a change of the catalog.
+
+All requests of a trial arrive together, before the node catches up. Each write has a collection or a database of its
+own, so their order does not matter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from functools import partial
+from random import Random
+from typing import Any, NamedTuple
+
+import orjson
+import pytest
+from broken_requests import Ask, Client
+from bson import Binary, Int64
+from virtual_time import SteadyLoop, let_pass
+from world import World
+
+from raftdoc.api.operations.operation import COLLECTION, DATABASE, EVENTS, MERGE_PATCH, Access, Body, Operation
+from raftdoc.api.operations.table import OPERATIONS
+from raftdoc.errors import RaftdocError
+from raftdoc.gateway.command import Session, settled
+from raftdoc.gateway.dispatcher import Dispatcher
+from raftdoc.gateway.failures import describe
+from raftdoc.gateway.framing import Message
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.ids import CATALOG_GROUP, NodeId
+from raftdoc.node.parser import Parser
+
+INCREASE = {"$inc": {"n": 1}}
+INSERT = {"collection": "<collection>", "insert": {"_id": "b"}}
+JOINING = {"id": "n8", "store_id": "s8", "cluster_id": "test", "http": "http://n8", "peer": "n8:1", "host": "n8"}
+"""A node of the first release."""
+BODIES: dict[str, Any] = {
+    "set_database": {"changes": {"keep": "7d"}},
+    "rename_database": {"to": "renamed"},
+    "note_restore": {"note": {"of": "shop"}},
+    "set_collection": {"schema": {"type": "object"}},
+    "rename_collection": {"to": "<collection>2"},
+    "distinct_values": {"field": "of"},
+    "aggregate_documents": {"pipeline": []},
+    "get_documents": {"ids": ["a"]},
+    "create_documents": [{"_id": "b"}, {"_id": "c"}],
+    "patch_document": {"n": 2},
+    "update_documents": {"filter": {}, "update": INCREASE, "multi": True},
+    "delete_documents": {"filter": {}, "multi": True},
+    "find_and_modify": {"filter": {}, "update": INCREASE},
+    "write_bulk": [{"insert": {"_id": "b"}}, {"insert": {"_id": "c"}}],
+    "do_batch": [INSERT],
+    "commit_transaction": {"writes": [INSERT]},
+    "create_index": {"fields": {"of": 1}},
+    "put_backup": {"to": "/backups/new"},
+    "add_member": JOINING,
+    "transfer_leader": {"group": 999},
+    "drain_member": {"node": "n9", "undo": True},
+    "rebalance": {"dry_run": True},
+}
+"""By the id of the operation. The others get an empty object."""
+PLACES = {"db": "<db>", "collection": "<collection>", "id": "a", "index": "by_n", "node": "n9", "key": "orders"}
+FIELDS: dict[str, dict[str, Any]] = {
+    "aggregate": {"pipeline": [], "cursor": {}},
+    "distinct": {"key": "of"},
+    "explain": {"explain": {"find": "<collection>"}},
+    "insert": {"documents": [{"_id": "b"}]},
+    "update": {"updates": [{"q": {}, "u": INCREASE}]},
+    "delete": {"deletes": [{"q": {}, "limit": 0}]},
+    "findAndModify": {"update": INCREASE},
+    "findandmodify": {"remove": True},
+    "bulkWrite": {
+        "$db": "admin",
+        "ops": [{"insert": 0, "document": {"_id": "b"}}],
+        "nsInfo": [{"ns": "<db>.<collection>"}],
+    },
+    "collMod": {"validator": {"$jsonSchema": {"required": ["n"]}}},
+    "renameCollection": {"$db": "admin", "renameCollection": "<db>.<collection>", "to": "<db>.<collection>2"},
+    "createIndexes": {"indexes": [{"key": {"of": 1}, "name": "by_of"}]},
+    "dropIndexes": {"index": "by_n"},
+    "deleteIndexes": {"index": "*"},
+    "listDatabases": {"$db": "admin"},
+    "dropDatabase": {"dropDatabase": 1},
+}
+"""By the name of the command. The others only name a collection."""
+OUT = {"pipeline": [{"$out": {"db": "<db>", "coll": "<collection>"}}]}
+TOLD = re.compile(r'"(?:code|outcome|status|ok|_id|of|n|name|count|values|matched|deleted|nModified)":[^,{}]+')
+"""The parts of an answer that depend neither on time nor on leaders."""
+
+
+class Change(NamedTuple):
+    before: str
+    missed: str
+    """The steps that happen to each database, or to the cluster: see `Trial.do`."""
+    node_count: int = 3
+    suffix: str = ""
+    """Of the names of all databases."""
+    is_connected: bool = False
+    """The node only lags during the change, so it gets replicas of new databases. Otherwise, it is cut off."""
+
+
+class Probe(NamedTuple):
+    database: str
+    collection: str
+    send: Callable[[Probe], Awaitable[str]]
+
+    def fill(self, value: Any) -> Any:
+        text = orjson.dumps(value).decode()
+        return orjson.loads(text.replace("<db>", self.database).replace("<collection>", self.collection))
+
+
+class Trial:
+    def __init__(self, world: World, suffix: str, *, writes: bool) -> None:
+        self.world, self.node = world, world.ids[-1]
+        self.near, self.far = Client(world, "n1"), Client(world, self.node)
+        database = world.database(self.node)
+        self.parser = Parser(database.now_ns)
+        self.gateway = Dispatcher(database, GatewaySettings(), self.parser, Random(0), None)
+        # At level 1, a node would hand requests on to URLs that do not exist here.
+        for client in self.near, self.far:
+            client.server.dispatcher._forwarding._elsewhere = lambda _: ()
+        probes = self._probes(writes=writes)
+        self.probes = {name: probe._replace(database=probe.database + suffix) for name, probe in probes.items()}
+        self.databases = sorted({probe.database for probe in self.probes.values()})
+
+    def _probes(self, *, writes: bool) -> dict[str, Probe]:
+        probes = {}
+        for each in OPERATIONS:
+            if writes == (each.access in (Access.WRITE, Access.MEMBERSHIP)):
+                is_inside = each.path.startswith(COLLECTION)
+                database = each.id if writes and each.path.startswith(DATABASE) and not is_inside else "shop"
+                collection = each.id if writes and is_inside else "orders"
+                probes[each.id] = Probe(database, collection, partial(self._call, each))
+        for position, name in enumerate(self.gateway._rows):
+            body = {name: "<collection>", "$db": "<db>"} | FIELDS.get(name, {})
+            if writes != self.gateway.is_read(Message(0, body)):
+                # These create a missing database, so they do not share one with HTTP.
+                database = "dropped" if name == "dropDatabase" else "gateway"
+                place = (database, f"c{position}") if writes else ("shop", "orders")
+                probes[name] = Probe(*place, partial(self._run, body))
+        if writes:
+            ask = Ask("POST", "/v1/dbs/source/collections/orders/aggregate", OUT)
+            probes["aggregate_documents $out"] = Probe("shop", "out", partial(self._send, ask))
+            body = {"aggregate": "orders", "$db": "source", "cursor": {}} | OUT
+            probes["aggregate $out"] = Probe("gateway", "out", partial(self._run, body))
+            probes["a transaction"] = Probe("gateway", "transaction", self._transact)
+            body = {"aggregate": "watched", "$db": "<db>", "pipeline": [{"$changeStream": {}}], "cursor": {}}
+            probes["a change stream"] = Probe("gateway", "watched", partial(self._run, body))
+        else:
+            probes["a cursor"] = Probe("shop", "orders", self._turn_page)
+            probes["a session"] = Probe("shop", "orders", self._read_stale)
+        return probes
+
+    async def _transact(self, probe: Probe) -> str:
+        terms = {"lsid": {"id": Binary(bytes(16), 4)}, "txnNumber": Int64(1), "autocommit": False}
+        body = {"update": "<collection>", "$db": "<db>", "startTransaction": True} | FIELDS["update"]
+        commit = {"commitTransaction": 1, "$db": "admin"}
+        return f"{await self._run(body, probe, **terms)} {await self._run(commit, probe, **terms)}"
+
+    async def _turn_page(self, probe: Probe) -> str:
+        """Continue a list that a current node has begun."""
+        path = probe.fill("/v1/dbs/<db>/collections/orders/docs?limit=1")
+        cursor = (await self.near.send(Ask("GET", path))).json().get("cursor")
+        return await self._send(Ask("GET", f"{path}&cursor={cursor}"), probe) if cursor else ""
+
+    async def _read_stale(self, probe: Probe) -> str:
+        """Read again what a current node has shown."""
+        ask = Ask("GET", probe.fill("/v1/dbs/<db>/collections/orders/docs/a"))
+        token = "".join((await self.near.send(ask)).all("Raftdoc-Index"))
+        return await self._send(ask, probe, Raftdoc_Consistency="stale", Raftdoc_Min_Index=token) if token else ""
+
+    async def _call(self, operation: Operation, probe: Probe) -> str:
+        path = re.sub(r"{(\w+)}", lambda match: PLACES.get(match[1], "note"), operation.path)
+        ask = Ask(operation.method, path, None if operation.body is Body.NONE else BODIES.get(operation.id, {}))
+        if EVENTS in operation.media:
+            return await self._send(ask, probe, Accept="application/json")
+        return await self._send(ask._replace(media=MERGE_PATCH) if operation.body is Body.PATCH else ask, probe)
+
+    async def _send(self, ask: Ask, probe: Probe, **headers: str) -> str:
+        answer = await self.far.send(Ask(*probe.fill([*ask])), **headers)
+        return " ".join([str(answer.status), *TOLD.findall(answer.body.decode())])
+
+    async def _run(self, body: dict[str, Any], probe: Probe, **terms: Any) -> str:
+        try:
+            answer = await settled(self.gateway.answer(Message(0, probe.fill(body) | terms), Session(1), 100))
+        except RaftdocError as error:
+            answer = describe(error, body)
+        return " ".join(TOLD.findall(orjson.dumps(answer, default=_plain).decode()))
+
+    async def do(self, steps: str, mark: str) -> None:
+        world = self.world
+        for step in steps.split():
+            if step == "join":
+                await world.join("n9")
+            elif step == "move":
+                await self._drain(world.ids[1])
+            elif step == "upgrade":
+                await world.database("n1").finish_upgrade(world.request())
+            else:
+                await asyncio.gather(*[self._change(name, step, mark) for name in self.databases])
+
+    async def _drain(self, node: NodeId) -> None:
+        await self.world.database("n1").drain_member(self.world.request(), node, undo=False)
+        await self.world.until("it has only the catalog", lambda: len(self.world.node(node).replicas) == 1)
+
+    async def _change(self, name: str, step: str, mark: str) -> None:
+        """Do a step, such as `create2` for two parts. `create2.next` is about the database with that suffix."""
+        step, dot, suffix = step.partition(".")
+        path = f"/v1/dbs/{name}{dot}{suffix}"
+        asks = {
+            "create1": Ask("PUT", path, {}),
+            "create2": Ask("PUT", path, {"parts": 2}),
+            "create3": Ask("PUT", path, {"parts": 3}),
+            "drop": Ask("DELETE", path),
+            "rename": Ask("POST", f"{path}/rename", {"to": name if suffix else f"{name}.old"}),
+            "restore": Ask("PUT", f"{path}/restore", {"note": {"of": name}}),
+            "schedule": Ask("PUT", f"{path}/backup", {"to": f"/backups/{name}"}),
+            "unschedule": Ask("DELETE", f"{path}/backup"),
+        }
+        await self.require(asks[step])
+        if step.startswith("create"):
+            collections = sorted({probe.collection for probe in self.probes.values() if probe.database == name})
+            await asyncio.gather(*[self._fill(path, collection, mark) for collection in collections])
+            if "orders" in collections and self.world.database("n1").level > 1:
+                await self.require(Ask("PUT", f"{path}/collections/orders/docs/z", {"of": mark}))
+                await self.require(Ask("PUT", f"{path}/files/note", {"of": mark}))
+
+    async def _fill(self, database: str, collection: str, mark: str) -> None:
+        path = f"{database}/collections/{collection}"
+        await self.require(Ask("POST", f"{path}/indexes", {"name": "by_n", "fields": {"n": 1}}))
+        await self.require(Ask("PUT", f"{path}/docs/a", {"of": mark, "n": 1}), Idempotency_Key=collection)
+
+    async def require(self, ask: Ask, **headers: str) -> None:
+        answer = await self.near.send(ask, Raftdoc_Restore="yes", **headers)
+        assert answer.status < 300, (ask, answer.body)
+
+    async def deafen(self, patch: pytest.MonkeyPatch) -> None:
+        """Let the node lead nothing, and hear everything but news of the catalog."""
+        world, node = self.world, self.world.node(self.node)
+        take = node._take
+
+        def is_news(group: int, message: Any) -> bool:
+            return group == CATALOG_GROUP and (getattr(message, "entries", ()) or "Snapshot" in type(message).__name__)
+
+        def take_the_rest(peer: NodeId, items: list[Any], now_ns: int) -> None:
+            take(peer, [item for item in items if not is_news(*item)], now_ns)
+
+        await let_pass(0.2)
+        patch.setattr(node, "_take", take_the_rest)
+        for other in world.ids[:-1]:
+            world.hub.cut(self.node, other)
+        await let_pass(0.8)
+
+    async def compact(self) -> None:
+        """Cut the log of the catalog, so that it no longer reaches back to the node."""
+        await let_pass(0.2)
+        *others, own = [self.world.node(id).replicas[CATALOG_GROUP] for id in self.world.founders]
+        for replica in others:
+            replica.core.compact(replica.machine.applied_index)
+            assert replica.core.log.compacted_index > own.core.last_index
+
+    async def documents(self) -> dict[str, str]:
+        """Return the documents of all collections, by their paths."""
+        database, found = self.world.database("n1"), {}
+        for record in await database.records(self.world.request()):
+            for each in await database.collections(self.world.request(), record.name):
+                if not each.name.startswith("fs."):
+                    path = f"/v1/dbs/{record.name}/collections/{each.name}/docs"
+                    answer = await self.near.send(Ask("GET", path), Raftdoc_Restore="yes")
+                    found[path] = " ".join(TOLD.findall(answer.body.decode()))
+        return found
+
+
+def _plain(value: Any) -> Any:
+    return dict(value) if hasattr(value, "keys") else str(value)
+
+
+async def _answers(change: Change, *, writes: bool, is_behind: bool, by_snapshot: bool) -> dict[str, str]:
+    is_upgrade = change.missed == "upgrade"
+    async with World(change.node_count, old=["n2"] if is_upgrade else []) as world:
+        trial = Trial(world, change.suffix, writes=writes)
+        await trial.require(Ask("PUT", "/v1/dbs/source", {}))
+        await trial.require(Ask("PUT", "/v1/dbs/source/collections/orders/docs/s", {}))
+        await trial.do(change.before, "before")
+        if is_upgrade:
+            await world.stop(world.ids[1])
+            world.members[world.ids[1]].is_old = False
+            await world.start(world.ids[1])
+        with pytest.MonkeyPatch.context() as patch:
+            await trial.deafen(patch)
+            if change.is_connected:
+                world.hub.heal()
+            await trial.do(change.missed, "missed")
+            if by_snapshot:
+                await trial.compact()
+            else:
+                world.hub.heal()
+            if not is_behind:
+                patch.undo()
+                world.hub.heal()
+                await let_pass(1)
+            await let_pass(0.1)
+            sent = asyncio.gather(*[probe.send(probe) for probe in trial.probes.values()])
+            await let_pass(0.1)
+        world.hub.heal()
+        try:
+            return dict(zip(trial.probes, await sent, strict=True)) | await trial.documents()
+        finally:
+            trial.parser.close()
+            for client in trial.near, trial.far:
+                await client.server.close(drain_s=0)
+
+
+def answers(change: Change, *, writes: bool, is_behind: bool, by_snapshot: bool = False) -> dict[str, str]:
+    """Return the answers to all writes or to all reads, and the documents that exist afterwards."""
+    with asyncio.Runner(loop_factory=lambda: SteadyLoop(0)) as runner:
+        return runner.run(_answers(change, writes=writes, is_behind=is_behind, by_snapshot=by_snapshot))
