@@ -444,6 +444,8 @@ class FakeBackend:
         fate = fate_of_one(record) if record.whole is None else fate_of_bulk(record, [])
         return fate._replace(fingerprint=record.fingerprint)
 
+    transaction_outcome = request_outcome
+
     # The cluster ----------------------------------------------------------------------------------
 
     async def note_restore(
