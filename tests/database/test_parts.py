@@ -445,12 +445,9 @@ async def test_what_a_part_remembers_of_other_documents_does_not_answer_a_bulk(
     await database.drop_collection(world.request(), "shop", "orders")
     await database.create_collection(world.request(), "shop", "orders", second)
     for retry in (write, create):
-        if second:
-            with pytest.raises(KeyExpired, match="an earlier collection"):
-                await retry()
-        else:
-            codes = await retry()
-            assert (len(codes), "outcome_unknown" in codes) == (len(IDS), True)
+        with pytest.raises(KeyExpired, match="an earlier collection"):
+            await retry()
+    assert (await database.collection_info(world.request(), "shop", "orders")).document_count == 0
 
 
 async def test_a_whole_collection_remembers_keys_at_home(world: World) -> None:

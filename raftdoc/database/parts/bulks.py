@@ -4,6 +4,9 @@ If they belong together (all or nothing, or one after the other), `transactions`
 
 Every group does its piece as the group of a database with one part does a whole bulk, and remembers it under the
 request's key. Home remembers how many documents the request has, so that `requests/{key}` can tell whether all is done.
+
+A bulk that may take several commands can reach a new collection of its name, where a retry is divided in another way.
+So home first ties its key, also a fresh one, to the collection by which it was divided, and refuses it for any other.
 """
 
 from __future__ import annotations
@@ -19,14 +22,7 @@ from raftdoc.database.parts.home import Home
 from raftdoc.database.places import Places
 from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk import Bulk, Items, error_of_all, failed_outcome
-from raftdoc.database.writes.bulk_writes import (
-    BulkItem,
-    BulkResult,
-    BulkWrites,
-    chunks_of,
-    failed_results,
-    permitted_items,
-)
+from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, BulkWrites, failed_results, permitted_items
 from raftdoc.document import DocumentId
 from raftdoc.errors import Moved, RaftdocError
 from raftdoc.limits import DOCUMENT_BYTES_MAX
@@ -79,7 +75,9 @@ class PartBulks:
         ids = [id for id, _ in items]
         await self._home.prepare_bulk(request, database, collection, ids, creates=True)
         try:
-            answers = await self._do(request, database, collection, ids, create, are_joined=atomic)
+            answers = await self._do(
+                request, database, collection, ids, create, Mode.ATOMIC if atomic else Mode.UNORDERED
+            )
         except _Divided:
             steps = [BulkItem(id, insert(id, document), None, len(document)) for id, document in items]
             done = await self._joined.write(
@@ -115,11 +113,8 @@ class PartBulks:
         creates = any(creates_document(item.step) for item in items)
         ids = [item.id for item in items]
         await self._home.prepare_bulk(request, database, collection, ids, creates=creates)
-        has_chunks = mode != Mode.ATOMIC and len(chunks_of(items)) > 1
         try:
-            answers = await self._do(
-                request, database, collection, ids, write, are_joined=mode != Mode.UNORDERED, has_chunks=has_chunks
-            )
+            answers = await self._do(request, database, collection, ids, write, mode)
         except _Divided:
             return await self._joined.write(request, database, collection, items, mode=mode, bytes_max=bytes_max)
         if len(answers) == 1:
@@ -143,14 +138,12 @@ class PartBulks:
         collection: str,
         ids: Sequence[DocumentId],
         act: Callable[[Request, Sequence[int]], Awaitable[T]],
-        *,
-        are_joined: bool,
-        has_chunks: bool = False,
+        mode: Mode,
     ) -> list[tuple[Sequence[int], T | RaftdocError]]:
         """Do what concerns each group there. Return the positions of its documents, and its answer.
 
         Raises:
-            _Divided: the documents `are_joined`, and in several groups. Nothing was done.
+            _Divided: the bulk is atomic or ordered, and its documents are in several groups. Nothing was done.
             RaftdocError: what stopped every group.
         """
 
@@ -179,16 +172,17 @@ class PartBulks:
                 return await self._home.follow(request, database, collection, again, moved, ids=ids)
 
         async def in_groups() -> list[tuple[Sequence[int], T | RaftdocError]]:
+            spread = self._places.spread(database, collection)
             pieces = await self._places.divide(database, collection, ids)
-            if are_joined and len(pieces) > 1:
+            if mode != Mode.UNORDERED and len(pieces) > 1:
                 # Perhaps only since the last attempt: the collection may have been made anew.
                 raise _Divided
             whole = Whole(len(pieces), len(ids), is_ordered=False) if len(pieces) > 1 else None
             claiming = request
-            if has_chunks and not self._places.spread(database, collection).is_whole:
-                # Safety: a later chunk may reach a new collection of this name, where a retry goes to other groups.
+            if len(ids) > 1 and mode != Mode.ATOMIC and not spread.is_whole:
+                # Safety: only apply knows whether one command is enough.
                 claiming = replace(request, is_key_fresh=False)
-            await self._home.claim(claiming, database, collection, whole)
+            await self._home.claim(claiming, database, collection, whole, spread)
             asked = [request.in_part(group) for group in pieces]
             acts = [do(part, positions) for part, positions in zip(asked, pieces.values(), strict=True)]
             answers = await asyncio.gather(*acts, return_exceptions=True)

@@ -32,7 +32,7 @@ from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.decide_commands import is_decision
 from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, Outcome, Whole
 from raftdoc.statemachine.requests import PART_MARK
-from raftdoc.statemachine.service import CLAIMED, is_claim
+from raftdoc.statemachine.service import CLAIMED, PLAIN, Spread, is_claim
 
 log = logging.getLogger("raftdoc.database")
 
@@ -124,13 +124,21 @@ class Home:
             raise KeyExpired(CLAIMED_EARLIER) from error
 
     async def claim(
-        self, request: Request, database: str, collection: str, whole: Whole | None = None, *, must_exist: bool = False
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        whole: Whole | None = None,
+        divided_by: Spread | None = None,
+        *,
+        must_exist: bool = False,
     ) -> None:
         """Have home remember a caller's own key, before other groups do the write.
 
         `whole` describes a write of several groups.
 
         Raises:
+            Moved: the write was `divided_by` other options than the collection has now. The key stays free.
             KeyReused: it belongs to another request.
             KeyExpired: it belongs to a write to an earlier collection of this name.
             NotFound: the collection `must_exist`, and is missing, or was for another attempt. The key remembers that.
@@ -141,7 +149,10 @@ class Home:
         # Safety: this comes first. The next database of this name must not remember what `learn` finds in this one.
         record = await self._places.record(database, deadline_ns=request.deadline_ns)
         info = await self.learn(request, database, collection, creates=False)
-        if info is not None and info.options.get("whole"):
+        spread = PLAIN if info is None else Spread(info.options.get("near"), info.options.get("whole", False))
+        if divided_by not in (None, spread):
+            raise Moved(spread.near, is_whole=spread.is_whole)
+        if spread.is_whole:
             # Home does the write itself.
             return
         if not record.parts:

@@ -7,7 +7,7 @@ line counts. Each transaction has a key that remembers its results, so a retry g
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -56,12 +56,9 @@ class JoinedBulks:
         chunks = chunks_of(items)
         whole = whole_of(LEVEL_MAX, len(chunks), len(items), mode)
         earlier = EarlierChunks(request, database, collection)
-        claim = None
         if request.idempotency is not None:
             at_home = await self._transactions.at_home(request, database)
             await earlier.read(self._find_replay, at_home, len(chunks))
-            if request.is_key_fresh:
-                claim = self._transactions.lone_part_claim(request, database, collection, [item.id for item in items])
         results: list[StepResult] = []
         is_replayed, time_ms = True, 0
         for position, chunk in enumerate(chunks):
@@ -70,7 +67,7 @@ class JoinedBulks:
                 asked = replace(request, idempotency=key, indexes=(), violations=None)
                 try:
                     request.check_wanted()
-                    send = partial(self._write_chunk, asked, database, collection, left, mode, bytes_max, claim)
+                    send = partial(self._write_chunk, asked, database, collection, left, mode, bytes_max)
                     outcome = await earlier.replay_or_send(key, send)
                 except RaftdocError as error:
                     if not results:
@@ -105,7 +102,6 @@ class JoinedBulks:
         chunk: Sequence[BulkItem],
         mode: Mode,
         bytes_max: int,
-        claim: Callable[[], Awaitable[None]] | None,
     ) -> Outcome:
         """Do the lines of a chunk up to the first that is refused, and return the outcome with their results.
 
@@ -115,8 +111,6 @@ class JoinedBulks:
         refused: StepResult | None = None
         moved_count = 0
         while True:
-            if claim is not None:
-                await claim()
             outcome = await self._transactions.commit(
                 request,
                 database,

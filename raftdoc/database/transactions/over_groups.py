@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Container, Mapping, Sequence
 from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -150,27 +150,6 @@ class GroupTransactions:
     async def at_home(self, request: Request, database: str) -> Request:
         """Return a request for the home group, which has the records of ordered bulks."""
         return request.in_part((await self._places.record(database, deadline_ns=request.deadline_ns)).group)
-
-    def lone_part_claim(
-        self, request: Request, database: str, collection: str, ids: Sequence[DocumentId]
-    ) -> Callable[[], Awaitable[None]]:
-        """Return the step that an ordered bulk takes right before each commit, if it has a fresh key.
-
-        Safety: its collection may be created again, so that one part has all its documents. That part does a retry
-        alone, unless it was told that home decides. The step raises KeyExpired if the part may have done one already.
-        """
-        known: Spread | None = None
-
-        async def claim() -> None:
-            nonlocal known
-            while known != (spread := self._places.spread(database, collection)):
-                known = spread
-                groups = list(await self._places.divide(database, collection, ids))
-                request.check_bound(database, groups[0])
-                if len(groups) == 1 and not spread.is_whole and await self._home.claim_in(groups, request, database):
-                    raise KeyExpired(CLAIMED_EARLIER)
-
-        return claim
 
     async def _check_refusal(
         self,
