@@ -450,6 +450,30 @@ async def test_what_a_part_remembers_of_other_documents_does_not_answer_a_bulk(
     assert (await database.collection_info(world.request(), "shop", "orders")).document_count == 0
 
 
+@pytest.mark.parametrize("is_insert", [True, False], ids=["inserts", "lines"])
+async def test_a_part_that_keeps_a_key_longer_than_home_does_not_answer_for_other_documents(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_insert: bool
+) -> None:
+    """Home gets a key before the parts, so it expires there first. Then home cannot refuse the retry."""
+    claim = commands.claim
+    monkeypatch.setattr(commands, "claim", lambda id, key: claim(id, key._replace(retention_ms=0)))
+    database, items = world.database("n1"), [(id, orjson.dumps({"_id": id})) for id in IDS]
+    bulk = [BulkItem(id, update_steps.insert(id, text), None, 20) for id, text in items]
+
+    async def send() -> None:
+        place = world.request(key="k"), "shop", "orders"
+        if is_insert:
+            await database.create_documents(*place, items, atomic=False)
+        else:
+            await database.write_bulk(*place, bulk, mode=Mode.UNORDERED, bytes_max=MIB)
+
+    await send()
+    await database.drop_collection(world.request(), "shop", "orders")
+    await database.create_collection(world.request(), "shop", "orders", {"near": "-"})
+    with pytest.raises(KeyExpired, match="an earlier collection"):
+        await send()
+
+
 async def test_a_whole_collection_remembers_keys_at_home(world: World) -> None:
     await world.database("n1").create_collection(world.request(), "shop", "orders", {"whole": True})
     first = await put(world, "n2", "ada", world.request(key="k"))
