@@ -255,3 +255,13 @@ async def test_a_bulk_that_the_driver_reports_as_refused_by_a_busy_node_was_not_
     with pytest.raises(ClientBulkWriteException, match="too much work"):
         await client.bulk_write([UpdateMany({}, {"$inc": {"n": 1}}, namespace="shop.orders")])
     assert await orders.find_one() == {"_id": 1, "n": 0}
+
+
+async def test_a_retry_after_a_drop_is_in_doubt_and_no_internal_error(world: World, wire: Wire) -> None:
+    await world.database("n1").create_database(world.request(), "spread", {"parts": 2})
+    named = {"documents": [{"_id": id} for id in range(9)], "lsid": SESSION, "txnNumber": bson.Int64(1)}
+    assert (await wire.command("spread", insert="orders", ordered=False, **named))["n"] == 9
+    await wire.command("spread", drop="orders")
+    refused = await wire.command("spread", insert="orders", ordered=False, **named)
+    assert (refused["code"], refused["codeName"]) == (217, "IncompleteTransactionHistory")
+    assert refused["errmsg"].endswith("may be done")
