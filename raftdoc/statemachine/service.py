@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import lru_cache
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgpack
 import orjson
@@ -123,9 +123,12 @@ def is_claim(data: object) -> bool:
 
 @lru_cache(maxsize=OPTIONS_KEPT)
 def spread_of(options: bytes) -> Spread:
-    """Return how a collection with these options is spread."""
-    members = orjson.loads(options)
-    return Spread(members.get("near"), members.get("whole", False))
+    """Return how a collection with these stored options is spread."""
+    return spread_in(orjson.loads(options))
+
+
+def spread_in(options: Mapping[str, Any]) -> Spread:
+    return Spread(options.get("near"), options.get("whole", False))
 
 
 def load_service(engine: Engine, keys: GroupKeys) -> Service | None:

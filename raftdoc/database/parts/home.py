@@ -32,7 +32,7 @@ from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.decide_commands import is_decision
 from raftdoc.statemachine.outcome import CollectionInfo, Idempotency, Outcome, Whole
 from raftdoc.statemachine.requests import PART_MARK
-from raftdoc.statemachine.service import CLAIMED, PLAIN, Spread, is_claim
+from raftdoc.statemachine.service import CLAIMED, PLAIN, Spread, is_claim, spread_in
 
 log = logging.getLogger("raftdoc.database")
 
@@ -149,7 +149,7 @@ class Home:
         # Safety: this comes first. The next database of this name must not remember what `learn` finds in this one.
         record = await self._places.record(database, deadline_ns=request.deadline_ns)
         info = await self.learn(request, database, collection, creates=False)
-        spread = PLAIN if info is None else Spread(info.options.get("near"), info.options.get("whole", False))
+        spread = PLAIN if info is None else spread_in(info.options)
         if divided_by not in (None, spread):
             raise Moved(spread.near, is_whole=spread.is_whole)
         if spread.is_whole:
@@ -242,8 +242,8 @@ class Home:
                 return None
             await self._create(request, database, collection)
             return await self.learn(request, database, collection, creates=True, ids=ids)
-        moved = Moved(info.options.get("near"), is_whole=info.options.get("whole", False))
-        self._places.learn(database, collection, moved)
+        near, is_whole = spread_in(info.options)
+        self._places.learn(database, collection, Moved(near, is_whole=is_whole))
         return info
 
     async def learn_all(
