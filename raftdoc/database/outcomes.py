@@ -49,6 +49,7 @@ NO_COLLECTION: Final = "collection_not_found"
 CLAIMED_EARLIER: Final = (
     "the idempotency key was used for an earlier collection of this name, and what it did there is not known any more"
 )
+MADE_WHOLE: Final = "the collection was created again as a whole one during this bulk"
 
 
 def result_of(outcome: Outcome, names: dict[str, str]) -> Outcome:
@@ -61,9 +62,14 @@ def result_of(outcome: Outcome, names: dict[str, str]) -> Outcome:
     """
     if outcome.is_ok:
         return outcome
+    raise refusal_of(outcome, names)
+
+
+def refusal_of(outcome: Outcome, names: dict[str, str]) -> RaftdocError:
+    """Return the error that `result_of` raises for an outcome that is not ok."""
     error = error_of(outcome.code, names, outcome.data)
     error.replayed = outcome.replayed
-    raise error
+    return error
 
 
 def result_of_items(outcome: Outcome, names: dict[str, str], items: Sequence[DocumentId]) -> Outcome:

@@ -15,7 +15,7 @@ from raftdoc.database.transactions.bulks import JoinedBulks
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.database.writes.earlier_chunks import EarlierChunks
 from raftdoc.document import id_key
-from raftdoc.errors import DuplicateKey, KeyExpired
+from raftdoc.errors import KeyExpired
 from raftdoc.statemachine.update_steps import STEPS_MAX, ChangeKind, Mode, insert, update
 
 
@@ -35,7 +35,8 @@ async def test_a_bulk_ends_if_home_remembers_the_refusal_of_a_line(monkeypatch: 
         send = partial(database.write_bulk, mode=Mode.ORDERED, bytes_max=1000)
         with pytest.raises(KeyExpired, match="created again"):
             await send(world.request(key="k"), "work", "jobs", items)
-        with pytest.raises(DuplicateKey):
+        # The refusal of line 6 would pass for that of all lines, and their documents for stored.
+        with pytest.raises(KeyExpired, match="created again"):
             await send(world.request(key="k"), "work", "jobs", items)
         assert (await database.collection_info(world.request(), "work", "jobs")).document_count == 1
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from raftdoc.database.access.permits import as_told
-from raftdoc.database.outcomes import NO_COLLECTION, earlier_ms, result_of, result_of_items
+from raftdoc.database.outcomes import MADE_WHOLE, NO_COLLECTION, earlier_ms, result_of, result_of_items
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
 from raftdoc.database.transactions.asked import TransactionWrite
@@ -137,7 +137,7 @@ class JoinedBulks:
                 continue
             if outcome.replayed:
                 # Unlike a part, home remembers the refusal of a line. Each further try would get the same one.
-                raise KeyExpired(f"{collection} was created again as a whole collection during this bulk")
+                raise KeyExpired(MADE_WHOLE)
             reason = dict(outcome.data)
             position = reason.pop("position")
             # Safety: the locks are gone, so the lines in front of it may have another effect when they are done.

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftdoc.database.access.permits import judged, reads_what_he_writes
+from raftdoc.database.access.permits import as_told, judged, reads_what_he_writes
+from raftdoc.database.outcomes import MADE_WHOLE, refusal_of
 from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk import (
     CHUNK_BYTES,
@@ -23,7 +24,7 @@ from raftdoc.database.writes.bulk import (
 from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindReplay
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId
-from raftdoc.errors import RaftdocError
+from raftdoc.errors import KeyExpired, RaftdocError
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.outcome import Idempotency, Outcome, Whole
 from raftdoc.statemachine.update_steps import (
@@ -176,7 +177,18 @@ class _Job:
             idempotency=key,
         )
         ids = [item.id for item in chunk] if mode == Mode.ATOMIC else ()
-        return await self._writes.write(self._request, self._database, command, collection=self._collection, items=ids)
+        refusal = self._refusal_of_ordered if mode.is_ordered else None
+        return await self._writes.write(
+            self._request, self._database, command, collection=self._collection, items=ids, refusal=refusal
+        )
+
+    def _refusal_of_ordered(self, outcome: Outcome) -> RaftdocError:
+        """Return the error of all lines of a chunk."""
+        if isinstance(outcome.data, dict) and "position" in outcome.data:
+            # An earlier attempt sent the chunk as a transaction. Its refusal is of one line only.
+            return KeyExpired(MADE_WHOLE)
+        outcome = as_told(self._request, self._database, self._collection, outcome)
+        return refusal_of(outcome, {"database": self._database, "collection": self._collection})
 
     async def attempt(self, position: int, chunk: Sequence[BulkItem], mode: Mode) -> _Sent:
         """As `send`; an error is what became of every item of the chunk."""
