@@ -250,6 +250,12 @@ def _is_failed_trial(pending: bytes, outcome: Outcome) -> bool:
     return bool(outcome.data["position"] == len(fields.writes) - 1)
 
 
+def refused_write(error: RaftdocError) -> int | None:
+    """Return the position of the pending write that an error refuses; None: the error is about something else."""
+    place = (error.pointer or "").removeprefix("/pending/").partition("/")[0]
+    return int(place) if place.isdecimal() else None
+
+
 def _refusal_of_pending(pending: bytes, outcome: Outcome, numbers: Sequence[int] | None) -> RaftdocError:
     """Return the error of a read whose pending writes cannot be done."""
     position = outcome.data.get("position") if isinstance(outcome.data, dict) else None

@@ -14,6 +14,7 @@ import orjson
 
 from raftdoc.database.access.permits import narrowed
 from raftdoc.database.database import Database
+from raftdoc.database.queries import refused_write
 from raftdoc.database.requests import Request
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.updates.plan import Plan, Wanted
@@ -24,7 +25,7 @@ from raftdoc.errors import DuplicateKey, NotFound, RaftdocError, TooLarge
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import Transaction, Transactions, encode_pending, overtaken, refused_write, seeing
+from raftdoc.gateway.transactions import Transaction, Transactions, encode_pending, overtaken, seeing
 from raftdoc.gateway.unique_values import TakenValues, Versions
 from raftdoc.gateway.write_conflicts import check_reads, check_rivals, watch_driver
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, MIB

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
+from raftdoc.database.queries import refused_write
 from raftdoc.database.requests import Request
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
@@ -47,8 +48,6 @@ HELD_BYTES_MAX: Final = 256 * MIB
 """Of the writes, the filters and the waiting commands of all open transactions."""
 VERSIONS_BYTES_MAX: Final = 4 * MIB
 """Of the old documents that a transaction keeps, so that its reads can leave out writes."""
-PENDING: Final = "/pending/"
-"""In front of the position of a held write, where an error of a read points to it."""
 
 
 @dataclass(slots=True, weakref_slot=True)
@@ -353,12 +352,6 @@ def gone(key: str) -> CommandRefused:
 def overtaken(error: RaftdocError) -> CommandRefused:
     """Return what tells a driver to begin a transaction again, because another client was quicker."""
     return CommandRefused(f"WriteConflict: {error.detail}", WRITE_CONFLICT, labels=(TRANSIENT,))
-
-
-def refused_write(error: RaftdocError) -> int | None:
-    """Return the position of the held write that a read could not see done; None: the error is about something else."""
-    place = (error.pointer or "").removeprefix(PENDING).partition("/")[0]
-    return int(place) if place.isdecimal() else None
 
 
 @contextmanager

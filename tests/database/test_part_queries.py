@@ -149,6 +149,15 @@ async def test_a_pending_write_that_cannot_be_done_is_named_by_its_place_among_a
         assert refused.value.pointer == "/pending/20"
 
 
+async def test_of_several_refused_pending_writes_the_first_is_named(world: World) -> None:
+    for first in range(6):
+        writes = [inserted("orders", f"o{n}", {}) for n in range(first, 20)]
+        for node in ("n1", "n4"):
+            with pytest.raises(DuplicateKey) as refused:
+                await ask(world, node, "shop", "orders/count", {}, pending=commands.transaction([], writes))
+            assert refused.value.pointer == "/pending/0"
+
+
 async def test_who_reads_a_collection_that_is_not_there_learns_that_of_every_part(world: World) -> None:
     for node in ("n1", "n4"):
         request = world.request()

@@ -43,6 +43,18 @@ async def test_many_documents_are_created_in_their_order(spread: Any) -> None:
     assert await spread.distinct("_id") == [*range(2 * COUNT)]
 
 
+async def test_an_insert_in_a_transaction_ends_at_its_first_duplicate(client: Any, spread: Any) -> None:
+    documents = [{"_id": number} for number in range(COUNT)]
+    await spread.insert_many(documents)
+    for first in range(6):
+        async with client.start_session() as session:
+            await session.start_transaction()
+            with pytest.raises(BulkWriteError) as refused:
+                await spread.insert_many([{"_id": -1}, *documents[first:]], session=session)
+        (error,) = refused.value.details["writeErrors"]
+        assert (error["keyValue"], refused.value.details["nInserted"]) == ({"_id": first}, 1)
+
+
 async def test_a_refused_insert_that_is_sent_again_has_the_same_answer(spread: Any) -> None:
     await spread.insert_one({"_id": 20})
     command = {"insert": "orders", "documents": [{"_id": number} for number in range(COUNT)], **RETRIED}

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgpack
 
 from raftdoc.database.places import Places
+from raftdoc.database.queries import refused_write
+from raftdoc.database.together import together
 from raftdoc.document.key import decode_key
+from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.statemachine.transaction_commands import Transaction
 from raftdoc.statemachine.update_steps import ChangeKind, EncodedChange, StepKind
+
+S = TypeVar("S")
+T = TypeVar("T")
 
 WITH_CHANGE: Final = (StepKind.UPDATE, StepKind.DELETE)
 NOTHING: Final[EncodedChange] = (int(ChangeKind.UPDATE), b"", None, None)
@@ -53,3 +59,26 @@ class PendingWrites:
             command = msgpack.packb(fields._replace(changes=changes, writes=writes))
             self._shares[group] = PendingShare(command, numbers)
         return self._shares[group]
+
+
+async def ask_all(ask: Callable[[S], Awaitable[T]], shares: Iterable[S]) -> list[T]:
+    """Ask for shares of a read at the same time, and return their answers.
+
+    Raises:
+        RaftdocError: the refusal of the earliest pending write, whichever part is quickest. Other errors come at once.
+    """
+    refusals: dict[int, RaftdocError] = {}
+
+    async def answer(share: S) -> Any:
+        try:
+            return await ask(share)
+        except RaftdocError as error:
+            if (position := refused_write(error)) is None:
+                raise
+            refusals[position] = error
+            return None
+
+    answers = await together(map(answer, shares))
+    if refusals:
+        raise refusals[min(refusals)]
+    return answers

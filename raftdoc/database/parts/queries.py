@@ -20,7 +20,7 @@ from raftdoc.database.calls.values import ShareOfPart
 from raftdoc.database.cuts.cuts import Cuts
 from raftdoc.database.memory_breaker import can_hold_much
 from raftdoc.database.parts.home import Home
-from raftdoc.database.parts.pending import PendingShare, PendingWrites
+from raftdoc.database.parts.pending import PendingShare, PendingWrites, ask_all
 from raftdoc.database.places import Place, Places
 from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
@@ -317,11 +317,11 @@ class PartQueries:
 
         batches = self._by_node(places, terms, request.cut, is_shared_out=is_shared_out)
         found: dict[int, ShareAnswer | None] = {}
-        for parts, answers in zip(batches, await together(map(ask, batches)), strict=True):
+        for parts, answers in zip(batches, await ask_all(ask, batches), strict=True):
             found |= zip(parts, answers, strict=True)
         # A group that its node did not have is found by the road alone.
         missed = [[part] for part, answer in found.items() if answer is None]
-        for (part,), (answer,) in zip(missed, await together(map(ask, missed)), strict=True):
+        for (part,), (answer,) in zip(missed, await ask_all(ask, missed), strict=True):
             found[part] = answer
         return {part: answer for part, answer in found.items() if answer is not None}
 
@@ -407,10 +407,10 @@ class PartQueries:
         gathered = Gathered()
         states: list[Request] = []
         try:
-            if all(map(self._is_led_here, wanted)):
+            if all(pending is None for *_, pending in wanted) and all(map(self._is_led_here, wanted)):
                 # Nearly always, there is nothing to wait for.
                 return [await answer(*each) for each in wanted]
-            return await together([answer(*each) for each in wanted])
+            return await ask_all(lambda each: answer(*each), wanted)
         finally:
             request.take_in_all(states)
 
