@@ -386,6 +386,29 @@ def test_a_pipeline_with_a_limit_reads_little_more_than_it_needs(numbers: Pair) 
     assert ask(numbers.many, "aggregate", {"pipeline": pipeline}).stats.documents_examined < 250
 
 
+@pytest.mark.parametrize(
+    "stages", [[{"$sort": {"b": -1}}, {"$limit": 100}], [{"$sample": {"size": 100}}]], ids=["sort", "sample"]
+)
+def test_a_part_sends_about_its_share_of_a_limited_sort_or_a_sample(
+    monkeypatch: pytest.MonkeyPatch, numbers: Pair, stages: list[Body]
+) -> None:
+    monkeypatch.setattr("raftdoc.query.spread.rows.PIPELINE_BYTES_MAX", 400_000)
+    body = {"pipeline": [{"$set": {"text": "x" * 1000}}, *stages]}
+    assert len(set(ask(numbers.many, "aggregate", body).documents)) == 100
+    with pytest.raises(QueryOverBudget, match="799"):
+        ask(numbers.many, "aggregate", body | {"max_docs_examined": 799})
+
+
+@pytest.mark.parametrize(
+    "stages",
+    [[{"$sort": {"a": 1}}, {"$skip": 10}, {"$limit": 50}], [{"$match": {"a": 3}}, {"$sample": {"size": 50}}]],
+    ids=["sort", "sample"],
+)
+def test_one_part_can_have_all_of_a_limited_sort_or_a_sample(stages: list[Body]) -> None:
+    pair = Pair([{"a": number, "b": [0] * 70} for number in range(16)], part_count=8)
+    assert len(pair.check("aggregate", {"pipeline": [{"$unwind": "$b"}, *stages]})) == 50
+
+
 @pytest.mark.parametrize("count", [8, 9, 1000])
 def test_a_pipeline_may_only_skip_and_limit_however_long_it_is(numbers: Pair, count: int) -> None:
     pipeline = [{"$skip": 1}, *[{"$limit": 3}] * (count - 1)]

@@ -98,12 +98,17 @@ def _form_of(rest: tuple[Stage, ...]) -> str:
     return forms.get(type(turn), "all")
 
 
+def _rows_needed(rest: tuple[Stage, ...], form: str) -> int | None:
+    """Return how many of the first rows of all parts the merge needs. None: all."""
+    return needed(_after(rest)) if form in ("first", "sorted", "sample") else None
+
+
 def split_aggregate(query: AggregateQuery, parts: Parts) -> Spread[FindAnswer]:
     """Return a pipeline over many parts."""
     cut = cut_of(query.pipeline)
     targets = [0] if cut.form == "nothing" else parts_for(query.selection.filter, parts)
     rest = query.pipeline.stages[cut.place :]
-    count = needed(rest) if cut.form == "first" else None
+    count = _rows_needed(rest, cut.form)
     first = dict.fromkeys(targets, (*cut, None if count is None else most(count, len(targets))))
     told = {"parts_send": cut.form, "stages_before": cut.place, "stages_after": len(_after(rest))}
     return Spread(first, partial(_merge, query, cut), told=told, joined=joined_by(rest))
@@ -269,14 +274,15 @@ def _merge(query: AggregateQuery, cut: Cut, answers: Answers, context: Context) 
     rest = query.pipeline.stages[cut.place :]
     check_memory(answers.values(), _pointer(cut.place, rest))
     ahead = 0
-    if cut.form == "first":
-        count = needed(rest)
-        assert count is not None, rest
+    count = _rows_needed(rest, cut.form)
+    if count is not None:
         lacking = yield from _lacking(answers, count)
         if lacking:
             yield Again(dict.fromkeys(lacking, (*cut, count)))
             return
-        ahead = max(0, sum(answer.rest[0] for answer in answers.values()) - count)
+        if cut.form == "first":
+            # A sort or a sample examines the same documents, however many it sends.
+            ahead = max(0, sum(answer.rest[0] for answer in answers.values()) - count)
     examined = sum(answer.rest[1] for answer in answers.values())
     check_examined(examined - ahead, query.selection.documents_max)
     yield from _finish(rest, cut.form, answers, context)
