@@ -74,8 +74,8 @@ def read_json(
 ) -> Iterator[Record]:
     """Yield the documents of a text in UTF-8.
 
-    `is_array_expected`: a file that is one object with a list of objects in it is asked about, for the list may be what
-    was meant. `member`: the name of this list, if the caller says so.
+    `is_array_expected`: a file that is one object with a list of objects and no `_id` is asked about, for the list may
+    be what was meant. `member`: the name of this list, if the caller says so.
 
     Raises:
         BadFile: names the line.
@@ -93,15 +93,16 @@ def read_json(
     second = next(records, None)
     if first is None:
         return iter(())
-    if second is None:
+    if second is not None:
+        return chain((first, second), records)
+    if first.id is None:
         if _COUCHDB.match(first.text):
             raise BadFile(f"the file is one object. {COUCHDB_ADVICE}")
         whole = orjson.loads(first.text)
         _ask_about_lists(whole)
         if _is_like_table(whole):
             notes.guess(ONE_OBJECT)
-        return iter((first,))
-    return chain((first, second), records)
+    return iter((first,))
 
 
 def _advice(text: bytes) -> str:

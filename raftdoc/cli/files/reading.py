@@ -330,9 +330,8 @@ def _without_look(file: io.BufferedReader, kind: str, options: ReadOptions, note
         return iter(())
     if kind == "parquet":
         return read_parquet(file, notes, ignore_blanks=options.table.ignore_blanks)
-    is_array_expected = kind == "json" and options.kind is None
     text = unfenced(text_of(file, options.encoding))
-    return read_json(text, notes, is_array_expected=is_array_expected, member=options.member)
+    return read_json(text, notes, is_array_expected=kind == "json", member=options.member)
 
 
 def _kind_of(file: io.BufferedReader, name: str, options: ReadOptions) -> str:
@@ -359,7 +358,7 @@ def _kind_of(file: io.BufferedReader, name: str, options: ReadOptions) -> str:
         raise BadFile(f"{name} is a dump of MongoDB, in BSON: make JSON of it with bsondump, and import that")
     start = start_of(file, options.encoding)
     if start.startswith(("{", "[")):
-        return "ndjson"
+        return "json"
     if separators_of(sample_of(start.splitlines())):
         return "csv"
     raise BadFile(f"the format of {name} cannot be recognised: use --format csv, or another of {', '.join(FORMATS)}")

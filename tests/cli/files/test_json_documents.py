@@ -107,6 +107,22 @@ def test_the_own_lines_of_couchbackup_are_not_documents(tmp_path: Path, name: st
     assert read(written(tmp_path, name, json.dumps(package))) == [package]
 
 
+@pytest.mark.parametrize(("name", "kind"), [("dump", None), ("dump.txt", None), ("dump", "json"), ("a.json", "json")])
+def test_only_ndjson_takes_a_wrapped_list_for_one_document(tmp_path: Path, name: str, kind: str | None) -> None:
+    """A pipe has no ending either."""
+    path = written(tmp_path, name, '{"docs": [{"_id": "a"}, {"_id": "b"}]}')
+    with pytest.raises(Unclear, match="--member docs"):
+        read(path, kind=kind)
+    assert len(read(path, kind="ndjson")) == 1
+
+
+@pytest.mark.parametrize("name", ["dump", "a.json"])
+def test_one_object_with_an_id_is_a_document(tmp_path: Path, name: str) -> None:
+    """As an export of one document writes it."""
+    order = {"_id": 0, "lines": [{"a": 1}]}
+    assert read(written(tmp_path, name, json.dumps(order))) == [order]
+
+
 def test_other_rows_are_offered_as_documents(tmp_path: Path) -> None:
     with pytest.raises(Unclear, match="--member rows"):
         read(written(tmp_path, "a.json", '{"total_rows": 1, "offset": 0, "rows": [{"id": "a", "name": "Ada"}]}'))
