@@ -41,6 +41,10 @@ COUCHDB_ADVICE: Final = (
 )
 _COUCHBACKUP_HEADER: Final = re.compile(rb'\{"name": ?"@cloudant/couchbackup", ?"version": ?"[^"]*", ?"mode":')
 _COUCHBACKUP_RESUMED: Final = b'{"marker":"@cloudant/couchbackup:resume"}'
+COUCHBACKUP_NOTE: Final = (
+    "left out the header of couchbackup. Unless it ran with --mode shallow, deleted and losing revisions "
+    "become ordinary documents, and can take the place of the winning ones"
+)
 ONE_OBJECT: Final = (
     "read a file that is one object as one document. If it is a table, write it as a list of its rows "
     '(in pandas, with orient="records")'
@@ -85,7 +89,7 @@ def read_json(
     start, line = _first_line(file)
     records = _records(start, file, line)
     if _COUCHBACKUP_HEADER.match(start):
-        notes.guess("left out the header of couchbackup. Revisions with _deleted become ordinary documents")
+        notes.guess(COUCHBACKUP_NOTE)
         return (record for record in records if record.line != line and record.text != _COUCHBACKUP_RESUMED)
     if not is_array_expected or start.lstrip().startswith(b"["):
         return records

@@ -11,7 +11,7 @@ from raftdoc.cli.files.bad_file import BadFile, Unclear
 from raftdoc.cli.files.json_documents import READ_BYTES, TEXT_BYTES_MAX
 from raftdoc.cli.main import main
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
-from tests.cli.files.reading_files import read, written
+from tests.cli.files.reading_files import noted, read, written
 
 TWO = [{"a": 1}, {"a": 2.0, "b": "x\ny"}]
 
@@ -105,6 +105,13 @@ def test_the_own_lines_of_couchbackup_are_not_documents(tmp_path: Path, name: st
     lines = [package | {"mode": "full"}, [{"_id": "a"}], {"marker": "@cloudant/couchbackup:resume"}, [{"_id": "b"}]]
     assert read(written(tmp_path, name, "\n".join(map(json.dumps, lines)))) == [{"_id": "a"}, {"_id": "b"}]
     assert read(written(tmp_path, name, json.dumps(package))) == [package]
+
+
+def test_a_file_of_couchbackup_gets_a_warning_of_losing_revisions(tmp_path: Path) -> None:
+    text = '{"name":"@cloudant/couchbackup","version":"2.11.12","mode":"full"}\n[{"_id":"a"}]'
+    (said,) = noted(written(tmp_path, "a.txt", text)).guesses
+    assert "--mode shallow" in said
+    assert "losing revisions" in said
 
 
 @pytest.mark.parametrize(("name", "kind"), [("dump", None), ("dump.txt", None), ("dump", "json"), ("a.json", "json")])
