@@ -95,6 +95,8 @@ async def test_one_survivor_of_three_goes_on_with_all_that_it_has(tmp_path: Path
         for node in lost:
             code, text = await raftdoc("remove", node.id, "--url", survivor.url)
             assert code == 0, text
+            # No lost node may start again, and the removal needs none.
+            assert "start a node" not in text
         newcomer = await start_newcomer(cluster, survivor, "n4")
         code, text = await raftdoc("add", newcomer.id, "--url", survivor.url)
         assert code == 0, text

@@ -331,6 +331,8 @@ def _shortages(view: View, record: NodeRecord, level: int) -> list[str]:
     if record.state == "leaving":
         living = [node.id for node in view.members() if node.is_alive]
         down = [node.id for node in view.members() if not node.is_alive]
+        # A node that answers without any other is its own majority, as after a recovery.
+        is_alone = sum(node.is_alive for node in view.nodes.values()) == 1
         # Only the conductor knows for how long a node has been down.
         nodes = {id: node._replace(is_suspect=not node.is_alive) for id, node in view.nodes.items()}
         if absent := awaited(view._replace(nodes=nodes), record.id):
@@ -338,7 +340,7 @@ def _shortages(view: View, record: NodeRecord, level: int) -> list[str]:
                 f"it waits up to {SUSPECT_MINUTES} minutes for {' or '.join(absent)}, because no other node can take a "
                 "replica: start a node that is down, or drain it to go on without it"
             )
-        elif len(living) == 1 and down:
+        elif len(living) == 1 and down and not is_alone:
             # At level 1, no node can join while this one leaves.
             join = "add a new node, or " if level >= 2 else ""
             found.append(
