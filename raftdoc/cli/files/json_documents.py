@@ -87,21 +87,26 @@ def read_json(
     if member is not None:
         return _Values(b"", file, 1).read_member(member)
     start, line = _first_line(file)
-    records = _records(start, file, line)
+    # A line that is whole tells that the others are: then each is cut out and checked for itself, which is quick.
+    if _is_object(start):
+        records, is_array = _records_of_lines(start, file, line), False
+    else:
+        values = _Values(start, file, line)
+        records, is_array = values.read(), values.is_array()
     if _COUCHBACKUP_HEADER.match(start):
         notes.guess(COUCHBACKUP_NOTE)
         return (record for record in records if record.line != line and record.text != _COUCHBACKUP_RESUMED)
-    if not is_array_expected or start.lstrip().startswith(b"["):
+    if not is_array_expected or is_array:
         return records
     first = next(records, None)
     second = next(records, None)
     if first is None:
         return iter(())
+    if first.id is None and _COUCHDB.match(first.text):
+        raise BadFile(f"the file begins with an object that has rows. {COUCHDB_ADVICE}")
     if second is not None:
         return chain((first, second), records)
     if first.id is None:
-        if _COUCHDB.match(first.text):
-            raise BadFile(f"the file is one object. {COUCHDB_ADVICE}")
         whole = orjson.loads(first.text)
         _ask_about_lists(whole)
         if _is_like_table(whole):
@@ -139,11 +144,7 @@ def _first_line(file: io.BufferedReader) -> tuple[bytes, int]:
     return start, line
 
 
-def _records(start: bytes, file: io.BufferedReader, line: int) -> Iterator[Record]:
-    # A line that is whole tells that the others are: then each is cut out and checked for itself, which is quick.
-    if not _is_object(start):
-        yield from _Values(start, file, line).read()
-        return
+def _records_of_lines(start: bytes, file: io.BufferedReader, line: int) -> Iterator[Record]:
     for number, text in enumerate(chain((start,), file), line):
         if _has_nothing(text):
             continue
@@ -180,8 +181,12 @@ class _Values:
         """Up to here the line ends are in `_line`."""
         self._decoder = json.JSONDecoder()
 
+    def is_array(self) -> bool:
+        """Return whether the next value is an array."""
+        return self._next() == "["
+
     def read(self) -> Iterator[Record]:
-        if self._next() == "[":
+        if self.is_array():
             yield from self._array()
             if self._next():
                 raise BadFile(f"line {self._here()}: {self._shown()} stands behind the end of the array")

@@ -130,6 +130,20 @@ def test_one_object_with_an_id_is_a_document(tmp_path: Path, name: str) -> None:
     assert read(written(tmp_path, name, json.dumps(order))) == [order]
 
 
+@pytest.mark.parametrize("before", ["\x1e", "/* orders */\n"])
+def test_an_array_of_one_document_is_not_one_object(tmp_path: Path, before: str) -> None:
+    orders = [{"lines": [{"a": 1}]}]
+    assert read(written(tmp_path, "dump", before + json.dumps(orders))) == orders
+
+
+def test_several_answers_of_couchdb_are_refused_like_one(tmp_path: Path) -> None:
+    page = '{"total_rows": 2, "offset": 0, "rows": [{"id": "a", "key": "a", "doc": {"_id": "a"}}]}\n'
+    path = written(tmp_path, "dump", 2 * page)
+    with pytest.raises(BadFile, match="CouchDB"):
+        read(path)
+    assert len(read(path, kind="ndjson")) == 2
+
+
 def test_other_rows_are_offered_as_documents(tmp_path: Path) -> None:
     with pytest.raises(Unclear, match="--member rows"):
         read(written(tmp_path, "a.json", '{"total_rows": 1, "offset": 0, "rows": [{"id": "a", "name": "Ada"}]}'))
