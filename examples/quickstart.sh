@@ -20,15 +20,18 @@ say "a document, written on one node ..."
 "${curl[@]}" -X PUT "$first$orders/docs/42" "${json[@]}" --data '{"customer": "ada", "total": 9.5}'; echo
 
 say "... and read on another"
-etag=$("${curl[@]}" --include "$last$orders/docs/42" | tee /dev/stderr | tr -d '\r' | sed -n 's/^[Ee][Tt]ag: //p')
+answer=$("${curl[@]}" --include "$last$orders/docs/42")
+echo "$answer"
+etag=$(echo "$answer" | tr -d '\r' | sed -n 's/^[Ee][Tt]ag: //p')
 
 say "replaced only if it is still what was read"
 "${curl[@]}" -X PUT "$last$orders/docs/42" "${json[@]}" --header "If-Match: $etag" --data '{"customer": "ada", "total": 12}'; echo
 
 say "the second to try it is refused"
-status=$(curl --silent --max-time 15 --write-out '\n%{http_code}' -X PUT "$first$orders/docs/42" "${json[@]}" \
-    --header "If-Match: $etag" --data '{"customer": "ada", "total": 13}' | tee /dev/stderr | tail -1)
-[[ $status == 412 ]]
+answer=$(curl --silent --max-time 15 --write-out '\n%{http_code}' -X PUT "$first$orders/docs/42" "${json[@]}" \
+    --header "If-Match: $etag" --data '{"customer": "ada", "total": 13}')
+echo "$answer"
+[[ $(echo "$answer" | tail -1) == 412 ]]
 
 say "many at once, a line each"
 printf '{"_id": "a%d", "customer": "bob"}\n' 1 2 3 |

@@ -38,3 +38,12 @@ def test_quickstart_with_curl_runs_twice(cluster: DevProcess) -> None:
         ended = run("bash", str(EXAMPLES / "quickstart.sh"), cluster.urls[0], cluster.urls[-1])
         assert ended.returncode == 0, ended.stdout + ended.stderr
         assert ended.stdout.endswith("# done\n")
+
+
+def test_quickstart_with_curl_keeps_the_file_that_it_appends_to(cluster: DevProcess, tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    log.write_text("earlier\n")
+    with log.open("a") as file:
+        command = ["bash", str(EXAMPLES / "quickstart.sh"), cluster.urls[0], cluster.urls[-1]]
+        subprocess.run(command, stdout=file, stderr=file, check=True, timeout=60)
+    assert log.read_text().startswith("earlier\n")
