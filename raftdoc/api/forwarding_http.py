@@ -108,7 +108,6 @@ class HttpForwarding:
     async def _ask(self, call: Call, url: str) -> Reply:
         left_ns = max(NS_PER_MS, call.request.deadline_ns - self._now_ns())
         wait_s = left_ns / NS_PER_S + GRACE_S
-        # `sock_read` counts only after the body is sent, and a node that hangs may never take all of it.
         async with asyncio.timeout(wait_s):
             response = await self._open().request(
                 # The body of a HEAD is left out at the end of the way.
@@ -118,7 +117,8 @@ class HttpForwarding:
                 data=self._body(call),
                 allow_redirects=False,
                 ssl=call.channel.nodes_tls or True,
-                timeout=aiohttp.ClientTimeout(total=None, sock_connect=1.0, sock_read=wait_s),
+                # The timer of `sock_read` can outlast a long answer, and then fails the next request of the connection.
+                timeout=aiohttp.ClientTimeout(total=None, sock_connect=1.0),
             )
         fields = "".join(
             f"{name.decode('latin-1')}: {value.decode('latin-1')}\r\n"
@@ -129,9 +129,9 @@ class HttpForwarding:
             if call.message.method == "HEAD":
                 # Nobody will read the pieces, and aiohttp would keep the connection for them.
                 response.close()
-            return Streamed(response.status, fields, _pieces(response))
+            return Streamed(response.status, fields, _pieces(response, wait_s))
         async with response:
-            return Response(response.status, fields, await response.read())
+            return Response(response.status, fields, b"".join([piece async for piece in _arriving(response, wait_s)]))
 
     def _headers(self, call: Call, left_ms: int) -> list[tuple[str, str]]:
         kept = [
@@ -173,10 +173,20 @@ def _is_write(call: Call) -> bool:
     return is_writing(pipeline)
 
 
-async def _pieces(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
+async def _arriving(response: ClientResponse, wait_s: float) -> AsyncIterator[bytes]:
+    """Yield the body of an answer. Raise TimeoutError if nothing comes for `wait_s`."""
+    while True:
+        async with asyncio.timeout(wait_s):
+            piece = await response.content.read(CHUNK_BYTES)
+        if not piece:
+            return
+        yield piece
+
+
+async def _pieces(response: ClientResponse, wait_s: float) -> AsyncIterator[bytes]:
     async with response:
         try:
-            async for piece in response.content.iter_chunked(CHUNK_BYTES):
+            async for piece in _arriving(response, wait_s):
                 yield piece
         except (aiohttp.ClientError, OSError) as error:
             raise OutcomeUnknown(f"{response.url.origin()} did not send the rest of its answer") from error

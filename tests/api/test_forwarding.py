@@ -275,3 +275,38 @@ async def test_the_head_of_a_list_keeps_no_connection_to_the_other_node(listing:
     reader, writer = await listing.get()
     with closing(writer):
         assert await asyncio.wait_for(reader.read(), TIMEOUT_S) == b""
+
+
+async def let_pass(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    """Move the clock of the loop ahead, and let the timers run that are due then."""
+    loop = asyncio.get_running_loop()
+    time = loop.time
+    monkeypatch.setattr(loop, "time", lambda: time() + seconds)
+    await asyncio.sleep(0.001)
+
+
+async def test_a_kept_connection_does_not_keep_the_deadline_of_a_long_answer(
+    listing: Listing, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await wire.send(request_bytes("GET", DOCS, Accept=NDJSON, Raftdoc_Timeout="5s"))
+    reader, writer = await listing.get()
+    with closing(writer):
+        # With so many chunks, aiohttp pauses just before the end.
+        writer.write(b"1\r\n\n\r\n" * 16_400 + b"0\r\n\r\n")
+        assert (await wire.answer()).status == 200
+        await let_pass(monkeypatch, 7)
+        await wire.send(request_bytes("DELETE", f"{DOCS}/1"))
+        await reader.read(1)
+        writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+        assert (await wire.answer()).status == 204
+
+
+async def test_a_list_breaks_off_if_the_other_node_sends_no_more(
+    listing: Listing, wire: Wire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await wire.send(request_bytes("GET", DOCS, Accept=NDJSON, Raftdoc_Timeout="30s"))
+    await wire.until(b"{}\n\r\n")
+    _, writer = await listing.get()
+    with closing(writer):
+        await let_pass(monkeypatch, 32)
+        assert await wire.rest() == b""
