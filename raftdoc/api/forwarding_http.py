@@ -112,7 +112,7 @@ class HttpForwarding:
             response = await self._open().request(
                 # The body of a HEAD is left out at the end of the way.
                 call.route.method,
-                URL(url + call.message.target, encoded=True),
+                _joined(url, call.message.target),
                 headers=self._headers(call, left_ns // NS_PER_MS),
                 data=self._body(call),
                 allow_redirects=False,
@@ -160,6 +160,12 @@ class HttpForwarding:
                 middlewares=(_once,),
             )
         return self._session
+
+
+def _joined(url: str, target: str) -> URL:
+    """Return a URL with exactly this target. A parsed one would lose a last `?`, which counts in a fingerprint."""
+    base = URL(url, encoded=True)
+    return base.with_path(base.raw_path.rstrip("/") + target, encoded=True)
 
 
 def _is_write(call: Call) -> bool:

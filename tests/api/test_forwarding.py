@@ -109,6 +109,13 @@ async def test_an_idempotency_key_is_the_same_there(filled: Api) -> None:
     assert (await filled("PUT", f"{DOCS}/1", {"n": 2}, Idempotency_Key="k")).code == "key_reused"
 
 
+@pytest.mark.parametrize("query", ["?", "?id_type=json"])
+async def test_a_target_is_sent_on_as_it_came(dying: Dying, wire: Wire, query: str) -> None:
+    """It is part of what an idempotency key stands for, and a retry may go to the other node directly."""
+    await wire.call("DELETE", f"{DOCS}/1{query}")
+    assert dying.last_head.split()[1].decode() == f"{DOCS}/1{query}"
+
+
 async def test_a_node_that_is_gone_is_passed_over(filled: Api) -> None:
     assert (await filled("PUT", "/v1/dbs/second/collections/c/docs/1", {})).status == 201
 
