@@ -32,7 +32,8 @@ def sync_folder(folder: Path) -> None:
         # A user who may write to a folder, but not read it, cannot sync it.
         return
     try:
-        os.fsync(file)
+        with naming(folder):
+            os.fsync(file)
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
