@@ -287,9 +287,10 @@ async def test_the_head_of_a_list_keeps_no_connection_to_the_other_node(listing:
 async def let_pass(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     """Move the clock of the loop ahead, and let the timers run that are due then."""
     loop = asyncio.get_running_loop()
-    time = loop.time
+    time, passed = loop.time, asyncio.Event()
+    loop.call_later(seconds, passed.set)
     monkeypatch.setattr(loop, "time", lambda: time() + seconds)
-    await asyncio.sleep(0.001)
+    await passed.wait()
 
 
 async def test_a_kept_connection_does_not_keep_the_deadline_of_a_long_answer(
