@@ -41,7 +41,10 @@ class Sealed:
     def read(self, name: str) -> bytes:
         data = self._target.read(name)
         if not data.startswith(MAGIC):
-            raise Undecrypted(f"{name} is not encrypted: leave out --key-file, or a node's backup_key_file")
+            raise Undecrypted(
+                f"{name} is not encrypted, or is damaged. To read a backup without encryption, leave out --key-file. "
+                "If this place is for encrypted backups, move it out"
+            )
         nonce, sealed = data[len(MAGIC) :][:NONCE_BYTES], data[len(MAGIC) + NONCE_BYTES :]
         try:
             opened: bytes = self._cipher.decrypt(nonce, sealed, name.encode())

@@ -9,7 +9,7 @@ import orjson
 import pytest
 
 from raftdoc.backup.manifest import MANIFEST, Manifest, encode_checked, parse_checked, shown_time
-from raftdoc.backup.sealed import KEY_BYTES, Sealed, make_key
+from raftdoc.backup.sealed import KEY_BYTES, Sealed, make_key, read_key
 from raftdoc.backup.target import Folder
 from raftdoc.cli.backup_restoring import tell_of_doubts
 from raftdoc.cli.main import main
@@ -84,6 +84,28 @@ def test_a_missing_or_wrong_key_is_told_once(
     (line,) = capsys.readouterr().err.splitlines()
     assert ("another key" if has_key else "--key-file") in line
     assert line.endswith("(3 backups are like this)")
+
+
+@pytest.mark.parametrize("left", [b"", b"raftdoc", bytes(500)], ids=["empty", "cut", "zeros"])
+def test_a_damaged_file_is_not_taken_for_one_without_encryption(tmp_path: Path, left: bytes) -> None:
+    Folder(tmp_path).write("manifest.json", left)
+    with pytest.raises(OSError, match="damaged"):
+        Sealed(Folder(tmp_path), bytes(KEY_BYTES)).read("manifest.json")
+
+
+def test_a_plain_backup_among_encrypted_ones_is_told_with_a_remedy_that_keeps_the_key(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    place, key = tmp_path / "place", tmp_path / "key"
+    place.mkdir()
+    make_key(key)
+    plain = SmallArchive(Folder(place)).add(0, 1)
+    SmallArchive(Sealed(Folder(place), read_key(key))).add(0, 2)
+    verify = ["backup", "verify", str(place), f"--key-file={key}"]
+    assert main(verify) == 1
+    assert "move it out" in capsys.readouterr().err
+    (place / "shop" / plain.name).rename(tmp_path / plain.name)
+    assert main(verify) == 0
 
 
 def test_a_backup_without_a_manifest_is_named_until_a_later_one_is_whole(
