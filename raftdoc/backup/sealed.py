@@ -14,12 +14,12 @@ from typing import Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from raftdoc.backup.manifest import Undecrypted
+from raftdoc.backup.manifest import SEALED, Undecrypted
 from raftdoc.backup.target import Target
 from raftdoc.errors import InvalidRequest
 from raftdoc.storage.folders import naming, sync_folder
 
-MAGIC: Final = b"raftdoc sealed 1\n"
+MAGIC: Final = SEALED + b" 1\n"
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
 OVERHEAD_BYTES: Final = len(MAGIC) + NONCE_BYTES + 16
