@@ -59,7 +59,8 @@ async def leader_of(client: AsyncClient) -> str:
 async def pack(shop: Shop, seconds: float) -> None:
     """Stop the worker once, whatever it is doing. The next one continues."""
     with suppress(TimeoutError):
-        await asyncio.wait_for(fulfil(shop), seconds)
+        async with asyncio.timeout(seconds):
+            await fulfil(shop)
     print("stopped the worker; the next one continues", flush=True)
     await fulfil(shop)
 

@@ -92,7 +92,8 @@ class Cluster:
 
     async def open(self) -> None:
         """Put the proxies between the nodes, start all nodes, and wait until they are ready."""
-        self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ASK_TIMEOUT_S))
+        # The timeout of aiohttp swallows a cancellation that comes in the same turn.
+        self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=None))
         (self.directory / "nodes").mkdir(parents=True, exist_ok=True)
         for source in self.founders:
             for target in self.founders:
@@ -263,7 +264,10 @@ class Cluster:
         data = None if body is None else json.dumps(body).encode()
         try:
             url = self.nodes[node].url + path
-            async with self._session.request(method, url, data=data, headers=headers) as answer:
+            async with (
+                asyncio.timeout(ASK_TIMEOUT_S),
+                self._session.request(method, url, data=data, headers=headers) as answer,
+            ):
                 return answer.status, await answer.text()
         except (aiohttp.ClientError, OSError, TimeoutError):
             return 0, ""

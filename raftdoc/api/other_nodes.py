@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from typing import Any, Final, NamedTuple
 
@@ -49,14 +50,15 @@ async def ask_node(
     # Only a node that joins needs it, and it takes long to load.
     import aiohttp
 
-    timeout = aiohttp.ClientTimeout(total=CALL_TIMEOUT_S)
     headers = {"Content-Type": "application/json"} if body is not None else {}
     if secret:
         headers["Authorization"] = f"Bearer {secret}"
     data = None if body is None else orjson.dumps(body)
     try:
         async with (
-            aiohttp.ClientSession(timeout=timeout) as session,
+            # The timeout of aiohttp swallows a cancellation that comes in the same turn.
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=None)) as session,
+            asyncio.timeout(CALL_TIMEOUT_S),
             session.request(
                 method, url, data=data, headers=headers, allow_redirects=False, ssl=tls or True
             ) as response,

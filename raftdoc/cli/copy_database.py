@@ -451,4 +451,5 @@ async def follow(copy: Copy, ended: asyncio.Event) -> None:
                 is_told = True
         known = end
         with suppress(TimeoutError):
-            await asyncio.wait_for(ended.wait(), ROUND_S)
+            async with asyncio.timeout(ROUND_S):
+                await ended.wait()

@@ -8,9 +8,11 @@ import os
 import socket
 from pathlib import Path
 
+import pytest
 import uvloop
 
 from raftdoc.api.other_nodes import ask_node
+from tests.silent_server import cancel_at_timeout
 
 
 def test_a_cancelled_call_closes_no_file_that_has_got_its_descriptor(tmp_path: Path) -> None:
@@ -31,3 +33,8 @@ def test_a_cancelled_call_closes_no_file_that_has_got_its_descriptor(tmp_path: P
     with socket.create_server(("127.0.0.1", 0)) as silent:
         for turn_count in range(10):
             uvloop.run(cancel_after(turn_count, f"http://127.0.0.1:{silent.getsockname()[1]}/"))
+
+
+def test_a_timeout_does_not_swallow_a_cancellation() -> None:
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(cancel_at_timeout(lambda port: ask_node("GET", f"http://127.0.0.1:{port}/")))

@@ -50,6 +50,19 @@ def test_nothing_swallows_what_ends_a_task() -> None:
     assert swallowed == []
 
 
+def test_no_timeout_can_swallow_a_cancellation() -> None:
+    """`asyncio.timeout` keeps it. The `wait_for` of Python 3.11 loses one that comes with the result, and the `total`
+    of aiohttp one that comes with the timeout."""
+    swallowing = [
+        f"{source.name}:{node.lineno}"
+        for source in sources("raftdoc", "examples", "jepsen-lite")
+        for node in source.nodes
+        if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in {"wait_for", "ClientTimeout"}
+        if ast.unparse(node).startswith(("asyncio.", "aiohttp.")) and "total=None" not in ast.unparse(node)
+    ]
+    assert swallowing == []
+
+
 def test_nothing_is_raised_within_except_star() -> None:
     """The Python 3.11.2 of Debian 12 puts it into a group, which the next handler does not look for."""
     raised = [

@@ -9,8 +9,10 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from jepsen_lite.cluster import PORTS, Cluster
+from jepsen_lite.cluster import PORTS, Cluster, Node
 from jepsen_lite.links import Links
+
+from tests.silent_server import cancel_at_timeout
 
 
 async def test_a_node_has_ended_when_nobody_waits_for_its_drain_any_more(tmp_path: Path) -> None:
@@ -40,3 +42,18 @@ async def test_two_runs_do_not_share_a_port_while_its_node_is_down(
     second = Cluster(tmp_path, 1, Links(Random(0)), {})
     await asyncio.gather(first.close(), second.close())
     assert second.nodes["n1"].http_port != first.nodes["n1"].http_port
+
+
+async def test_a_timeout_does_not_swallow_a_cancellation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fault that asks would go on, and the run would never end."""
+    monkeypatch.setattr("jepsen_lite.cluster.ASK_TIMEOUT_S", 60)
+    cluster = Cluster(tmp_path, 0, Links(Random(0)), {})
+    await cluster.open()
+
+    async def ask(port: int) -> None:
+        cluster.nodes["n1"] = Node("n1", port, 0)
+        await cluster.ask("n1", "/")
+
+    with pytest.raises(asyncio.CancelledError):
+        await cancel_at_timeout(ask)
+    await cluster.close()

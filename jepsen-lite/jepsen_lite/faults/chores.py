@@ -264,7 +264,8 @@ async def _command(cluster: Cluster, arguments: Sequence[str], timeout_s: float)
         process = await asyncio.create_subprocess_exec(*command, stdout=log, stderr=log, env=environment)
         try:
             with suppress(TimeoutError):
-                await asyncio.wait_for(process.wait(), timeout_s)
+                async with asyncio.timeout(timeout_s):
+                    await process.wait()
         finally:
             if process.returncode is None:
                 process.kill()
