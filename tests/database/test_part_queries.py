@@ -12,10 +12,12 @@ import pytest_asyncio
 from world import World
 
 from raftdoc.database.parts.queries import PartQueries
+from raftdoc.database.queries import Queries
 from raftdoc.database.requests import Request
 from raftdoc.document import id_key, with_id
 from raftdoc.errors import DeadlineExceeded, DuplicateKey, IndexRequired, InvalidCursor, NotFound, QueryOverBudget
 from raftdoc.ids import Index
+from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.asked import KINDS, Asked
 from raftdoc.query.reads.requests import go_on
 from raftdoc.query.spread.rows import Packer
@@ -312,3 +314,25 @@ async def test_a_read_does_not_wait_for_the_state_of_parts_that_it_does_not_ask(
     token = tuple([(each, index if each == group else Index(1 << 40)) for each in record.parts])
     again = replace(world.request(), min_index=token, consistency="stale")
     assert told(await ask(world, "n1", "shop", "orders/find", body, request=again)) == told(found)
+
+
+async def test_a_node_works_on_one_part_of_a_query_at_a_time(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else a query would get a turn for each part, and other requests would wait for all of them."""
+    items = [(n, orjson.dumps({"_id": n, "text": "x" * LARGE_DOCUMENT_BYTES})) for n in range(4 * PART_COUNT)]
+    await world.database("n1").create_documents(world.request(), "shop", "large", items, atomic=False)
+    finish = Queries.finish
+    working: list[Queries] = []
+    at_once: list[int] = []
+
+    async def counted(of_node: Queries, *arguments: Any) -> Any:
+        working.append(of_node)
+        at_once.append(working.count(of_node))
+        try:
+            return await finish(of_node, *arguments)
+        finally:
+            working.remove(of_node)
+
+    monkeypatch.setattr(Queries, "finish", counted)
+    for node in world.processes:
+        assert len(told(await ask(world, node, "shop", "large/find", {}))) == len(items)
+    assert max(at_once) == 1

@@ -7,6 +7,7 @@ consistency `snapshot`, all of them answer as of one cut.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -395,16 +396,18 @@ class PartQueries:
         async def work(group: GroupId, reader: DatabaseReader, part: int, terms: Terms) -> ShareAnswer:
             context = Context(budget=_budget(shared, is_on_loop=is_on_loop), gathered=gathered)
             documents = reader.collection(collection, sight, taken_for=spread)
-            with closing(shared.work(part, terms)(documents, context)) as steps:
-                share = await self._queries.finish(
-                    steps, context.budget, request.deadline_ns, group, request.cancellation
-                )
+            # One part at a time: together they are no faster, and other requests would wait for a slice of each.
+            async with turn:
+                with closing(shared.work(part, terms)(documents, context)) as steps:
+                    share = await self._queries.finish(
+                        steps, context.budget, request.deadline_ns, group, request.cancellation
+                    )
             self._queries.index_uses.note(group, documents, context.budget)
             return share
 
         sight = None if request.caller is None else sight_of(request, database, collection)
         is_on_loop = is_brief(shared.value.body)
-        gathered = Gathered()
+        gathered, turn = Gathered(), asyncio.Lock()
         states: list[Request] = []
         try:
             if all(pending is None for *_, pending in wanted) and all(map(self._is_led_here, wanted)):
