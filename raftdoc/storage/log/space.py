@@ -91,7 +91,8 @@ class Space:
                     raise
                 return
             with self._lock:
-                self._add_spare(PARTIAL_SPARE)
+                if not self._add_spare(PARTIAL_SPARE):
+                    return
 
     def give_back(self, name: str, file_bytes: int) -> None:
         """Make a spare of a released segment. Delete the file if there are enough spares, or if its size differs."""
@@ -115,11 +116,20 @@ class Space:
         file.close()
         return size
 
-    def _add_spare(self, name: str) -> None:
+    def _add_spare(self, name: str) -> bool:
+        """Return whether the file became a spare. It is deleted if the disk has no space for its new name."""
         self._made_count += 1
         spare = f"{SPARE_PREFIX}{self._made_count}"
-        self._files.rename(name, spare)
+        try:
+            self._files.rename(name, spare)
+        except OSError as error:
+            # Safety: if the old name is gone, the sync has failed, and nobody knows which name is on the disk.
+            if error.errno not in NO_SPACE or name not in self._files.names():
+                raise
+            self._files.delete(name)
+            return False
         self._spares.append(spare)
+        return True
 
     def _discard_partial(self) -> None:
         if PARTIAL_SPARE in self._files.names():

@@ -15,6 +15,7 @@ from raftdoc.raft.messages import HardState
 from raftdoc.storage.log.log import SharedLog, log_record
 from raftdoc.storage.log.memory_files import MemoryFiles
 from raftdoc.storage.log.recovery import CHUNK_BYTES
+from raftdoc.storage.log.space import Space
 
 from .damage import flip
 from .model import SEGMENT_BYTES, commit, entries, entry, observe, open_log, voted
@@ -294,6 +295,40 @@ def test_a_missing_reserve_counts_as_owed_and_is_made_again_once_there_is_space(
     files.capacity_bytes = 4 * SEGMENT_BYTES
     log.release()
     assert any(name.startswith("spare-") for name in files.names())
+
+
+class FullDirectory(MemoryFiles):
+    """A new name needs space too."""
+
+    errno = 0
+    fails_at_sync = False
+
+    def rename(self, old: str, new: str) -> None:
+        if not self.errno or self.fails_at_sync:
+            super().rename(old, new)
+        if self.errno:
+            raise OSError(self.errno, "the rename failed")
+
+
+def test_a_spare_whose_name_finds_no_space_is_made_later() -> None:
+    files = FullDirectory()
+    space = Space(files, segment_bytes=SEGMENT_BYTES, reserve_bytes=0)
+    files.create("released", SEGMENT_BYTES, zeroed=True)
+    files.errno = ENOSPC
+    space.prepare()
+    space.give_back("released", SEGMENT_BYTES)
+    assert not files.names()
+    files.errno = 0
+    space.prepare()
+    assert list(files.names()) == [space.take(SEGMENT_BYTES)]
+
+
+@pytest.mark.parametrize(("errno", "fails_at_sync"), [(EIO, False), (ENOSPC, True)])
+def test_a_rename_with_an_unknown_result_is_an_error(errno: int, fails_at_sync: bool) -> None:
+    files = FullDirectory()
+    files.errno, files.fails_at_sync = errno, fails_at_sync
+    with pytest.raises(OSError, match="the rename failed"):
+        Space(files, segment_bytes=SEGMENT_BYTES, reserve_bytes=0).prepare()
 
 
 def test_enospc_for_a_new_segment_without_reserve_is_a_failed_write() -> None:
