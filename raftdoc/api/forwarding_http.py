@@ -121,9 +121,7 @@ class HttpForwarding:
                 timeout=aiohttp.ClientTimeout(total=None, sock_connect=1.0),
             )
         fields = "".join(
-            f"{name.decode('latin-1')}: {value.decode('latin-1')}\r\n"
-            for name, value in response.raw_headers
-            if name.lower() in _ANSWERED
+            f"{name.decode()}: {_text(value)}\r\n" for name, value in response.raw_headers if name.lower() in _ANSWERED
         )
         if response.headers.get("Transfer-Encoding", "").lower() == "chunked":
             if call.message.method == "HEAD":
@@ -134,11 +132,7 @@ class HttpForwarding:
             return Response(response.status, fields, b"".join([piece async for piece in _arriving(response, wait_s)]))
 
     def _headers(self, call: Call, left_ms: int) -> list[tuple[str, str]]:
-        kept = [
-            (name.decode("latin-1"), value.decode("latin-1"))
-            for name, value in call.message.header.fields.items()
-            if name not in _OWN
-        ]
+        kept = [(name.decode(), _text(value)) for name, value in call.message.header.fields.items() if name not in _OWN]
         own = [self._mark, ("Raftdoc-Timeout", f"{left_ms}ms")]
         return [*kept, *own, *([("X-Request-Id", call.request_id)] if call.request_id else [])]
 
@@ -166,6 +160,15 @@ def _joined(url: str, target: str) -> URL:
     """Return a URL with exactly this target. A parsed one would lose a last `?`, which counts in a fingerprint."""
     base = URL(url, encoded=True)
     return base.with_path(base.raw_path.rstrip("/") + target, encoded=True)
+
+
+def _text(value: bytes) -> str:
+    """Return the value of a field for aiohttp or for an answer. Both write only UTF-8."""
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        # Safety: aiohttp drops surrogates. Without these bytes, a wrong tag or key could become a right one.
+        return value.decode("latin-1")
 
 
 def _is_write(call: Call) -> bool:

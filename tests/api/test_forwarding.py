@@ -116,6 +116,17 @@ async def test_a_target_is_sent_on_as_it_came(dying: Dying, wire: Wire, query: s
     assert dying.last_head.split()[1].decode() == f"{DOCS}/1{query}"
 
 
+async def test_a_header_in_utf_8_is_sent_on_as_it_came(dying: Dying, wire: Wire) -> None:
+    await wire.call("DELETE", f"{DOCS}/1", Cookie="name=Zoë")
+    assert "name=Zoë\r\n".encode() in dying.last_head
+
+
+async def test_a_tag_does_not_match_by_losing_a_byte_on_the_way(filled: Api, wire: Wire) -> None:
+    tag = (await filled("PUT", f"{DOCS}/1", {}))["ETag"]
+    await wire.send(request_bytes("DELETE", f"{DOCS}/1", If_Match=f'{tag[:-1]}@"').replace(b"@", b"\xe9"))
+    assert (await wire.answer()).status == 412
+
+
 async def test_a_node_that_is_gone_is_passed_over(filled: Api) -> None:
     assert (await filled("PUT", "/v1/dbs/second/collections/c/docs/1", {})).status == 201
 
