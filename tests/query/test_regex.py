@@ -159,3 +159,10 @@ def test_vertical_tab_is_white_space_in_a_class_too() -> None:
 def test_count_may_have_leading_zeros(count: str, lengths: list[int]) -> None:
     pattern = compile_pattern(f"^a{count}$", "", "")
     assert [length for length in range(12) if pattern.matches("a" * length)] == lengths
+
+
+@pytest.mark.parametrize("pattern", ["^$", r"^\s*$", "^[^é]*$"])
+def test_no_line_begins_after_the_last_newline(pattern: str) -> None:
+    texts = ["é", "é\n", "é\né\n", "", "\n", "é\n\n", "é\n\né"]
+    assert list(filter(compile_pattern(pattern, "m", "", finds_spans=False).matches, texts)) == texts[3:]
+    assert compile_pattern(pattern + r"|\z", "m", "").matches("é\n")

@@ -111,7 +111,13 @@ class Pattern:
 
     def matches(self, text: str) -> bool:
         """Return whether the pattern is found anywhere in the text."""
-        return self._matcher.search(text.encode()) is not None
+        data = text.encode()
+        found = self._matcher.search(data)
+        return found is not None and (found.start() < len(data) or self._may_begin_at_end(text))
+
+    def _may_begin_at_end(self, text: str) -> bool:
+        """Return False if a match there needs a line after the last newline. RE2 has one, but the dialect does not."""
+        return not text.endswith("\n") or self._matcher.search(b" ", 1) is not None
 
     def find_all(self, text: str) -> Iterator[tuple[tuple[int, int], tuple[str | None, ...]]]:
         """Yield the spans, in code points, and the captures of all matches.
@@ -127,8 +133,7 @@ class Pattern:
             if found.start() < start:
                 # The library finds an empty match again if its search began before it.
                 continue
-            if found.start() == len(text) and text.endswith("\n") and finder.search(" ", 1) is None:
-                # This match needs a line that begins after the last newline. RE2 has one, but the dialect does not.
+            if found.start() == len(text) and not self._may_begin_at_end(text):
                 return
             end = len(text) - any(found.start(number) >= 0 for number in newlines)
             stop = min(found.end(), end)
