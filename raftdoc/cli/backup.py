@@ -265,7 +265,9 @@ async def _bring_back(arguments: argparse.Namespace, archive: Archive, name: str
     from raftdoc.cli.telling_client import TellingClient
 
     async with TellingClient(urls_of(arguments), options_of(arguments)) as client:
-        return await restore(archive, arguments.at, NewDatabase(client, name), progress, parts=arguments.parts)
+        new = NewDatabase(client, name)
+        with new.advising():
+            return await restore(archive, arguments.at, new, progress, parts=arguments.parts)
 
 
 def _document_name(text: str) -> str:

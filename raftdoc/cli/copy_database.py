@@ -143,7 +143,8 @@ async def _copy(arguments: argparse.Namespace, progress: Progress) -> None:
         await _check_login(target, there)
         new, until = NewDatabase(target, arguments.name), _until_signal if arguments.follow else None
         try:
-            count = await fill(source, arguments.database, new, progress, arguments.parts, follow_until=until)
+            with new.advising():
+                count = await fill(source, arguments.database, new, progress, arguments.parts, follow_until=until)
             progress.say("")
             tell(f"{arguments.name}: {counted(count, 'document')}, as {arguments.database} was a moment ago")
         except LoginRequired:

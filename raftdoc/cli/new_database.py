@@ -107,6 +107,8 @@ class NewDatabase:
         """
         self._made: set[str] = set()
         """The collections that are known to be there."""
+        self._may_have_name = False
+        """The rename was sent."""
         self.has_lifted = False
         """A schema or an index was taken away since the last `align`."""
 
@@ -167,6 +169,21 @@ class NewDatabase:
                 f"the roles owner@{self.name} and owner@{self.stored_name}"
             )
             error.args = (error.detail,)
+            raise
+
+    @contextmanager
+    def advising(self) -> Iterator[None]:
+        """Add to an error that may pass how the user goes on, if the database was begun."""
+        from raftdoc.client.errors import RaftdocError
+
+        try:
+            yield
+        except RaftdocError as error:
+            if self._last_note is not None and (error.retryable or error.outcome != "not_applied"):
+                error.detail += ". When the cluster works, run the same command again"
+                if self._may_have_name:
+                    error.detail += f". If {self.name} is there by then, it is complete"
+                error.args = (error.detail,)
             raise
 
     def refuse_to_replace(self, reason: str) -> NoReturn:
@@ -266,6 +283,7 @@ class NewDatabase:
         with suppress(NotFound):
             # Safety: a late drop, schema or index would undo what the users of the database do next.
             await self._shut_out_late_writes()
+            self._may_have_name = True
             await self._send_call("POST", "/rename", orjson.dumps({"to": self.name}))
         # If an answer was lost, it has its name already; if somebody has deleted it, this says so.
         named = await self._client.call("GET", f"/v1/dbs/{self.name}", self._options)
