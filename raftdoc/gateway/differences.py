@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from raftdoc.document import encode_json
 from raftdoc.document.path import is_object
+from raftdoc.query.updates.tree import member_order
 
 
 class Difference(NamedTuple):
@@ -38,10 +39,10 @@ def _can_paths_tell(before: dict[str, Any], after: dict[str, Any]) -> bool:
     """Return whether a reader that sets and removes the changed members by their paths gets the new object.
 
     A path cannot have a name that is empty or has a dot. It cannot move a member either, and objects whose members have
-    another order are not equal.
+    another order are not equal. One `$set` adds new members in the order of their names.
     """
     kept = [name for name in before if name in after]
-    if [*after][: len(kept)] != kept:
+    if [*after] != kept + sorted(after.keys() - before.keys(), key=member_order):
         return False
     return all(
         name in before and name in after and encode_json(before[name]) == encode_json(after[name])

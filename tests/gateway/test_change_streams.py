@@ -324,10 +324,17 @@ def test_a_difference_names_paths() -> None:
         ({"": 1}, {"": 2}),
         ({"x": 1, "y": 2}, {"y": 2, "x": 1}),
         ({"y": 2}, {"x": 1, "y": 2}),
+        ({}, {"y": 2, "x": 1}),
+        ({"n": 1}, {"n": 1, "10": 1, "9": 1}),
     ],
 )
 def test_an_object_is_told_as_a_whole_if_paths_would_make_another_one(old: Any, new: Any) -> None:
     assert difference({"a": {"b": old}}, {"a": {"b": new}}) == ({"a.b": new}, [])
+
+
+def test_new_members_in_the_order_of_an_update_are_told_by_their_paths() -> None:
+    after = {"a": {"z": 1, "9": 2, "10": 3, "b": 4}}
+    assert difference({"a": {"z": 1}}, after) == ({"a.9": 2, "a.10": 3, "a.b": 4}, [])
 
 
 def test_a_name_with_a_dot_that_has_not_changed_leaves_the_paths_as_they_are() -> None:

@@ -235,7 +235,8 @@ def _children(node: ObjectNode, path: Path, moment: Moment) -> list[tuple[str, N
 
 
 def _sorted(children: dict[str, Node], moment: Moment) -> list[tuple[str, Node]]:
-    return sorted(children.items(), key=_order if moment.level >= 2 else _order_of_level_1)
+    order = member_order if moment.level >= 2 else _order_of_level_1
+    return [(name, children[name]) for name in sorted(children, key=order)]
 
 
 def _position(node: Node, path: Path, moment: Moment) -> int:
@@ -252,8 +253,8 @@ def _position(node: Node, path: Path, moment: Moment) -> int:
     return index
 
 
-def _order(item: tuple[str, Node]) -> tuple[int, int, str, str]:
-    name = item[0]
+def member_order(name: str) -> tuple[int, int, str, str]:
+    """Return the key of the order in which an update adds new members."""
     if not name.isascii() or not name.isdigit():
         return 1, 0, name, name
     # These are compared as texts of equal length, because int() refuses a number with thousands of digits.
@@ -261,9 +262,8 @@ def _order(item: tuple[str, Node]) -> tuple[int, int, str, str]:
     return 0, len(digits), digits, name
 
 
-def _order_of_level_1(item: tuple[str, Node]) -> tuple[int, int, str]:
+def _order_of_level_1(name: str) -> tuple[int, int, str]:
     """Return the older order, in which only names that can be positions in an array counted as numbers."""
-    name = item[0]
     return (0, int(name), name) if is_index(name) and len(name) < 10 else (1, 0, name)
 
 
