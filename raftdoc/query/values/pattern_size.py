@@ -35,7 +35,7 @@ _TOKEN: Final = re.compile(
 )
 _PLAIN_CLASS: Final = re.compile(r"\[[^\[\]\\^]+\]")
 _PROPERTY: Final = re.compile(r"\\[pP]")
-_SHORT_CLASS: Final = re.compile(r"\\[dDwWsS]")
+_SHORT_CLASS: Final = re.compile(r"\\[dDwWsS]|\[:")
 
 
 def pattern_size(source: str) -> int:
