@@ -220,3 +220,15 @@ def test_no_line_begins_after_the_last_newline(regex: str, text: str, matches: l
 def test_factors_are_multiplied_in_their_order(factors: list[str | float], product: float) -> None:
     document = {"price": 54.1, "count": 15, "weight": 71.3, "days": 29}
     assert evaluate(parse_expression({"$multiply": factors}, ""), document, Context()) == product
+
+
+@pytest.mark.parametrize("target", ["double", "decimal", "long"])
+@pytest.mark.parametrize("start", ["", "0x"])
+def test_long_text_that_only_begins_as_a_number_is_refused(start: str, target: str) -> None:
+    """A pattern that tries each split of these digits takes hours."""
+    assert number_of({"$convert": {"input": "$a", "to": target}}, a=start + "0" * 1_000_000 + "!") == 241
+
+
+@pytest.mark.parametrize(("text", "whole"), [("0", 0), ("-00", 0), ("-" + "0" * 50 + "70", -70), ("-", "no")])
+def test_leading_zeros_do_not_change_an_integer(text: str, whole) -> None:
+    assert value_of({"$convert": {"input": "$a", "to": "int", "onError": "no"}}, a=text) == whole

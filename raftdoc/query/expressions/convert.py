@@ -29,9 +29,10 @@ DECIMAL_ADJUSTED_MIN: Final = -6176
 """If the exponent of its first digit is lower than this, a number is zero in decimal128."""
 _WRONG_COUNT: Final = 50723
 
-_INTEGER = re.compile(r"([+-]?)0*([0-9]{1,30})", re.ASCII)
-_DOUBLE = re.compile(r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,6})?", re.ASCII)
-_HEX_DOUBLE = re.compile(r"[+-]?0[xX](?:[0-9a-fA-F]+\.?[0-9a-fA-F]*|\.[0-9a-fA-F]+)(?:[pP][+-]?[0-9]{1,4})?")
+# No repeat gives digits back: `re` would try each split of a long text, and it holds the GIL meanwhile.
+_INTEGER = re.compile(r"([+-]?)(?=[0-9])0*+([0-9]{0,30})", re.ASCII)
+_DOUBLE = re.compile(r"[+-]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][+-]?[0-9]{1,6})?", re.ASCII)
+_HEX_DOUBLE = re.compile(r"[+-]?0[xX](?:[0-9a-fA-F]++\.?[0-9a-fA-F]*+|\.[0-9a-fA-F]++)(?:[pP][+-]?[0-9]{1,4})?")
 
 
 def failure(value: Value, target: str, pointer: str) -> InvalidQuery:
@@ -113,7 +114,7 @@ def _integer_of(value: Value, name: str, form: Form, pointer: str) -> int | None
         return int(exact) if exact.is_finite() and exact.adjusted() < 30 else None
     if isinstance(value, str):
         match = _INTEGER.fullmatch(value)
-        return int(match[1] + match[2]) if match else None
+        return int(f"{match[1]}0{match[2]}") if match else None
     if is_date(value) and name == "long":
         return date_ms_of(value)
     if type_name(value) == "binData":
