@@ -232,3 +232,16 @@ def test_long_text_that_only_begins_as_a_number_is_refused(start: str, target: s
 @pytest.mark.parametrize(("text", "whole"), [("0", 0), ("-00", 0), ("-" + "0" * 50 + "70", -70), ("-", "no")])
 def test_leading_zeros_do_not_change_an_integer(text: str, whole) -> None:
     assert value_of({"$convert": {"input": "$a", "to": "int", "onError": "no"}}, a=text) == whole
+
+
+def test_decimal_zero_is_a_whole_number_with_any_exponent() -> None:
+    share = {"$divide": [0, {"$divide": ["$a", 3]}]}
+    assert value_of(share, a=decimal("1")) == decimal("0E+34")
+    assert value_of({"$convert": {"input": share, "to": "int", "onError": "no"}}, a=decimal("1")) == 0
+    assert value_of({"$arrayElemAt": [["first"], "$a"]}, a=decimal("0E+68")) == "first"
+
+
+@pytest.mark.parametrize("target", ["double", "long"])
+@pytest.mark.parametrize("text", ["1E+400", "-Infinity"])
+def test_decimal_that_is_too_large_for_a_type_gives_on_error(text: str, target: str) -> None:
+    assert value_of({"$convert": {"input": "$a", "to": target, "onError": "no"}}, a=decimal(text)) == "no"

@@ -6,6 +6,7 @@ bits is an `int`, which the dialect does not accept as a date. A larger one is m
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Mapping
 from decimal import Decimal
@@ -21,7 +22,7 @@ from raftdoc.query.expressions.calendar import fields_of, is_date, tagged_date
 from raftdoc.query.expressions.date_text import parse_date
 from raftdoc.query.expressions.operands import check_count, compile_members, compile_operands, is_nullish, unary
 from raftdoc.query.expressions.scope import Builder, Code, Frame, Scope, Value, fault, fold
-from raftdoc.query.values.numbers import as_whole, double_as_decimal, finite, is_decimal, is_number, tagged_decimal
+from raftdoc.query.values.numbers import as_float, as_whole, double_as_decimal, is_decimal, is_number, tagged_decimal
 from raftdoc.query.values.order import is_true
 from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, TYPE_NUMBERS, type_name
 
@@ -67,8 +68,8 @@ def date_text(ms: int) -> str:
 def _to_double(value: Value, form: Form, pointer: str) -> Value:
     if isinstance(value, bool):
         return float(value)
-    if is_number(value):
-        return finite(float(decimal_of(value)) if is_decimal(value) else float(value), pointer)
+    if is_number(value) and math.isfinite(number := as_float(value)):
+        return number
     if isinstance(value, str):
         if _DOUBLE.fullmatch(value):
             return _exact_double(value, pointer)
@@ -111,7 +112,7 @@ def _integer_of(value: Value, name: str, form: Form, pointer: str) -> int | None
         return int(value)
     if is_decimal(value):
         exact = decimal_of(value)
-        return int(exact) if exact.is_finite() and exact.adjusted() < 30 else None
+        return int(exact) if exact.copy_abs() < 10**30 else None
     if isinstance(value, str):
         match = _INTEGER.fullmatch(value)
         return int(f"{match[1]}0{match[2]}") if match else None

@@ -99,8 +99,8 @@ def as_whole(value: Number) -> int | None:
     if type(value) is float:
         return int(value) if value.is_integer() else None
     exact = decimal_of(value)
-    # Check the exponent first: no argument needs an integer with six thousand digits.
-    if not exact.is_finite() or exact.adjusted() > 40 or exact != exact.to_integral_value():
+    # Check the size first: no argument needs an integer with six thousand digits.
+    if exact.copy_abs() >= 10**41 or exact != exact.to_integral_value():
         return None
     return int(exact)
 
