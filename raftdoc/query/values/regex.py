@@ -124,7 +124,7 @@ class Pattern:
         """Return whether the pattern is found anywhere in the text."""
         data = text.encode()
         found = self._matcher.search(data)
-        return found is not None and (found.start() < len(data) or self._may_begin_at_end(text))
+        return found is not None and (self._may_begin_at_end(text) or found.start() < len(data))
 
     def _may_begin_at_end(self, text: str) -> bool:
         """Return False if a match there needs a line after the last newline. RE2 has one, but the dialect does not."""
