@@ -80,6 +80,8 @@ class Run:
         """The function has ended, and what it has asked for is sent."""
         self.refusal: RaftdocError | None = None
         """The first error of a read that no check can stand for."""
+        self.is_cancelled = False
+        """An administrator has cancelled one of its reads. Another run would send that read again."""
 
     @contextmanager
     def in_function(self) -> Iterator[None]:
@@ -198,7 +200,8 @@ class Question:
         try:
             answer = await run.caller.call(method, path, run.left(), **details)
         except RaftdocError as error:
-            if self._has_lost_source(error) or (self._pending and _is_of_held_write(error)):
+            run.is_cancelled |= error.code == "cancelled"
+            if run.is_cancelled or self._has_lost_source(error) or (self._pending and _is_of_held_write(error)):
                 # The query was not done, and not every part was asked: there is nothing to check.
                 run.refusal = run.refusal or error
             elif isinstance(error, NotFound | InvalidRequest) and error.as_of and indexes_of_documents(error.as_of):
@@ -472,7 +475,7 @@ class Attempts:
         try:
             if self._options.idempotency_key is not None and run.moment_count and await self._is_done(run):
                 return True
-            if not run.checks or run.moment_count < 2:
+            if run.is_cancelled or not run.checks or run.moment_count < 2:
                 return False
             options = run.left().changed({"idempotency_key": None})
             await commit(self._caller, self._database, options, [], run.all_checks())

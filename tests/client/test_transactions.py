@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
@@ -695,3 +695,26 @@ def test_a_document_that_comes_meanwhile_makes_a_query_run_again(raftdoc_databas
     raftdoc_database.transaction(order)
     assert counted == [0, 0, 1, 1]
     assert raftdoc_database["totals"].get("ada") == {"_id": "ada", "orders": 1}
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+async def test_a_function_whose_read_an_administrator_has_cancelled_does_not_run_again(is_caught: bool) -> None:
+    shop, run_count = Shop(CONFLICT, DONE), 0
+
+    async def act(request: Received, writer: asyncio.StreamWriter) -> None:
+        if request.path.endswith("/aggregate"):
+            writer.write(problem(409, "cancelled"))
+        else:
+            await shop.act(request, writer)
+
+    async def report(txn: AsyncTransaction) -> None:
+        nonlocal run_count
+        run_count += 1
+        await take(txn)
+        with suppress(errors.Conflict) if is_caught else nullcontext():
+            await txn["orders"].aggregate([])
+
+    async with running(ScriptedServer(act)) as urls, AsyncClient(urls) as client:
+        with pytest.raises(errors.Conflict) as caught:
+            await client["shop"].transaction(report)
+    assert (caught.value.code, run_count, shop.commits) == ("cancelled", 1, [CONFLICT, DONE])
