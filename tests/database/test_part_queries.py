@@ -11,11 +11,20 @@ import pytest
 import pytest_asyncio
 from world import World
 
+from raftdoc.database.cancellation import Cancellation
 from raftdoc.database.parts.queries import PartQueries
 from raftdoc.database.queries import Queries
 from raftdoc.database.requests import Request
 from raftdoc.document import id_key, with_id
-from raftdoc.errors import DeadlineExceeded, DuplicateKey, IndexRequired, InvalidCursor, NotFound, QueryOverBudget
+from raftdoc.errors import (
+    Cancelled,
+    DeadlineExceeded,
+    DuplicateKey,
+    IndexRequired,
+    InvalidCursor,
+    NotFound,
+    QueryOverBudget,
+)
 from raftdoc.ids import Index
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.asked import KINDS, Asked
@@ -336,3 +345,25 @@ async def test_a_node_works_on_one_part_of_a_query_at_a_time(world: World, monke
     for node in world.processes:
         assert len(told(await ask(world, node, "shop", "large/find", {}))) == len(items)
     assert max(at_once) == 1
+
+
+async def test_the_pipeline_of_a_cancelled_write_ends_after_the_parts_have_answered(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nobody cancels the task of a `$merge` or an `$out`, so its pipeline has to notice by itself."""
+
+    def then_cancelling(method: Any) -> Any:
+        async def cancelling(self: PartQueries, request: Request, *arguments: Any) -> Any:
+            result = await method(self, request, *arguments)
+            request.cancel()
+            return result
+
+        return cancelling
+
+    monkeypatch.setattr("raftdoc.database.parts.queries.CHUNK_ON_LOOP_BYTES_MAX", 0)
+    for name, stage in ("_ask", {"$sort": {"customer": 1}}), ("_supply", {"$unionWith": "customers"}):
+        request = replace(world.request(), cancellation=Cancellation())
+        with monkeypatch.context() as patch:
+            patch.setattr(PartQueries, name, then_cancelling(getattr(PartQueries, name)))
+            with pytest.raises(Cancelled):
+                await ask(world, "n1", "shop", "orders/aggregate", {"pipeline": [stage]}, request=request)

@@ -177,10 +177,12 @@ class PartQueries:
                 budget = _budget(reading.shared, is_on_loop=is_small and is_brief(reading.shared.value.body))
                 context = Context(now=moment.now, seed=moment.seed, budget=budget)
                 with closing(plan.merge(answers, context)) as steps:
-                    merged = await self._queries.finish(steps, context.budget, request.deadline_ns)
+                    merged = await self._queries.finish(steps, budget, request.deadline_ns, None, request.cancellation)
                     while isinstance(merged, Needed):
                         await self._supply(request, reading, merged)
-                        merged = await self._queries.finish(steps, context.budget, request.deadline_ns)
+                        merged = await self._queries.finish(
+                            steps, budget, request.deadline_ns, None, request.cancellation
+                        )
                 if not isinstance(merged, Again):
                     return merged
                 terms = merged.terms
