@@ -218,7 +218,11 @@ class Taking:
         if is_same and end.time_ms - follows.until_ms < QUIET_MS:
             return None, end.time_ms
         backup = await self._take(target, follows, end, is_lazy=end.time_ms - follows.until_ms < QUIET_MS)
-        return backup, end.time_ms
+        if backup is None:
+            return None, end.time_ms
+        # With parts, a restore to any time before the end of this backup gets the previous one.
+        # But a time in the future would hide that later backups are late.
+        return backup, max(end.time_ms, min(backup.until_ms, _now_ms()))
 
     async def _take(
         self, target: Target, follows: Manifest | None, end: End | None, *, is_lazy: bool = False

@@ -503,3 +503,22 @@ async def test_no_backup_follows_a_state_that_the_database_has_lost(tmp_path: Pa
         await getattr(Taking(cast(AsyncClient, _Behind(index)), "shop"), how)(archive.target, last)
     assert raised.value.code == "database_replaced"
     assert len(archive.listing().backups) == 1
+
+
+@pytest.mark.parametrize(("now_ms", "told_ms"), [(9000, 5000), (3000, 3000), (500, 2000)])
+async def test_a_schedule_tells_the_end_of_its_backup_unless_that_is_in_the_future(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, now_ms: int, told_ms: int
+) -> None:
+    """The state was asked for at 2000, and has a write from 5000."""
+    archive = SmallArchive(Folder(tmp_path))
+    last = archive.add(0, 1)
+
+    class Slow(Taking):
+        async def end(self, *_: Any, **__: Any) -> End:
+            return End("", {}, 2000, ())
+
+        async def _take(self, *_: Any, **__: Any) -> Any:
+            return last._replace(until_ms=5000)
+
+    monkeypatch.setattr("raftdoc.cli.backup_taking._now_ms", lambda: now_ms)
+    assert (await Slow(cast(AsyncClient, None), "shop").take_news(archive.target, last))[1] == told_ms
