@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
+from functools import partial
 from traceback import clear_frames
 from typing import Any, Final, TypeVar
 
@@ -177,12 +178,9 @@ class PartQueries:
                 budget = _budget(reading.shared, is_on_loop=is_small and is_brief(reading.shared.value.body))
                 context = Context(now=moment.now, seed=moment.seed, budget=budget)
                 with closing(plan.merge(answers, context)) as steps:
-                    merged = await self._queries.finish(steps, budget, request.deadline_ns, None, request.cancellation)
-                    while isinstance(merged, Needed):
+                    go_on = partial(self._queries.finish, steps, budget, request.deadline_ns)
+                    while isinstance(merged := await go_on(None, request.cancellation), Needed):
                         await self._supply(request, reading, merged)
-                        merged = await self._queries.finish(
-                            steps, budget, request.deadline_ns, None, request.cancellation
-                        )
                 if not isinstance(merged, Again):
                     return merged
                 terms = merged.terms
