@@ -76,7 +76,8 @@ class GatewayServer:
         self._last_time = Timestamp(0, 0)
         self._dispatcher = Dispatcher(database, settings, self._parser, random, audit)
         self._ids = count(1)
-        self._work: set[asyncio.Future[bytes | None]] = set()
+        self._work: dict[asyncio.Future[bytes | None], Connection] = {}
+        """What makes answers now. A write stays here after its connection has closed."""
         self._timer: asyncio.TimerHandle | None = None
         cursors = self._dispatcher.cursors
         metrics.gauge("raftdoc_mongo_cursors", "Open cursors of MongoDB clients.", lambda: cursors.count)
@@ -93,7 +94,7 @@ class GatewayServer:
         )
         connections = self._entrance.connections
         metrics.gauge("raftdoc_mongo_connections", "Open connections of MongoDB clients.", lambda: len(connections))
-        self._underway = Underway(connections, database.diagnostics.slow)
+        self._underway = Underway(self._work.values(), database.diagnostics.slow)
         database.diagnostics.activity.doors.append(self._underway)
 
     @property
@@ -203,7 +204,7 @@ class GatewayServer:
         self, connection: Connection, answer: Coroutine[None, None, bytes | None]
     ) -> asyncio.Future[bytes | None]:
         work = asyncio.ensure_future(answer)
-        self._work.add(work)
+        self._work[work] = connection
         work.add_done_callback(partial(self._answered, connection))
         return work
 
@@ -311,7 +312,7 @@ class GatewayServer:
         return self._last_time
 
     def _answered(self, connection: Connection, work: asyncio.Future[bytes | None]) -> None:
-        self._work.discard(work)
+        del self._work[work]
         if work.cancelled():
             connection.abort()
             return

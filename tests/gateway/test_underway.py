@@ -18,7 +18,7 @@ from raftdoc.errors import Conflict
 from raftdoc.gateway.server import GatewayServer
 
 from .users import PASSWORD, add_user
-from .wire import Wire
+from .wire import Wire, op_msg, section
 
 INTERRUPTED = 11601
 
@@ -233,3 +233,21 @@ async def test_a_command_that_is_cancelled_halfway_fails_as_a_whole(
         with pytest.raises(OperationFailure, match="may be done") as caught:
             await writing
     assert (caught.value.code, await filled.count_documents({})) == (INTERRUPTED, 20)
+
+
+async def test_a_write_whose_client_has_gone_is_listed_and_can_be_cancelled(
+    world: World, gateway: GatewayServer, client: Any, filled: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gate = Gate(monkeypatch, "change_documents")
+    wire = await Wire.open(gateway.port)
+    await wire.send(op_msg(section({"delete": "orders", "deletes": [{"q": {}, "limit": 0}], "$db": "shop"})))
+    await gate.reached.wait()
+    wire.end()
+    await wire.rest()
+    await wire.close()
+    (shown,) = (await client.admin.command("currentOp", op="remove"))["inprog"]
+    await client.admin.command("killOp", op=shown["opid"])
+    gate.event.set()
+    while (await client.admin.command("currentOp", op="remove"))["inprog"]:
+        await asyncio.sleep(0)
+    assert await filled.count_documents({}) == 20
