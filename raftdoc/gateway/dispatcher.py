@@ -11,9 +11,9 @@ from typing import Final
 
 from raftdoc.access.grants import Verb
 from raftdoc.database.access.audit import Audit
-from raftdoc.database.cancellation import Cancellation
+from raftdoc.database.cancellation import WHY, Cancellation
 from raftdoc.database.database import Database
-from raftdoc.errors import AccessDenied, DeadlineExceeded, LoginRequired, RaftdocError
+from raftdoc.errors import AccessDenied, Cancelled, DeadlineExceeded, LoginRequired, RaftdocError
 from raftdoc.gateway.absent import INSTEAD
 from raftdoc.gateway.command import EVERYWHERE, Answer, Command, Row, Session, parse_namespace, settled
 from raftdoc.gateway.commands.bulk_writes import BulkWrites, places_of
@@ -218,13 +218,31 @@ class Dispatcher:
         finally:
             transaction.turn.release()
 
+    @asynccontextmanager
+    async def _ending_if_cancelled(self, command: Command, transaction: Transaction) -> AsyncIterator[None]:
+        """End a transaction if somebody cancels this command of it, unless its commit has begun.
+
+        Raises:
+            Cancelled: in place of the answer, or of an error after which the driver would do the work again.
+        """
+        try:
+            yield
+        except RaftdocError as error:
+            if is_transient(error) and command.request.is_cancelled:
+                raise Cancelled(WHY) from None
+            raise
+        finally:
+            if command.request.is_cancelled and not transaction.is_sealed:
+                self.transactions.fail(command, WHY)
+        command.request.check_wanted()
+
     async def _do_in_transaction(self, command: Command, row: Row) -> Body:
         """Do a command of a transaction, when the ones before it are done. An error ends the transaction."""
         if command.name not in IN_TRANSACTIONS:
             raise CommandRefused(f"Cannot run '{command.name}' in a multi-document transaction.", NOT_IN_TRANSACTIONS)
         # Before any wait: the next command of the transaction may be here already.
         transaction = self.transactions.of(command, _database_of(command))
-        async with self._turn(command, transaction):
+        async with self._ending_if_cancelled(command, transaction), self._turn(command, transaction):
             # One of them may have ended it.
             transaction.check_open()
             try:
@@ -243,7 +261,9 @@ class Dispatcher:
             # If it has ended meanwhile, the command may not have seen its writes.
             transaction.check_open()
         except RaftdocError as error:
-            if is_transient(error):
+            if command.request.is_cancelled:
+                self.transactions.fail(command, WHY)
+            elif is_transient(error):
                 self.transactions.end(command)
             else:
                 await self._commits.fail(command, transaction, error.detail)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import pytest
@@ -21,22 +22,23 @@ from .users import PASSWORD, add_user
 from .wire import Wire, op_msg, section
 
 INTERRUPTED = 11601
+NO_SUCH_TRANSACTION = 251
 
 
 class Gate:
     """Holds what a method of the database is asked for."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, name: str, owner: object = Database) -> None:
         self.event = asyncio.Event()
         self.reached = asyncio.Event()
-        method = getattr(Database, name)
+        method = getattr(owner, name)
 
         async def wait(*arguments: Any, **options: Any) -> Any:
             self.reached.set()
             await self.event.wait()
             return await method(*arguments, **options)
 
-        monkeypatch.setattr(Database, name, wait)
+        monkeypatch.setattr(owner, name, wait)
 
 
 @pytest_asyncio.fixture
@@ -248,6 +250,47 @@ async def test_a_write_whose_client_has_gone_is_listed_and_can_be_cancelled(
     (shown,) = (await client.admin.command("currentOp", op="remove"))["inprog"]
     await client.admin.command("killOp", op=shown["opid"])
     gate.event.set()
-    while (await client.admin.command("currentOp", op="remove"))["inprog"]:
-        await asyncio.sleep(0)
+    await world.until("the deletion has ended", lambda: not any(gateway._underway.doing()))
     assert await filled.count_documents({}) == 20
+
+
+@pytest.mark.parametrize(
+    ("method", "stop", "is_outdated", "is_caught"),
+    [
+        ("find_one", "run_query", False, True),
+        ("delete_many", "run_query", True, False),
+        ("delete_many", "run_query", True, True),
+        ("insert_one", "are_outdated", True, False),
+        ("insert_one", "are_outdated", False, False),
+    ],
+)
+async def test_a_transaction_with_a_cancelled_command_neither_commits_nor_runs_again(
+    world: World,
+    filled: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    method: str,
+    stop: str,
+    is_outdated: bool,
+    is_caught: bool,
+) -> None:
+    runs = []
+
+    async def run(session: Any) -> None:
+        runs.append(session)
+        assert len(runs) == 1
+        await filled.delete_one({"_id": 1}, session=session)
+        if is_outdated:
+            await filled.update_one({"_id": 1}, {"$set": {"city": "Nice"}})
+        gate = Gate(monkeypatch, stop, world.database("n1"))
+        working = asyncio.ensure_future(getattr(filled, method)({"city": "Lyon"}, session=session))
+        await gate.reached.wait()
+        await world.database("n1").diagnostics.activity.cancel(world.request(), (await doing(world))["id"])
+        gate.event.set()
+        with suppress(OperationFailure) if is_caught else nullcontext():
+            await working
+
+    async with filled.database.client.start_session() as session:
+        with pytest.raises(OperationFailure, match="has cancelled") as caught:
+            await session.with_transaction(run)
+    assert caught.value.code == (NO_SUCH_TRANSACTION if is_caught else INTERRUPTED)
+    assert await filled.distinct("_id") == [*range(20)]
