@@ -167,9 +167,12 @@ class Queries:
         self._slices_beside.value += 1
         return finished(self._beside.query(work, *args))
 
-    async def aside_if_large(self, byte_count: int, work: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Run `work` and return its result. A thread runs it if `byte_count`, the size of its document, is large."""
-        return await self.aside(work, *args) if byte_count > LARGE_DOCUMENT_BYTES else work(*args)
+    async def aside_if_large(self, byte_count: int, work: Callable[[*Ts], T], *args: *Ts, is_brief: bool = True) -> T:
+        """Run `work` and return its result. A thread runs it if `byte_count`, the size of its document, is large.
+
+        Work that is not brief, such as a user's expression, goes to the thread at any size.
+        """
+        return work(*args) if is_brief and byte_count <= LARGE_DOCUMENT_BYTES else await self.aside(work, *args)
 
     async def finish(
         self,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, TypeVarTuple
 
 import orjson
 
@@ -31,6 +31,7 @@ from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import Mode
 
 Found = TypeVar("Found")
+Ts = TypeVarTuple("Ts")
 
 
 class DocumentStore(Protocol):
@@ -219,8 +220,10 @@ class Store(DocumentStore, QueryStore, CatalogStore, IndexStore, Protocol):
     def output_lease(self, request: Request, database: str, collection: str, /) -> OutputLease:
         """Return the lease of one attempt at `$out`, which is not taken yet."""
 
-    def aside_if_large(self, byte_count: int, work: Callable[[], Found], /) -> Awaitable[Found]:
-        """Run `work` and return its result. A thread runs it if `byte_count`, the size of its document, is large."""
+    def aside_if_large(
+        self, byte_count: int, work: Callable[[*Ts], Found], /, *args: *Ts, is_brief: bool = True
+    ) -> Awaitable[Found]:
+        """Run `work` and return its result. A thread runs it if its document is large, or if it is not brief."""
 
     def wall_ms(self) -> int:
         """Return the time of day."""

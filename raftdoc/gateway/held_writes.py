@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -30,6 +29,8 @@ from raftdoc.gateway.unique_values import TakenValues, Versions
 from raftdoc.gateway.write_conflicts import check_reads, check_rivals, watch_driver
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, MIB
 from raftdoc.node.parser import Parser
+from raftdoc.query.context import Budget
+from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
 from raftdoc.statemachine import update_steps
@@ -51,7 +52,6 @@ class HeldWrites:
         self._unique = TakenValues(database, parser)
         self._settings = settings
         self._bytes_max = settings.document_bytes_max
-        self._parser = parser
 
     async def create(
         self, transaction: Transaction, command: Command, collection: str, items: Mapping[int, BulkItem]
@@ -74,8 +74,11 @@ class HeldWrites:
         plan = _plan(wanted, self._database.wall_ms(), seed=self._database.now_ns())
         request = command.step()
         found = await self._found(transaction, command, request, collection, wanted)
-        work = partial(_changed, plan, found)
-        changed, items, written = await self._parser.run(work, sum(map(len, found)), command.request.deadline_ns)
+        largest = plan.change_size + max(map(len, found), default=0)
+        budget = Budget(on_loop=plan.is_all_brief and largest <= LARGE_DOCUMENT_BYTES)
+        changed, items, written = await self._database.finish_steps(
+            _changed(plan, found), budget, request.deadline_ns, cancellation=request.cancellation
+        )
         if not items:
             # Another client may have changed the version that the filter asks for.
             await check_reads(self._database, transaction, request)
@@ -181,8 +184,8 @@ def _plan(wanted: Wanted, now_ms: int, *, seed: int) -> Plan:
     return Plan(replace(wanted, update=update), now_ms, seed)
 
 
-def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem], list[Versions]]:
-    """Return what becomes of documents, the writes that do it, and the document around each write.
+def _changed(plan: Plan, found: list[bytes]) -> answers.Steps[tuple[Changed, list[BulkItem], list[Versions]]]:
+    """Work out what becomes of documents, the writes that do it, and the document around each write.
 
     Raises:
         TooLarge: no transaction can hold the new documents.
@@ -207,6 +210,7 @@ def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem], l
                 raise TooLarge("a transaction", limit=ATOMIC_BATCH_BYTES_MAX)
         shown = after if wanted.answer == Answer.AFTER else before
         plan.rest()
+        yield None
     changed.modified = len(items)
     if not found and wanted.upsert:
         changed.upserted_id, made = plan.created()
@@ -215,4 +219,4 @@ def _changed(plan: Plan, found: list[bytes]) -> tuple[Changed, list[BulkItem], l
         shown = made if wanted.answer == Answer.AFTER else b"null"
     if wanted.answer != Answer.NONE and shown != b"null":
         changed.document = plan.shown(shown, before=document)
-    return changed, items, written
+    yield changed, items, written

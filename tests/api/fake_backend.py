@@ -453,8 +453,10 @@ class FakeBackend:
     ) -> None:
         self.unfinished[database] = note, above
 
-    async def aside_if_large(self, _byte_count: int, work: Callable[[], Any]) -> Any:
-        return work()
+    async def aside_if_large(
+        self, _byte_count: int, work: Callable[..., Any], *args: Any, is_brief: bool = True
+    ) -> Any:
+        return work(*args)
 
     def output_lease(self, request: Request, database: str, collection: str) -> Any:
         return FreeLease()

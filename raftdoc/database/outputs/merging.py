@@ -151,7 +151,8 @@ class Merging:
             self._read_count = max(1, min(2 * self._read_count, READ_AT_ONCE, READ_BYTES_AT_ONCE // largest))
             for each, stored in zip(some, present, strict=True):
                 size = 0 if stored is None else len(each.text) + len(stored.body)
-                item = await self._store.aside_if_large(size, partial(self._item, each, stored))
+                is_brief = stored is None or not isinstance(self._output.matched, Change)
+                item = await self._store.aside_if_large(size, partial(self._item, each, stored), is_brief=is_brief)
                 if item is not None:
                     byte_count += item.byte_count
                     if writes and byte_count > ATOMIC_BATCH_BYTES_MAX:

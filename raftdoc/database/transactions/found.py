@@ -156,10 +156,12 @@ class FoundChanges:
                 return Outcome(OK, data={"results": ()})
             return await commit([], bytes_max=wanted.bytes_max, answer=None)
         size = plan.change_size + (0 if found is None else found.size)
-        step, id, after = await self._queries.aside_if_large(size, plan.replacement, found)
+        step, id, after = await self._queries.aside_if_large(size, plan.replacement, found, is_brief=plan.is_all_brief)
         if found is None:
             await self._check_free(request, database, collection, plan, id)
-        answer, remembered = await self._queries.aside_if_large(max(size, len(after)), _answers, plan, found, id, after)
+        answer, remembered = await self._queries.aside_if_large(
+            max(size, len(after)), _answers, plan, found, id, after, is_brief=plan.is_all_brief
+        )
         if len(self._places.all(database, collection)) < 2:
             # Safety: this node has just learned that the collection is whole. In a transaction, home would remember a
             # refusal under the key if another write was quicker to change the document, or to take a unique value.
@@ -189,7 +191,9 @@ class FoundChanges:
                 # The query may have found what is due only since the plan was made.
                 plan.renew(self._reads.wall_ms())
                 if stored is not None:
-                    found = await self._queries.aside_if_large(len(stored.body), _judged, plan, id, stored, queried)
+                    found = await self._queries.aside_if_large(
+                        len(stored.body), _judged, plan, id, stored, queried, is_brief=plan.is_brief
+                    )
                     if found is not None:
                         return found
                 await self._rest(request, attempt)
@@ -216,7 +220,9 @@ class FoundChanges:
         if stored is None:
             return
         writable = filter_of(request, Verb.WRITE, database, collection)
-        if await self._queries.aside_if_large(len(stored.body), _is_in_the_way, plan, stored, writable):
+        if await self._queries.aside_if_large(
+            len(stored.body), _is_in_the_way, plan, stored, writable, is_brief=plan.is_brief
+        ):
             raise error_of(DuplicateKey.code, {"collection": collection, "document": id_text(id)})
 
 

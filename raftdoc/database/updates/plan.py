@@ -145,6 +145,11 @@ class Plan:
         return is_brief(self.wanted.filter)
 
     @cached_property
+    def is_all_brief(self) -> bool:
+        """Whether the loop may also change and show a document of ordinary size."""
+        return self.is_brief and self.runs_at_apply and is_brief(self.wanted.projection)
+
+    @cached_property
     def _encoded(self) -> list[EncodedChange]:
         return self.changes()
 

@@ -18,7 +18,7 @@ from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.updates.plan import STEP_EFFORT_MAX, Found, Plan
-from raftdoc.document import id_key
+from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
 from raftdoc.node.replica import Replica
 from raftdoc.query.context import Context
@@ -210,6 +210,11 @@ class Search:
         if self._plan.runs_at_apply and all(each.effort <= STEP_EFFORT_MAX for each in found):
             return self._steps(found, bytes_max)
         return await self._queries.aside(self._steps, found, bytes_max)
+
+    async def upsert_step(self) -> tuple[Step, DocumentId]:
+        """Return the step that makes the new document, and its id. Raises as `Plan.upsert_step`."""
+        plan = self._plan
+        return await self._queries.aside_if_large(plan.change_size, plan.upsert_step, is_brief=plan.runs_at_apply)
 
     async def check_shown(self, found: Found | None) -> None:
         """Make sure that the answer can be shown, before anything is written. Raises as `Plan.check_shown`."""

@@ -160,7 +160,7 @@ class UpdateTask:
             self._plan.wanted.check_not_refused()
             found = await self._first()
             step = None if found is None else await self._step(found)
-            made = self._plan.upsert_step() if found is None and self._plan.wanted.upsert else None
+            made = await self._search.upsert_step() if found is None and self._plan.wanted.upsert else None
             await self._search.check_shown(found)
         except Overtaken:
             return None
@@ -473,7 +473,7 @@ class UpdateTask:
         """Insert the upserted document. If a document has its id, that is a refusal, unless the filter matches it."""
         number, key = self._number, self._next_key()
         try:
-            step, id_ = self._plan.upsert_step()
+            step, id_ = await self._search.upsert_step()
         except InvalidRequest as error:
             if key is None or self._writes.level < 2:
                 raise
@@ -534,7 +534,7 @@ class UpdateTask:
             try:
                 steps = await self._all_steps()
                 if not steps and self._plan.wanted.upsert:
-                    step, new_id = self._plan.upsert_step()
+                    step, new_id = await self._search.upsert_step()
                     steps = [step]
             except Replaced:
                 self._search.restart()
@@ -649,7 +649,8 @@ async def change_of_one(queries: Queries, outcome: Outcome, plan: Plan) -> Chang
     """
     projected = None if plan.wanted.projection is None else outcome.data.get("document")
     byte_count = len(outcome.data.get("answer") or projected or b"")
-    return await queries.aside_if_large(byte_count, _change_of_one, outcome, plan)
+    is_brief = projected is None or plan.is_all_brief
+    return await queries.aside_if_large(byte_count, _change_of_one, outcome, plan, is_brief=is_brief)
 
 
 def _change_of_one(outcome: Outcome, plan: Plan) -> Changed:
