@@ -77,7 +77,6 @@ def size_of(source: str) -> int | None:
 @given(patterns())
 @example(r"\pL{100}")
 @example(r"(*UCP)\w{20}")
-@example("(*UCP)[[:word:]]{20}")
 @example(r"((?:[\pL\pN]{3}){3}){3}")
 @example(r"(?i)[k-é]{50}")
 def test_no_program_is_larger_than_its_estimate(source: str) -> None:

@@ -166,23 +166,3 @@ def test_no_line_begins_after_the_last_newline(pattern: str) -> None:
     texts = ["é", "é\n", "é\né\n", "", "\n", "é\n\n", "é\n\né"]
     assert list(filter(compile_pattern(pattern, "m", "", finds_spans=False).matches, texts)) == texts[3:]
     assert compile_pattern(pattern + r"|\z", "m", "").matches("é\n")
-
-
-@pytest.mark.parametrize(
-    ("name", "members"),
-    [
-        ("alnum", "éÉ٣"),
-        ("alpha", "éÉ"),
-        ("blank", "\xa0"),
-        ("cntrl", "\x85"),
-        ("digit", "٣"),
-        ("lower", "é"),
-        ("space", "\xa0\x85"),
-        ("upper", "É"),
-        ("word", "éÉ٣"),
-    ],
-)
-def test_a_named_class_means_unicode_only_with_ucp(name: str, members: str) -> None:
-    for verb, expected in ("(*UCP)", members), ("", ""):
-        pattern = compile_pattern(f"{verb}[[:{name}:]]", "", "")
-        assert "".join(filter(pattern.matches, "éÉ٣\xa0\x85€")) == expected

@@ -2,6 +2,8 @@
 
 The compile time is proportional to it, some 0.3 us per instruction, and `\\pL{100}` has 120,000 of them. Repeats
 multiply instructions. The classes of Unicode are large from the start, because their ranges become bytes of UTF-8.
+
+Safety: apply refuses a filter by these sizes (`spec_size`), so every release must estimate the same.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ _TOKEN: Final = re.compile(
 )
 _PLAIN_CLASS: Final = re.compile(r"\[[^\[\]\\^]+\]")
 _PROPERTY: Final = re.compile(r"\\[pP]")
-_SHORT_CLASS: Final = re.compile(r"\\[dDwWsS]|\[:")
+_SHORT_CLASS: Final = re.compile(r"\\[dDwWsS]")
 
 
 def pattern_size(source: str) -> int:

@@ -74,17 +74,6 @@ _REPEAT: Final = re.compile(r"\{\d+(?:,\d*)?\}")
 _LEADING_ZEROS: Final = re.compile(r"(?<=[{,])0+(?=[0-9])")
 _VERB: Final = re.compile(r"\(\*(UTF8?|UTF16|UTF32|UCP)\)")
 _UNICODE_CLASSES: Final = {"d": r"\p{Nd}", "w": r"\p{L}\p{N}_", "s": r"\s\x0b\x{85}\x{180e}\p{Z}"}
-_UNICODE_POSIX: Final = {
-    "[:alnum:]": r"\p{L}\p{N}",
-    "[:alpha:]": r"\p{L}",
-    "[:blank:]": _HORIZONTAL,
-    "[:cntrl:]": r"\p{Cc}",
-    "[:digit:]": _UNICODE_CLASSES["d"],
-    "[:lower:]": r"\p{Ll}",
-    "[:space:]": _UNICODE_CLASSES["s"],
-    "[:upper:]": r"\p{Lu}",
-    "[:word:]": _UNICODE_CLASSES["w"],
-}
 _BRACED: Final = re.compile(r"\\[pPx]\{[^{}]{0,64}\}")
 _POSIX: Final = re.compile(r"\[:\^?\w{1,16}:\]")
 _POSIX_FORM: Final = re.compile(r"\[([:.=])\^?\w{1,16}\1\]")
@@ -367,8 +356,7 @@ class _Translation:
             if source[self._place] == "\\":
                 self._class_escape(source[self._place + 1 : self._place + 2])
             elif posix := _POSIX.match(source, self._place):
-                name = posix[0]
-                self._emit_set(_UNICODE_POSIX.get(name, name) if self._is_unicode else name, len(name))
+                self._emit(posix[0], len(posix[0]))
             elif source[self._place] == "[":
                 self._bracket(r"\[")
             else:
