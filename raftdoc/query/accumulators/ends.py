@@ -14,7 +14,7 @@ from raftdoc.query.accumulators.in_steps import RUN_VALUES, sorted_in_steps
 from raftdoc.query.expressions.objects import merge_objects
 from raftdoc.query.expressions.scope import fault
 from raftdoc.query.values.extent import size_in_memory
-from raftdoc.query.values.order import identity_key, order_key
+from raftdoc.query.values.order import checked_sorting_key, identity_key, order_key
 from raftdoc.query.values.type_names import type_name
 
 _KEEP_FACTOR = 4
@@ -288,7 +288,7 @@ class ExtremeN:
     def result(self) -> Value:
         if self._settled and len(self._values) == self._settled:
             return self._values
-        return sorted(self._values, key=order_key, reverse=self._is_greatest)[: self._count]
+        return sorted(self._values, key=checked_sorting_key, reverse=self._is_greatest)[: self._count]
 
 
 class Ranked:

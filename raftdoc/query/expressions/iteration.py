@@ -9,13 +9,13 @@ from typing import Any, Final
 from raftdoc.document.path import MISSING, is_object, mapped_value, parse_path
 from raftdoc.errors import escaped, shown
 from raftdoc.query.expressions.arrays import int32
-from raftdoc.query.expressions.charges import charge_parts, charged_key
+from raftdoc.query.expressions.charges import charge_parts
 from raftdoc.query.expressions.compile import check_bindable, compile_operand
 from raftdoc.query.expressions.operands import check_members, is_nullish
 from raftdoc.query.expressions.scope import CONTEXT_SLOT, Builder, Code, Frame, Scope, Value, fault
 from raftdoc.query.values.extent import TOO_LARGE, VALUES_MAX
 from raftdoc.query.values.numbers import as_whole, is_number
-from raftdoc.query.values.order import is_true, order_key
+from raftdoc.query.values.order import checked_sorting_key, is_true, sorting_key
 from raftdoc.query.values.type_names import type_name
 
 
@@ -177,7 +177,12 @@ def _build_sort_array(spec: Value, scope: Scope, pointer: str) -> Code:
         if is_whole:
             charge_parts(array, context, pointer)
             return sorted_elements(array, sorts)
-        return sorted_elements(array, sorts, lambda value: charged_key(value, context, pointer))
+
+        def key_of(value: Value) -> tuple[Any, ...]:
+            charge_parts(value, context, pointer)
+            return sorting_key(value)
+
+        return sorted_elements(array, sorts, key_of)
 
     return Code(run)
 
@@ -221,7 +226,7 @@ def _value_at(path: tuple[str, ...]) -> Callable[[Value], Value]:
 
 
 def sorted_elements(
-    array: list[Value], sorts: list[ElementSort], key_of: Callable[[Value], Any] = order_key
+    array: list[Value], sorts: list[ElementSort], key_of: Callable[[Value], Any] = checked_sorting_key
 ) -> list[Value]:
     """Return the elements in the order of the sorts. Equal ones keep their order."""
     made = array

@@ -9,7 +9,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.charges import COMPARED_PER_STEP, charge_parts
 from raftdoc.query.expressions.operands import compile_operands, counted, is_nullish, unary
 from raftdoc.query.expressions.scope import CONTEXT_SLOT, FREE_SIZE, Builder, Code, Frame, Scope, Value, fault, fold
-from raftdoc.query.values.order import identity_key, is_true, order_key
+from raftdoc.query.values.order import checked_sorting_key, identity_key, is_true
 from raftdoc.query.values.type_names import type_name
 
 
@@ -32,7 +32,7 @@ def _checked(array: Value, pointer: str, mongo_code: int) -> list[Value]:
 
 
 def _in_order(members: Mapping[Hashable, Value]) -> list[Value]:
-    return sorted(members.values(), key=order_key)
+    return sorted(members.values(), key=checked_sorting_key)
 
 
 def _union(arrays: list[Value], context: Context, pointer: str) -> Value:

@@ -16,6 +16,7 @@ from raftdoc.query.sort import SORT_FIELDS_MAX
 from raftdoc.query.updates.moment import Moment
 from raftdoc.query.updates.numbers import is_identical
 from raftdoc.query.updates.tree import Act
+from raftdoc.query.values.order import member_key, sorting_key
 from raftdoc.query.values.type_names import type_name
 
 _CLAUSES: Final = frozenset({"$each", "$position", "$slice", "$sort"})
@@ -113,7 +114,7 @@ def _parse_sort(argument: JsonValue, pointer: str) -> Rearrange:
     """Return the function for `$sort`: by whole elements (1, -1), or by paths in them."""
     if not isinstance(argument, dict):
         direction = _direction(argument, pointer)
-        return lambda array, _moment: sorted(array, key=sort_key, reverse=direction < 0)
+        return lambda array, _moment: sorted(array, key=sorting_key, reverse=direction < 0)
     if not argument:
         raise _fault("$sort needs at least one path", pointer)
     if len(argument) > SORT_FIELDS_MAX:
@@ -146,7 +147,7 @@ def _direction(value: JsonValue, pointer: str) -> int:
 
 def _sorted_by(array: list[JsonValue], values: list[JsonValue], *, is_descending: bool) -> list[JsonValue]:
     """Return an array in the order that these values of its elements give."""
-    keys = list(map(sort_key, values))
+    keys = list(map(sorting_key, values))
     # The sort is stable, also in reverse, so the later paths decide among equal elements.
     return [array[place] for place in sorted(range(len(array)), key=keys.__getitem__, reverse=is_descending)]
 
@@ -177,10 +178,10 @@ def parse_add_to_set(argument: JsonValue, pointer: str, check: Check) -> Act:
 
     def act(value: Reached, moment: Moment) -> Reached:
         old: list[JsonValue] = [] if value is MISSING else _array("$addToSet", value, pointer)
-        known = {sort_key(element) for element in old}
+        known = {member_key(element) for element in old}
         new = list(old)
         for element in each:
-            key = sort_key(element)
+            key = member_key(element)
             if key not in known:
                 known.add(key)
                 new.append(element)
@@ -221,8 +222,8 @@ def parse_pull_all(argument: JsonValue, pointer: str) -> Act:
     """
     if not isinstance(argument, list):
         raise _fault(f"$pullAll needs an array, not {type_name(argument)}", pointer)
-    unwanted = {sort_key(element) for element in argument}
-    return _cull("$pullAll", pointer, lambda element, _: sort_key(element) in unwanted)
+    unwanted = {member_key(element) for element in argument}
+    return _cull("$pullAll", pointer, lambda element, _: member_key(element) in unwanted)
 
 
 def parse_pull(argument: JsonValue, pointer: str) -> tuple[Act, Filter | None]:

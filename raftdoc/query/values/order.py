@@ -8,11 +8,13 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any, Final
 
+from raftdoc.document.key import encode_key
 from raftdoc.document.path import MISSING
 from raftdoc.document.tagged import decimal_of, tag_of
-from raftdoc.document.value import JsonValue, sort_key
+from raftdoc.document.value import RANK_ARRAY, RANK_NUMBER, RANK_OBJECT, JsonValue, rank_of, sort_key
+from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.values.extent import check_extent
-from raftdoc.query.values.numbers import is_decimal, is_zero
+from raftdoc.query.values.numbers import DECIMAL128, is_decimal, is_zero
 
 _MISSING_KEY: Final = (0,)
 _PLAIN: Final = frozenset({int, float, str})
@@ -28,6 +30,45 @@ def order_key(value: Any) -> tuple[Any, ...]:
         return _MISSING_KEY
     check_extent(value)
     return sort_key(value)
+
+
+def sorting_key(value: Any) -> tuple[Any, ...]:
+    """Return a key like `sort_key`, but with numbers as bytes: for many values, which are sorted or hashed.
+
+    Python converts a double for each comparison with a decimal, and a sort holds the GIL meanwhile. It also gives -1
+    and -2 one hash, so all arrays of them would collide. Texts are not copied, because many values may share one.
+    """
+    rank = rank_of(value)
+    if rank == RANK_NUMBER:
+        return rank, encode_key(value)
+    if rank == RANK_ARRAY:
+        return rank, *map(sorting_key, value)
+    if rank == RANK_OBJECT:
+        return rank, *[((key := sorting_key(member))[0], name, key) for name, member in value.items()]
+    return sort_key(value)
+
+
+def checked_sorting_key(value: Any) -> tuple[Any, ...]:
+    """Return the `sorting_key` of a computed value, which may be MISSING. Raises as `order_key`."""
+    if value is MISSING:
+        return _MISSING_KEY
+    check_extent(value)
+    return sorting_key(value)
+
+
+def member_key(value: Any) -> Hashable:
+    """Return a key like `identity_key`, but no choice of values gives very many of them one hash.
+
+    It takes longer to make. Apply needs it, because no deadline ends its work.
+    """
+    if type(value) in _PLAIN:
+        return value  # type: ignore[no-any-return]
+    if not is_decimal(value):
+        return sorting_key(value)
+    exact = decimal_of(value)
+    if INTEGER_MIN <= exact <= INTEGER_MAX and exact == int(exact):
+        return int(exact)
+    return float(exact) if float(exact) == exact else (RANK_NUMBER, str(exact.normalize(DECIMAL128)))
 
 
 def identity_key(value: Any) -> Hashable:
@@ -46,7 +87,7 @@ def unordered_key(value: JsonValue) -> Hashable:
         return "array", tuple([unordered_key(element) for element in value])
     if isinstance(value, dict) and tag_of(value) is None:
         return "object", frozenset([(name, unordered_key(member)) for name, member in value.items()])
-    return sort_key(value)
+    return sorting_key(value)
 
 
 def is_true(value: Any) -> bool:
