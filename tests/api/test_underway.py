@@ -12,6 +12,7 @@ from raftdoc.errors import Conflict
 
 from .conftest import Api
 from .fake_backend import FakeBackend
+from .wire import Wire, request_bytes
 
 ORDERS = "/v1/dbs/shop/collections/orders"
 
@@ -60,6 +61,22 @@ async def test_a_write_in_steps_is_told_to_end(
     backend.gate.set()
     await writing
     assert not server.dispatcher.underway.cancel(doing.started_ns)
+
+
+@pytest.mark.parametrize("path", ["docs", "bulk"])
+async def test_a_bulk_that_is_cancelled_while_its_lines_arrive_writes_nothing(
+    shop: Api, wire: Wire, backend: FakeBackend, server: HttpServer, path: str
+) -> None:
+    index, line = backend.index, b'{"insert": {}}\n'
+    whole = request_bytes("POST", f"{ORDERS}/{path}", line, Content_Type="application/x-ndjson", Expect="100-continue")
+    await wire.send(whole.removesuffix(line))
+    assert (await wire.answer()).status == 100
+    ((doing, can_cancel),) = server.dispatcher.underway.doing()
+    assert can_cancel
+    assert server.dispatcher.underway.cancel(doing.started_ns)
+    await wire.send(line)
+    problem = (await wire.answer()).json()
+    assert (problem["code"], problem["outcome"], backend.index) == ("cancelled", "not_applied", index)
 
 
 async def test_a_change_of_the_cluster_cannot_be_cancelled(

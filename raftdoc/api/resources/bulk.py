@@ -118,9 +118,9 @@ class Bulk:
         settings = self._settings
         identify = LineIdentifier(call, self._ids, self._backend.level)
         lines = Lines(settings, self._reader(identify), self._parser, call.request.deadline_ns, is_atomic=is_atomic)
+        call.request.cancellation = None if is_atomic else Cancellation()
         items = await receive_lines(call, lines, identify, settings, self._now_ns)
         database, collection = map(checked_name, call.parameters)
-        call.request.cancellation = None if is_atomic else Cancellation()
         write = partial(self._backend.create_documents, call.request, database, collection, items, atomic=is_atomic)
         outcomes = await write_lines(call, self._backend, identify, items, write, identify.at_other_level)
         assert len(outcomes) == len(items), (len(outcomes), len(items))
@@ -378,6 +378,7 @@ async def read_lines(
     arriving = asyncio.create_task(arrive())
     try:
         while piece := await pieces.get():
+            call.request.check_wanted()
             await lines.feed(piece)
             if arriving.done():
                 arriving.result()
@@ -400,6 +401,7 @@ async def receive_lines(
     """
     fingerprint = begin_fingerprint(call)
     items = await read_lines(call, lines, settings.bulk_bytes_max, now_ns, fingerprint.update)
+    call.request.check_wanted()
     digest = fingerprint.digest()
     if identify.derived:
         # Safety: the levels give other ids to the same lines, so an attempt must not continue that of the other one.

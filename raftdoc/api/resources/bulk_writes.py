@@ -52,9 +52,9 @@ class BulkWrites:
         media_type(call.fields, (NDJSON_TYPE,))
         accepted_media(call.fields, (NDJSON_TYPE,))
         identify = LineIdentifier(call, self._ids, self._backend.level)
+        call.request.cancellation = None if mode == Mode.ATOMIC else Cancellation()
         items = await self._receive(call, mode, identify)
         database, collection = map(checked_name, call.parameters)
-        call.request.cancellation = None if mode == Mode.ATOMIC else Cancellation()
         bytes_max = self._settings.document_bytes_max
         write = partial(
             self._backend.write_bulk, call.request, database, collection, items, mode=mode, bytes_max=bytes_max
