@@ -212,13 +212,13 @@ def _create(arguments: argparse.Namespace, source: Reading, notes: Notes) -> int
         return EXIT_USAGE
     except Unreachable as error:
         if tally.done:
-            complain(f"{tally.done} documents are done; {_next_step(arguments, tally)}")
+            complain(_how_far(arguments, tally))
         return unavailable(error)
     except RaftdocError as error:
-        complain(refusal(arguments, error), f"{tally.done} documents are done; {_next_step(arguments, tally)}")
+        complain(refusal(arguments, error), _how_far(arguments, tally))
         return EXIT_BAD_NEWS
     except KeyboardInterrupt:
-        complain(f"interrupted after {tally.done} documents: {_next_step(arguments, tally)}")
+        complain(f"interrupted: {_how_far(arguments, tally)}")
         raise
     finally:
         # Also of an import that breaks off: the one that goes on is not told of them again.
@@ -241,6 +241,12 @@ def _tell_hints(arguments: argparse.Namespace, notes: Notes, tally: Tally) -> No
         complain(*map(str, notes.hints))
     else:
         advise(notes.hints, "--drop", is_alone=tally.is_alone, has_rules=tally.has_rules)
+
+
+def _how_far(arguments: argparse.Namespace, tally: Tally) -> str:
+    """Return where an import stands that broke off. It has not counted the batches that were under way."""
+    doubt = ", perhaps more" if tally.has_begun and not tally.is_complete else ""
+    return f"{tally.done} documents are done{doubt}; {_next_step(arguments, tally)}"
 
 
 def _next_step(arguments: argparse.Namespace, tally: Tally) -> str:

@@ -75,6 +75,20 @@ def test_an_import_that_lost_the_cluster_after_its_drop_doubles_nothing(importer
     assert len(importer.rows.find().to_list()) == 1100
 
 
+def test_an_import_that_breaks_off_says_that_more_than_it_has_counted_may_be_done(
+    importer: Importer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    post = Import._post
+
+    async def post_without_answer(*arguments: Any) -> None:
+        await post(*arguments)
+        raise Unavailable("the answer was lost")
+
+    monkeypatch.setattr(Import, "_post", post_without_answer)
+    assert "0 documents are done, perhaps more" in importer.run('{"n":1}\n')
+    assert len(importer.rows.find().to_list()) == 1
+
+
 def test_an_import_that_breaks_off_behind_its_last_document_is_not_to_be_repeated(
     importer: Importer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
