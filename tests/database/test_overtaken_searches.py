@@ -23,7 +23,7 @@ from raftdoc.database.updates.search import Search
 from raftdoc.database.updates.task import Changed, UpdateTask
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
-from raftdoc.errors import DuplicateKey
+from raftdoc.errors import DeadlineExceeded, DuplicateKey
 from raftdoc.ids import NodeId
 from raftdoc.limits import MIB
 from raftdoc.statemachine.update_steps import Answer, Mode, replace
@@ -149,3 +149,15 @@ async def test_an_upsert_is_refused_for_the_value_that_it_has_drawn(shop: Shop, 
     draw = [{"$set": {"n": {"$floor": {"$multiply": [{"$rand": {}}, 200]}}}}]
     with pytest.raises(DuplicateKey):
         await shop.change(filter={"user": "ada"}, update=draw, upsert=True, new_id="new", **options)
+
+
+@pytest.mark.parametrize("on", ["n1", "n2"])
+@pytest.mark.parametrize("options", [{}, {"multi": True}, {"multi": True, "atomic": True}])
+async def test_an_update_that_loses_until_its_deadline_says_so(shop: Shop, on: str, options: dict[str, bool]) -> None:
+    await shop.create({"_id": "a", "n": 0})
+    shop.before(Search, "steps", *[partial(shop.put, {"_id": "a", "n": n}) for n in range(1, 500)])
+    wanted = Wanted(filter={}, update=[{"$set": {"n": -1}}], **options)
+    with pytest.raises(DeadlineExceeded) as late:
+        await shop.world.database(on).change_documents(shop.world.request(timeout_ms=300), "shop", "jobs", wanted)
+    assert late.value.detail.count("other writes") == 1
+    assert (await shop.numbers())["a"] > 1

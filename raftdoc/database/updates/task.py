@@ -138,6 +138,8 @@ class UpdateTask:
         self._changed = Changed()
         self._found: dict[bytes, Found] = {}
         """The documents of the present chunk, by their id keys."""
+        self.is_overtaken = False
+        """It tries again, because another write has changed what it found."""
 
     # One document ---------------------------------------------------------------------------------
 
@@ -147,7 +149,9 @@ class UpdateTask:
         step = self._plan.by_id_step()
         if step is not None:
             return await self._modify(step, aim=Aim.FILTERED)
-        changed = await self._change_first() or await change_elsewhere()
+        changed = await self._change_first()
+        self.is_overtaken = changed is None
+        changed = changed or await change_elsewhere()
         if changed is None:
             async with self._rivals.turn(self._database, self._collection, self._request.deadline_ns):
                 while changed is None:
@@ -307,7 +311,10 @@ class UpdateTask:
         resume, left = Resume(), list[bytes]()
         while True:
             while left or not resume.is_last:
+                tried_count = len(left)
                 resume, left = await self._change_chunk(resume, left)
+                # Large documents are left for the next chunk too, but they become fewer.
+                self.is_overtaken = 0 < tried_count <= len(left)
             if not self._plan.wanted.upsert or changed.matched or changed.upserted_id is not None:
                 return
             resume, left = await self._upsert()
@@ -556,6 +563,7 @@ class UpdateTask:
             else:
                 return self._count(outcome)
             # Another write came between: nothing was done, and nothing is decided.
+            self.is_overtaken = True
             self._search.restart()
 
     async def _all_steps(self) -> list[Step]:

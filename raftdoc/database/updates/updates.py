@@ -25,6 +25,7 @@ from raftdoc.database.updates.search import Search
 from raftdoc.database.updates.task import Changed, UpdateTask
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, JsonValue, id_key
+from raftdoc.errors import DeadlineExceeded
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.query.filters.named import named_id
 from raftdoc.query.plans.brevity import is_long as is_long_request
@@ -34,6 +35,7 @@ from raftdoc.statemachine.update_steps import Aim, Answer, ChangeKind
 
 SPEC_PARTS_MAX: Final = 500
 """Of a filter or an update that is read on the loop: some 3 ms."""
+OVERTAKEN: Final = "other writes changed what this request had found, so it tried again: "
 
 ChangeAt: TypeAlias = Callable[[NodeId, GroupId, Request, str, str, Wanted], Awaitable[Changed | None]]
 """Has a node do a change in a group; None: it cannot be asked."""
@@ -83,9 +85,15 @@ class Updates:
         task = UpdateTask(
             self._writes, self._long_changes, self._queries, self._rivals, search, request, database, collection, plan
         )
-        if not wanted.multi:
-            return await task.change_one(partial(self._change_at_leader, request, database, collection, wanted))
-        return await (task.change_atomically() if wanted.atomic else task.change_chunks())
+        try:
+            if not wanted.multi:
+                return await task.change_one(partial(self._change_at_leader, request, database, collection, wanted))
+            return await (task.change_atomically() if wanted.atomic else task.change_chunks())
+        except DeadlineExceeded as error:
+            # Alone, it blames whatever the last try waited for. The leader may have named the cause already.
+            if task.is_overtaken and not error.detail.startswith(OVERTAKEN):
+                error.detail = OVERTAKEN + error.detail
+            raise
 
     async def _change_at_leader(
         self, request: Request, database: str, collection: str, wanted: Wanted
