@@ -7,6 +7,7 @@ import io
 import json
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -255,6 +256,12 @@ def history() -> History:
     """Return the history of all prompts, which only its user can read; of this one, if he has no folder of his own."""
     from prompt_toolkit.history import FileHistory, InMemoryHistory
 
+    class TolerantHistory(FileHistory):
+        def store_string(self, string: str) -> None:
+            # On a full disk, the prompt would show a traceback before each command.
+            with suppress(OSError):
+                super().store_string(string)
+
     try:
         file = Path.home() / HISTORY
         file.touch(mode=PRIVATE)
@@ -262,4 +269,4 @@ def history() -> History:
         file.chmod(PRIVATE)
     except (OSError, RuntimeError):
         return InMemoryHistory()
-    return FileHistory(str(file))
+    return TolerantHistory(str(file))

@@ -59,6 +59,16 @@ def test_the_history_is_private_and_not_needed(tmp_path: Path, monkeypatch: pyte
     history().append_string("count orders")
 
 
+def test_a_history_that_cannot_be_written_stays_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    kept = history()
+    (file,) = tmp_path.iterdir()
+    file.unlink()
+    file.mkdir()
+    kept.append_string("count orders")
+    assert kept.get_strings() == ["count orders"]
+
+
 @pytest.mark.parametrize(
     ("pasted", "commands"),
     [
