@@ -5,13 +5,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol, TypeVar, TypeVarTuple
+from typing import Any, Protocol, TypeVar
 
 import orjson
 
 from raftdoc.access.caller import Caller
+from raftdoc.database.cancellation import Cancellation
 from raftdoc.database.indexes.indexes import IndexStatus
 from raftdoc.database.output_lease import OutputLease
 from raftdoc.database.request_fates import Fate
@@ -23,6 +24,7 @@ from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
 from raftdoc.document import DocumentId
 from raftdoc.errors import Conflict, NotFound, RaftdocError
 from raftdoc.ids import GroupId, Index
+from raftdoc.query.context import Budget
 from raftdoc.query.reads.answers import Work, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_find
@@ -31,7 +33,6 @@ from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import Mode
 
 Found = TypeVar("Found")
-Ts = TypeVarTuple("Ts")
 
 
 class DocumentStore(Protocol):
@@ -220,10 +221,13 @@ class Store(DocumentStore, QueryStore, CatalogStore, IndexStore, Protocol):
     def output_lease(self, request: Request, database: str, collection: str, /) -> OutputLease:
         """Return the lease of one attempt at `$out`, which is not taken yet."""
 
-    def aside_if_large(
-        self, byte_count: int, work: Callable[[*Ts], Found], /, *args: *Ts, is_brief: bool = True
+    def aside_if_large(self, byte_count: int, work: Callable[[], Found], /) -> Awaitable[Found]:
+        """Run `work` and return its result. A thread runs it if `byte_count`, the size of its document, is large."""
+
+    def finish_steps(
+        self, steps: Iterator[Found | None], budget: Budget, deadline_ns: int, /, *, cancellation: Cancellation | None
     ) -> Awaitable[Found]:
-        """Run `work` and return its result. A thread runs it if its document is large, or if it is not brief."""
+        """Run steps in slices, and return their result. Raises as `Queries.finish`."""
 
     def wall_ms(self) -> int:
         """Return the time of day."""

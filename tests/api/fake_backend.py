@@ -453,10 +453,11 @@ class FakeBackend:
     ) -> None:
         self.unfinished[database] = note, above
 
-    async def aside_if_large(
-        self, _byte_count: int, work: Callable[..., Any], *args: Any, is_brief: bool = True
-    ) -> Any:
-        return work(*args)
+    async def aside_if_large(self, _byte_count: int, work: Callable[[], Any]) -> Any:
+        return work()
+
+    async def finish_steps(self, steps: Any, _budget: Any, _deadline_ns: int, *, cancellation: Any) -> Any:
+        return next(step for step in steps if step is not None)
 
     def output_lease(self, request: Request, database: str, collection: str) -> Any:
         return FreeLease()

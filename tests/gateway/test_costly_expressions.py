@@ -10,6 +10,7 @@ from pymongo.errors import OperationFailure
 from world import World
 
 from raftdoc.gateway.server import GatewayServer
+from raftdoc.node.beside import Beside
 from raftdoc.query.values.regex import Pattern
 
 COSTLY = {"$regexMatch": {"input": "$text", "regex": "a"}}
@@ -56,23 +57,51 @@ async def test_the_loop_evaluates_no_costly_expression_of_a_write(
     assert set(on_loop) == {False}
 
 
-async def test_a_cancelled_update_of_a_transaction_stops_between_two_documents(
-    gateway: GatewayServer, orders: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await orders.insert_many([{"text": text} for text in "abc"])
-    seen = []
+@pytest.fixture
+def seen(gateway: GatewayServer, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The texts that the expression has got. Its first evaluation cancels the write."""
+    texts = []
 
     def cancel(_: Pattern, text: str) -> bool:
-        seen.append(text)
+        texts.append(text)
         for doing, _can_end in gateway._underway.doing():
-            if doing.operation == "update":
+            if doing.operation in ("update", "aggregate"):
                 doing.request.cancel()
         return True
 
     monkeypatch.setattr(Pattern, "matches", cancel)
     monkeypatch.setattr("raftdoc.database.queries.THREAD_SLICE_NS", 0)
+    return texts
+
+
+async def test_a_cancelled_update_of_a_transaction_stops_between_two_documents(orders: Any, seen: list[str]) -> None:
+    await orders.insert_many([{"text": text} for text in "abc"])
     async with orders.database.client.start_session() as session:
         await session.start_transaction()
         with pytest.raises(OperationFailure, match="has cancelled"):
             await orders.update_many({}, CHANGE, session=session)
     assert len(seen) == 1
+
+
+async def test_a_cancelled_merge_stops_between_two_documents(orders: Any, seen: list[str]) -> None:
+    await orders.insert_many([{"text": text} for text in "abc"])
+    with pytest.raises(OperationFailure, match="has cancelled"):
+        await orders.aggregate([{"$merge": {"into": orders.name, "whenMatched": CHANGE}}])
+    assert len(seen) == 1
+
+
+async def test_a_merge_does_not_wait_for_a_thread_for_each_document(
+    orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await orders.insert_many([{"text": "a"} for _ in range(100)])
+    turns, query = [], Beside.query
+
+    def noted(beside: Beside, *work: Any) -> Any:
+        turns.append(work)
+        return query(beside, *work)
+
+    monkeypatch.setattr(Beside, "query", noted)
+    monkeypatch.setattr("raftdoc.database.queries.THREAD_SLICE_NS", 10**12)
+    await orders.aggregate([{"$merge": {"into": orders.name, "whenMatched": CHANGE}}])
+    assert len(turns) < 20
+    assert await orders.count_documents({"found": True}) == 100

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -24,11 +23,12 @@ from raftdoc.document.path import MISSING, Path, is_index, values_at
 from raftdoc.errors import DuplicateKey, InvalidQuery, NotFound, PreconditionFailed, UpdateRefused
 from raftdoc.errors.mongo_codes import IMMUTABLE_FIELD
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
-from raftdoc.query.context import Context
+from raftdoc.query.context import Budget, Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.expressions.expression import evaluate
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.reads.answers import find_work
+from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
+from raftdoc.query.reads.answers import Steps, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_find
 from raftdoc.query.updates.pipeline import run_update_pipeline
@@ -96,6 +96,7 @@ class Merging:
         self._bytes_max = bytes_max
         # Who may write a document may merge into it, though he may not read it: he is shown nothing.
         self._request = store.own_step(request)
+        self._cancellation = request.cancellation
         verbs = verbs_of(output)
         filters = [filter_of(request, verb, output.database, output.collection) for verb in verbs]
         self._sight = [filter_ for filter_ in filters if filter_ is not None]
@@ -149,10 +150,11 @@ class Merging:
             present = await self._present(some)
             largest = max([len(stored.body) for stored in present if stored is not None], default=1)
             self._read_count = max(1, min(2 * self._read_count, READ_AT_ONCE, READ_BYTES_AT_ONCE // largest))
-            for each, stored in zip(some, present, strict=True):
-                size = 0 if stored is None else len(each.text) + len(stored.body)
-                is_brief = stored is None or not isinstance(self._output.matched, Change)
-                item = await self._store.aside_if_large(size, partial(self._item, each, stored), is_brief=is_brief)
+            budget = Budget(on_loop=True)
+            steps = self._items(some, present, ATOMIC_BATCH_BYTES_MAX - byte_count, budget)
+            for item in await self._store.finish_steps(
+                steps, budget, self._request.deadline_ns, cancellation=self._cancellation
+            ):
                 if item is not None:
                     byte_count += item.byte_count
                     if writes and byte_count > ATOMIC_BATCH_BYTES_MAX:
@@ -241,6 +243,21 @@ class Merging:
             return stored is not None
         filter_, body = parse_filter({"$and": [*filters]}), stored.body
         return await self._store.aside_if_large(len(body), lambda: filter_.matches(orjson.loads(body)))
+
+    def _items(
+        self, made: Sequence[Made], present: Sequence[StoredDocument | None], bytes_left: int, budget: Budget
+    ) -> Steps[list[BulkItem | None]]:
+        """Work out the write for each document. Stop after the first one that exceeds `bytes_left`."""
+        items = []
+        has_pipeline = isinstance(self._output.matched, Change)
+        for each, stored in zip(made, present, strict=True):
+            if stored is not None and (has_pipeline or len(each.text) + len(stored.body) > LARGE_DOCUMENT_BYTES):
+                budget.on_loop = False
+                yield None
+            items.append(item := self._item(each, stored))
+            if item is not None and (bytes_left := bytes_left - item.byte_count) < 0:
+                break
+        yield items
 
     def _item(self, made: Made, stored: StoredDocument | None) -> BulkItem | None:
         """Return the write for one document; None: nothing is to be done."""
