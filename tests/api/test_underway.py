@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 
 import pytest
 
@@ -77,6 +78,39 @@ async def test_a_bulk_that_is_cancelled_while_its_lines_arrive_writes_nothing(
     await wire.send(line)
     problem = (await wire.answer()).json()
     assert (problem["code"], problem["outcome"], backend.index) == ("cancelled", "not_applied", index)
+
+
+async def test_a_cancelled_write_whose_body_stalls_does_not_invite_a_retry(
+    shop: Api, wire: Wire, server: HttpServer
+) -> None:
+    body, fields = gzip.compress(b"{}"), {"Content_Type": "application/x-ndjson", "Content_Encoding": "gzip"}
+    await wire.send(request_bytes("POST", f"{ORDERS}/docs", body, Expect="100-continue", **fields).removesuffix(body))
+    assert (await wire.answer()).status == 100
+    (call,) = server.dispatcher.waiting.values()
+    assert server.dispatcher.underway.cancel(call.started_ns)
+    call.request.deadline_ns = call.started_ns
+    # This byte unpacks to nothing, so the node waits again, with the new deadline.
+    await wire.send(body[:1])
+    problem = (await wire.answer()).json()
+    assert (problem["code"], problem["retryable"]) == ("cancelled", False)
+
+
+@pytest.mark.parametrize("code", ["cancelled", "deadline_exceeded"])
+async def test_a_bulk_that_is_cancelled_or_late_parses_no_further_slice(
+    shop: Api, server: HttpServer, monkeypatch: pytest.MonkeyPatch, code: str
+) -> None:
+    monkeypatch.setattr("raftdoc.api.resources.bulk.SLICE_NS", 0)
+    body = b"{}\n" * 100 + b"no JSON\n"
+    writing = asyncio.ensure_future(shop("POST", f"{ORDERS}/docs", body, Content_Type="application/x-ndjson"))
+    while not any(can_cancel for _, can_cancel in server.dispatcher.underway.doing()):  # noqa: ASYNC110  # no event
+        await asyncio.sleep(0)
+    (call,) = server.dispatcher.waiting.values()
+    if code == "cancelled":
+        assert server.dispatcher.underway.cancel(call.started_ns)
+    else:
+        call.request.deadline_ns = call.started_ns
+    problem = (await writing).json()
+    assert (problem["code"], problem["outcome"]) == (code, "not_applied")
 
 
 async def test_a_change_of_the_cluster_cannot_be_cancelled(

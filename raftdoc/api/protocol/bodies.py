@@ -119,6 +119,8 @@ async def _next_piece(call: Call, now_ns: Callable[[], int]) -> bytes:
         async with asyncio.timeout((call.request.deadline_ns - now_ns()) / NS_PER_S):
             return await call.payload.next_piece()
     except TimeoutError:
+        # After a timeout, a client would send a cancelled request again.
+        call.request.check_wanted()
         raise DeadlineExceeded("the body did not arrive before the deadline") from None
 
 

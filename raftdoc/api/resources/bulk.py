@@ -35,7 +35,16 @@ from raftdoc.database.outcomes import earlier_ms
 from raftdoc.database.requests import Request
 from raftdoc.document import DocumentId, parse_document, with_id
 from raftdoc.document.document import ParsedDocument, check_text_length, text_room
-from raftdoc.errors import CATALOGUE, InvalidLine, InvalidRequest, KeyReused, NotFound, RaftdocError, TooLarge
+from raftdoc.errors import (
+    CATALOGUE,
+    DeadlineExceeded,
+    InvalidLine,
+    InvalidRequest,
+    KeyReused,
+    NotFound,
+    RaftdocError,
+    TooLarge,
+)
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.statemachine.outcome import OK, Idempotency, Outcome
 
@@ -271,8 +280,8 @@ class Lines(Generic[T]):
         if self._arrived_count > self._settings.bulk_documents_max:
             raise TooLarge("the body", limit=self._settings.bulk_documents_max, unit="documents")
 
-    async def feed(self, piece: bytes) -> None:
-        """Parse the lines that end in a piece. Other pieces may arrive meanwhile.
+    async def feed(self, piece: bytes, check: Callable[[], None] = lambda: None) -> None:
+        """Parse the lines that end in a piece. Other pieces may arrive meanwhile. `check` runs between two slices.
 
         Raises:
             InvalidLine: a line is no document; names it.
@@ -294,6 +303,7 @@ class Lines(Generic[T]):
             if slices.is_over():
                 await slices.begin()
                 self._check_count()
+                check()
         self._keep(piece[start:])
 
     async def end(self) -> list[T]:
@@ -358,11 +368,17 @@ async def read_lines(
 
     `note` gets each piece of the body. Raises as `Lines` and `read_pieces` do.
     """
+
+    def check() -> None:
+        call.request.check_wanted()
+        if now_ns() >= call.request.deadline_ns:
+            raise DeadlineExceeded("the node could not parse all lines in time: send fewer, or allow more time")
+
     if has_arrived(call):
         body = take(call, limit)
         lines.count(body)
         note(body)
-        await lines.feed(body)
+        await lines.feed(body, check)
         return await lines.end()
     pieces: asyncio.Queue[bytes] = asyncio.Queue()
 
@@ -379,7 +395,7 @@ async def read_lines(
     try:
         while piece := await pieces.get():
             call.request.check_wanted()
-            await lines.feed(piece)
+            await lines.feed(piece, check)
             if arriving.done():
                 arriving.result()
         await arriving
