@@ -18,6 +18,7 @@ from raftdoc.database.outputs.merging import Merging
 from raftdoc.database.outputs.progress import Progress
 from raftdoc.database.road import Road
 from raftdoc.database.store import find
+from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.search import Search
 from raftdoc.database.updates.task import Changed, UpdateTask
@@ -161,3 +162,14 @@ async def test_an_update_that_loses_until_its_deadline_says_so(shop: Shop, on: s
         await shop.world.database(on).change_documents(shop.world.request(timeout_ms=300), "shop", "jobs", wanted)
     assert late.value.detail.count("other writes") == 1
     assert (await shop.numbers())["a"] > 1
+
+
+async def test_an_update_over_parts_names_the_other_writes_wherever_its_time_ends(shop: Shop) -> None:
+    async def be_late() -> None:
+        raise DeadlineExceeded("the leader did not answer in time")
+
+    await shop.create({"_id": "a", "n": 0}, parts=2)
+    shop.before(GroupTransactions, "commit", partial(shop.put, {"_id": "a", "n": 1}), be_late)
+    with pytest.raises(DeadlineExceeded) as late:
+        await shop.change(filter={}, update=ADD)
+    assert "other writes" in late.value.detail

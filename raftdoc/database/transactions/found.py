@@ -29,7 +29,7 @@ from raftdoc.database.router import Router
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.updates.plan import Found, Plan, Wanted
-from raftdoc.database.updates.rivals import Rivals
+from raftdoc.database.updates.rivals import Rivals, name_rivals
 from raftdoc.database.updates.task import FORGOTTEN, Changed, change_of_one
 from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk_writes import BulkItem
@@ -112,6 +112,10 @@ class FoundChanges:
                     except REFUSALS as error:
                         # An earlier attempt may have found another document, or the collection was dropped since then.
                         outcome = await self._transactions.refuse(request, database, error)
+                    except DeadlineExceeded as error:
+                        if attempt:
+                            name_rivals(error)
+                        raise
                     if outcome.code not in MISSED:
                         told = as_told(request, database, collection, outcome)
                         return await _changed(self._queries, told, collection, plan)

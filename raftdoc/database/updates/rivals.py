@@ -18,6 +18,13 @@ from raftdoc.errors import DeadlineExceeded
 from raftdoc.limits import NS_PER_S
 
 TURN_S: Final = 1.0
+OVERTAKEN: Final = "other writes changed what this request had found, so it tried again: "
+
+
+def name_rivals(error: DeadlineExceeded) -> None:
+    """Add the cause to the timeout of a writer that has lost. Alone, it blames whatever the last try waited for."""
+    # The leader may have added it already.
+    error.detail = OVERTAKEN + error.detail.removeprefix(OVERTAKEN)
 
 
 class Rivals:

@@ -20,7 +20,7 @@ from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Plan, Wanted
-from raftdoc.database.updates.rivals import Rivals
+from raftdoc.database.updates.rivals import Rivals, name_rivals
 from raftdoc.database.updates.search import Search
 from raftdoc.database.updates.task import Changed, UpdateTask
 from raftdoc.database.writes.writes import Writes
@@ -35,7 +35,6 @@ from raftdoc.statemachine.update_steps import Aim, Answer, ChangeKind
 
 SPEC_PARTS_MAX: Final = 500
 """Of a filter or an update that is read on the loop: some 3 ms."""
-OVERTAKEN: Final = "other writes changed what this request had found, so it tried again: "
 
 ChangeAt: TypeAlias = Callable[[NodeId, GroupId, Request, str, str, Wanted], Awaitable[Changed | None]]
 """Has a node do a change in a group; None: it cannot be asked."""
@@ -90,9 +89,8 @@ class Updates:
                 return await task.change_one(partial(self._change_at_leader, request, database, collection, wanted))
             return await (task.change_atomically() if wanted.atomic else task.change_chunks())
         except DeadlineExceeded as error:
-            # Alone, it blames whatever the last try waited for. The leader may have named the cause already.
-            if task.is_overtaken and not error.detail.startswith(OVERTAKEN):
-                error.detail = OVERTAKEN + error.detail
+            if task.is_overtaken:
+                name_rivals(error)
             raise
 
     async def _change_at_leader(
