@@ -41,7 +41,7 @@ PATIENCE_NS = 60 * NS_PER_S
 """Nothing here waits for it: the machine may be busy."""
 
 
-@pytest.mark.parametrize("seed", sampled(range(12), every=2))
+@pytest.mark.parametrize("seed", sampled(range(12), every=4))
 def test_transactions_over_groups_are_atomic_serializable_and_done_once(seed) -> None:
     assert World(seed).run() is None
 

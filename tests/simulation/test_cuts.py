@@ -74,7 +74,7 @@ def verdicts(first_seed: int) -> Iterator[str]:
             yield result.verdict
 
 
-@pytest.mark.parametrize("seed", sampled(range(4), every=3))
+@pytest.mark.parametrize("seed", sampled(range(4), every=4))
 def test_what_is_read_as_of_one_moment_fits_one_order_with_all_transactions(seed: int) -> None:
     result = run(PLANS[seed % 2], seed)
     assert result.is_ok, result.verdict

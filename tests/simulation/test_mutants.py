@@ -58,7 +58,7 @@ DIRECTED = tuple(fault.name for fault in faults() if fault.test)
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.parametrize("name", sampled(CHEAP, every=2))
+@pytest.mark.parametrize("name", sampled(CHEAP, every=4))
 def test_few_seeds_find_the_planted_fault(name: str) -> None:
     assert first_caught(FAULTS[name], (CHEAP[name], *SEEDS)) is not None
 
@@ -81,6 +81,7 @@ def test_seeds_with_large_frames_find_a_start_that_misreads_them() -> None:
     assert first_caught(FAULTS["a large frame behind another one read in part"], seeds) is not None
 
 
+@pytest.mark.long
 def test_seeds_with_outs_find_that_they_have_no_lease() -> None:
     seeds = [OUTS_FIRST + number * OUTS_EVERY for number in range(1, 20)]
     caught = first_caught(FAULTS["an $out without a lease"], seeds)
@@ -94,7 +95,7 @@ def run_directed(name: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("name", sampled(DIRECTED, every=7))
+@pytest.mark.parametrize("name", sampled(DIRECTED, every=14))
 def test_directed_test_finds_the_planted_fault(name: str) -> None:
     done = run_directed(name)
     assert re.search(r"^\d+ failed", done.stdout, re.MULTILINE), done.stdout[-2000:] + done.stderr[-2000:]

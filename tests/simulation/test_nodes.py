@@ -178,7 +178,7 @@ def test_trace_draws_a_column_per_node() -> None:
     assert any("fault" in line for line in lines)
 
 
-@pytest.mark.parametrize("seed", sampled(range(6), every=3))
+@pytest.mark.parametrize("seed", sampled(range(6), every=6))
 def test_databases_with_parts_keep_every_promise(seed: int) -> None:
     result = run_seed(seed, plan=WITH_PARTS)
     assert result.is_ok, result.verdict
