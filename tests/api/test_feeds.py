@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import re
 import weakref
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -13,6 +14,7 @@ import orjson
 import pytest
 
 from raftdoc.api.connection import LONG_PIECE_BYTES
+from raftdoc.api.resources.feeds import PIECE_BYTES
 from raftdoc.api.server import HttpServer
 from raftdoc.database.feeds.batches import Event, Told
 from raftdoc.database.feeds.feeds import SILENT_MS_MAX
@@ -266,6 +268,19 @@ async def test_a_feed_that_is_cancelled_says_so_and_its_reader_does_not_come_bac
 async def test_a_proxy_is_told_to_hand_changes_on_at_once(shop: Api, accept: str) -> None:
     """By default nginx waits until it has some KiB."""
     assert (await shop("HEAD", CHANGES, Accept=accept))["X-Accel-Buffering"] == "no"
+
+
+@pytest.mark.parametrize("media", [EVENTS, NDJSON, JSON])
+async def test_a_large_batch_is_written_in_pieces(stream: Any, backend: FakeBackend, media: str) -> None:
+    for id in "abcde":
+        backend.feeds.tell("insert", id, orjson.dumps({"text": id * (PIECE_BYTES // 2)}))
+    feed = await stream(CHANGES + "?since=start", Accept=media)
+    pieces = [await feed.piece() for _ in range(3)]
+    assert [b"".join(re.findall(rb'"_id":"(.)"', piece)) for piece in pieces] == [b"ab", b"cd", b"e"]
+    if media == JSON:
+        answer = orjson.loads(b"".join(pieces) + await feed.piece())
+        assert (answer["token"], await feed.piece()) == (answer["changes"][4]["token"], b"")
+    await feed.close()
 
 
 async def test_the_head_of_a_feed_has_an_end(shop: Api) -> None:

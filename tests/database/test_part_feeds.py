@@ -434,6 +434,21 @@ async def test_many_feeds_leave_room_for_others_in_each_turn(world: World, monke
     assert most == 10
 
 
+async def test_a_node_reads_the_parts_of_a_feed_in_several_turns_if_that_takes_long(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    feed, read, reads, most = Feed(world), feeds.Feeds._read, list[feeds.Feeds](), 0
+    await feed.next("n1", 0)
+    monkeypatch.setattr("raftdoc.database.pacing.TURN_NS", 1)
+    monkeypatch.setattr(feeds.Feeds, "_read", lambda self, *more: reads.append(self) or read(self, *more))
+    reading = asyncio.ensure_future(feed.next("n1", 0))
+    while not reading.done():
+        await asyncio.sleep(0)
+        most = max([most, *map(reads.count, reads)])
+        reads.clear()
+    assert (await reading, most) == ([], 1)
+
+
 async def test_a_quiet_feed_does_not_ask_again_after_its_wait(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     feed = Feed(world)
     await feed.next("n1", 0)

@@ -28,14 +28,14 @@ from raftdoc.api.resources.query_parameters import find_body
 from raftdoc.api.settings import HttpSettings
 from raftdoc.database.access.permits import filter_of, require_whole
 from raftdoc.database.cancellation import told_if_cancelled
-from raftdoc.database.feeds.batches import Event, Told
+from raftdoc.database.feeds.batches import Batch, Event, Told
 from raftdoc.database.feeds.feeds import Since
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import Holder, Joint, Reached, encode_token
 from raftdoc.database.requests import Request
 from raftdoc.document import JsonValue
 from raftdoc.errors import AccessDenied, Fatal, InvalidCursor, InvalidRequest, RaftdocError
-from raftdoc.limits import NS_PER_MS, NS_PER_S
+from raftdoc.limits import MIB, NS_PER_MS, NS_PER_S
 from raftdoc.statemachine.guards import check_size_with_grants
 
 TOKEN_EVERY_MS: Final = 4500
@@ -46,6 +46,8 @@ AT_ONCE: Final = "X-Accel-Buffering: no\r\n"
 """Else nginx hands nothing on before it has some KiB: ngx_http_proxy_module, proxy_buffering."""
 POLL_MARGIN_MS: Final = 500
 """A request for one batch is answered this long before its deadline."""
+PIECE_BYTES: Final = MIB
+"""A larger batch is written in pieces, and other requests run in between. Each part can add a large document to it."""
 
 
 class Feed(NamedTuple):
@@ -173,7 +175,7 @@ class Feeds:
 
     # Answers --------------------------------------------------------------------------------------
 
-    async def _poll(self, call: Call, feed: Feed, since: Since) -> Response:
+    async def _poll(self, call: Call, feed: Feed, since: Since) -> Reply:
         request, now_ns = call.request, self._backend.now_ns
         until_ns = request.deadline_ns - min(POLL_MARGIN_MS * NS_PER_MS, (request.deadline_ns - now_ns()) // 2)
         # Safety: wait only behind a token. A replica that takes the wait over would begin with a later "now".
@@ -182,10 +184,20 @@ class Feeds:
             since = encode_token(told.life, feed.scope.name, told.batch.reached)
             # Only the end of a wait shows that a replica stays behind.
             told = await self._next(self._wait(request, feed, since, min(left_ms, TOKEN_EVERY_MS))) or told
-        changes = b",".join([line.text for line in self._lines_of(feed, told)])
-        token = self._token(feed, told, told.batch.reached)
         self._renew(call, feed)
-        return Response(200, exchange.JSON, b'{"changes":[%b]%b,"token":"%b"}' % (changes, _waits_for(told), token))
+        pieces = told.batch.pieces(PIECE_BYTES)
+        texts = self._polled(feed, told, pieces)
+        if len(pieces) > 1 and not call.is_pretty:
+            return Streamed(200, exchange.JSON, texts)
+        return Response(200, exchange.JSON, b"".join([text async for text in texts]))
+
+    async def _polled(self, feed: Feed, told: Told, pieces: list[Batch]) -> AsyncIterator[bytes]:
+        """Yield the answer to a request for one batch."""
+        before = b'{"changes":['
+        for piece in pieces:
+            yield before + b",".join([line.text for line in self._lines_of(feed, told, piece)])
+            before = b","
+        yield b']%b,"token":"%b"}' % (_waits_for(told), self._token(feed, told, told.batch.reached))
 
     async def _stream(
         self,
@@ -204,7 +216,11 @@ class Feeds:
         del first
         has_waited = False
         while told is not None:
-            lines = self._lines_of(feed, told)
+            pieces = told.batch.pieces(PIECE_BYTES)
+            call.is_resting = True
+            while len(pieces) > 1:
+                yield join(self._lines_of(feed, told, pieces.pop(0)))
+            lines = self._lines_of(feed, told, pieces.pop())
             # Only such a line says that the feed waits no more, and a busy feed has no other reason to send one.
             if not lines or told.missing or has_waited:
                 lines = [*lines, self._quiet_line(feed, told, shown)]
@@ -216,7 +232,6 @@ class Feeds:
             is_over = bool(told.batch.events) and told.batch.events[-1].operation == "end"
             # The reader may take his time. Meanwhile nothing is held here for him.
             del told
-            call.is_resting = True
             yield texts.pop()
             call.is_resting = False
             if self._is_ending or is_over:
@@ -280,9 +295,8 @@ class Feeds:
             # read would stay in memory.
             del waiting
 
-    def _lines_of(self, feed: Feed, told: Told) -> list[Line]:
-        """Return a line for each event."""
-        batch = told.batch
+    def _lines_of(self, feed: Feed, told: Told, batch: Batch) -> list[Line]:
+        """Return a line for each event of a piece of what was told."""
         if self._lines[:3] == (batch, feed.holder, told.life):
             return self._lines[3]
         lines = [_line(event, self._token(feed, told, event.reached)) for event in batch.events]

@@ -89,6 +89,17 @@ class Batch(NamedTuple):
         """Return what of it lies behind a position."""
         return Batch(tuple([event for event in self.events if event.reached.position > position]), self.reached)
 
+    def pieces(self, piece_bytes: int) -> list[Batch]:
+        """Return it as one or more batches. Each ends with the event that brings its documents to this size."""
+        pieces: list[Batch] = []
+        start = byte_count = 0
+        for end, event in enumerate(self.events[:-1], 1):
+            byte_count += event.byte_count
+            if byte_count >= piece_bytes:
+                pieces.append(Batch(self.events[start:end], event.reached))
+                start, byte_count = end, 0
+        return [*pieces, Batch(self.events[start:], self.reached)]
+
 
 class Told(NamedTuple):
     """What comes next in a feed, and which life of the database it is of."""

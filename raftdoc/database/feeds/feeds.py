@@ -16,6 +16,7 @@ from raftdoc.database.feeds.scope import Scope
 from raftdoc.database.feeds.tail import Tail
 from raftdoc.database.feeds.token import BEGINNING, REPLACED, Joint, Reached, decode_token, life_of
 from raftdoc.database.outcomes import result_of
+from raftdoc.database.pacing import Throttle
 from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
@@ -99,7 +100,7 @@ class Feeds:
         self._marked_ns: dict[GroupId, int] = {}
         self._created_ms: dict[GroupId, int] = {}
         """When the databases were created whose feeds are read here."""
-        self._turns = asyncio.Lock()
+        self._throttle = Throttle(self._now_ns)
         self._is_ending = False
 
     async def follow(self, request: Request, database: str, scope: Scope, since: Since, wait_ms: int) -> Told:
@@ -224,9 +225,8 @@ class Feeds:
                 told = await tail.wait(scope, reached.position, left_ns / NS_PER_S)
                 if told is not None:
                     return Batch(told.events, self._dated(replica, told.reached))
-                # A large write sends all feeds here at once. Each keeps the turn until the loop has run once.
-                async with self._turns:
-                    await asyncio.sleep(0)
+            # A large write sends all feeds here at once, and a feed over parts comes for each part.
+            await self._throttle.wait()
             batch = await self._read(replica, scope, reached, deadline_ns)
             if batch.events or self._now_ns() >= until_ns or self._is_ending:
                 return batch
