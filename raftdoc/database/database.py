@@ -137,13 +137,15 @@ class Database:
         self._changes = ChangeSettings(directory, places, road, self._reads, self._writes, home)
         self._queries = Queries(node, self._reads, diagnostics.indexes.uses, breaker)
         self.finish_steps, self.aside_if_large = self._queries.finish, self._queries.aside_if_large
-        self._updates = Updates(self._writes, self._reads, self._queries, self._change_at)
+        self._updates = Updates(self._writes, self._reads, self._queries, places, self._change_at)
         self.patch_document = places.newest(self._updates.patch)
         self._feeds = Feeds(node, directory, self._reads, router, self._queries)
         self.end_feeds = self._feeds.end
         over_groups = GroupTransactions(node, router, places, home, keeper, self._queries, random)
-        bulk, bulk_writes = Bulk(directory, router, places), BulkWrites(self._writes, self._reads.replay_here)
-        bulks = PartBulks(places, home, bulk, bulk_writes, JoinedBulks(over_groups, router, self._reads.replay_here))
+        joined = JoinedBulks(over_groups, router, self._reads.replay_here, places.mean_document_bytes)
+        bulks = PartBulks(
+            places, home, Bulk(directory, router, places), BulkWrites(self._writes, self._reads.replay_here), joined
+        )
         self._places = places
         self.create_documents = places.bound_to_newest(bulks.create)
         self.write_bulk = places.bound_to_newest(bulks.write)

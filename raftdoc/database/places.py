@@ -10,9 +10,10 @@ not have (`Moved`); a collection of which it has learned nothing is an ordinary 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 
-from raftdoc.cluster.directory import Directory
+from raftdoc.cluster.directory import Directory, database_machine
 from raftdoc.database.pacing import paced
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
@@ -25,6 +26,8 @@ from raftdoc.statemachine.catalog_machine import DatabaseRecord
 from raftdoc.statemachine.service import PLAIN, Spread
 
 LEARNED_MAX: Final = 10_000
+SAMPLE_DOCUMENTS: Final = 100
+"""The mean size of this many documents is good enough, so further parts are left out."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -98,6 +101,19 @@ class Places:
             raise NotFound("database", database)
         is_one = not record.parts or self._spread(record, collection).is_whole
         return tuple(map(self.of, (record.group,) if is_one else record.parts))
+
+    def mean_document_bytes(self, database: str, collection: str) -> int:
+        """Estimate the size of a document by the parts on this node. Return 0 if they have no documents."""
+        record = self._directory.database(database)
+        byte_count = count = 0
+        for group in () if record is None else record.parts:
+            if (replica := self._directory.replica_of(group)) is not None:
+                with suppress(NotFound):
+                    info = database_machine(replica).collection(collection)
+                    byte_count, count = byte_count + info.document_bytes, count + info.document_count
+            if count >= SAMPLE_DOCUMENTS:
+                break
+        return byte_count // max(1, count)
 
     def spread(self, database: str, collection: str) -> Spread:
         """Return how a collection is spread, as this node knows it."""

@@ -7,7 +7,7 @@ line counts. Each transaction has a key that remembers its results, so a retry g
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -23,15 +23,26 @@ from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, chunks_of,
 from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindReplay
 from raftdoc.errors import CATALOGUE, KeyExpired, Moved, PreconditionFailed, RaftdocError
 from raftdoc.levels import LEVEL_MAX
+from raftdoc.limits import MIB
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import DEFERRED, MISSING, Mode, StepResult, decode_results
+from raftdoc.statemachine.update_steps import DEFERRED, MISSING, Mode, StepKind, StepResult, decode_results
 
 REFUSALS: Final = frozenset(CATALOGUE) | {MISSING, NO_COLLECTION}
 """All codes: a refusal of a line decides nothing before the lines in front of it are done."""
+STORED_BYTES_MAX: Final = 4 * MIB
+"""The estimated size of the stored documents that one transaction changes. Short lines can name large documents, and a
+transaction that takes too long is aborted at each attempt."""
 
 
 class JoinedBulks:
-    def __init__(self, transactions: GroupTransactions, router: Router, find_replay: FindReplay) -> None:
+    def __init__(
+        self,
+        transactions: GroupTransactions,
+        router: Router,
+        find_replay: FindReplay,
+        mean_document_bytes: Callable[[str, str], int],
+    ) -> None:
+        self._mean_document_bytes = mean_document_bytes
         self._find_replay = find_replay
         self._transactions = transactions
         self._router = router
@@ -106,9 +117,12 @@ class JoinedBulks:
         """Do the lines of a chunk up to the first that is refused, and return the outcome with their results.
 
         Unless that line is the first of the chunk, its result is `over_budget`: the next transaction begins with it.
+        So it is with the first line that exceeds STORED_BYTES_MAX.
         """
-        writes = [TransactionWrite(collection, item) for item in chunk]
-        refused: StepResult | None = None
+        # Safety: another attempt may count differently. The key remembers how many lines were done.
+        count = _fitting_count(chunk, self._mean_document_bytes(database, collection))
+        writes = [TransactionWrite(collection, item) for item in chunk[: count + 1]]
+        refused: StepResult | None = DEFERRED if count < len(chunk) else None
         moved_count = 0
         while True:
             outcome = await self._transactions.commit(
@@ -143,3 +157,14 @@ class JoinedBulks:
             # Safety: the locks are gone, so the lines in front of it may have another effect when they are done.
             refused = DEFERRED if position else StepResult(outcome.code, 0, 0, reason or None)
             del writes[position + 1 :]
+
+
+def _fitting_count(chunk: Sequence[BulkItem], document_bytes: int) -> int:
+    """Return how many lines one transaction takes if the stored documents have this size. It takes at least one."""
+    byte_count = 0
+    for position, item in enumerate(chunk):
+        if item.step[0] != StepKind.INSERT:
+            byte_count += document_bytes
+        if position and byte_count > STORED_BYTES_MAX:
+            return position
+    return len(chunk)

@@ -4,6 +4,8 @@ Workers that take jobs all want the same document. If each of them looked again 
 searches and commands as there are workers, and some would lose until their deadline. The first try is free: a writer
 without rivals waits for nobody. A turn ends after a while, though its writer may go on: with a filter that reads the
 whole collection it would keep those waiting who find their documents at once.
+
+The parts of an update of many large documents take such turns too, chunk by chunk.
 """
 
 from __future__ import annotations
@@ -19,6 +21,8 @@ from raftdoc.limits import NS_PER_S
 
 TURN_S: Final = 1.0
 OVERTAKEN: Final = "other writes changed what this request had found, so it tried again: "
+BEHIND_WRITERS: Final = "the deadline passed while other writers changed the documents that the filter matches"
+BEHIND_PARTS: Final = "the deadline passed while the parts changed their large documents one after the other"
 
 
 def name_rivals(error: DeadlineExceeded) -> None:
@@ -30,7 +34,8 @@ def name_rivals(error: DeadlineExceeded) -> None:
 class Rivals:
     """Of one node. Who has lost on another one comes to the node that leads (`Updates`), so all wait there."""
 
-    def __init__(self, now_ns: Callable[[], int]) -> None:
+    def __init__(self, now_ns: Callable[[], int], late_detail: str = BEHIND_WRITERS) -> None:
+        self._late_detail = late_detail
         self._now_ns = now_ns
         self._turns: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
@@ -46,8 +51,7 @@ class Rivals:
             async with asyncio.timeout(max(0, deadline_ns - self._now_ns()) / NS_PER_S):
                 await turn.acquire()
         except TimeoutError:
-            detail = "the deadline passed while other writers changed the documents that the filter matches"
-            raise DeadlineExceeded(detail, outcome="not_applied") from None
+            raise DeadlineExceeded(self._late_detail, outcome="not_applied") from None
         has_turn = True
 
         def end() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -128,6 +129,7 @@ class UpdateTask:
         self._long_changes = long_changes
         self._queries = queries
         self._rivals = rivals
+        self._shares: Rivals | None = None
         self._request = request
         self._database = database
         self._collection = collection
@@ -285,7 +287,9 @@ class UpdateTask:
 
     # Many documents -------------------------------------------------------------------------------
 
-    async def change_chunks(self) -> Changed:
+    async def change_chunks(self, shares: Rivals | None) -> Changed:
+        """Change all documents that match. With `shares`, each new chunk waits for its turn among them."""
+        self._shares = shares
         changed = self._changed
         try:
             await self._go_through()
@@ -312,17 +316,24 @@ class UpdateTask:
         while True:
             while left or not resume.is_last:
                 tried_count = len(left)
-                resume, left = await self._change_chunk(resume, left)
+                async with AsyncExitStack() as turn:
+                    resume, left = await self._change_chunk(resume, left, turn)
                 # Large documents are left for the next chunk too, but they become fewer.
                 self.is_overtaken = 0 < tried_count <= len(left)
             if not self._plan.wanted.upsert or changed.matched or changed.upserted_id is not None:
                 return
             resume, left = await self._upsert()
 
-    async def _change_chunk(self, before: Resume, left: list[bytes]) -> tuple[Resume, list[bytes]]:
+    async def _change_chunk(
+        self, before: Resume, left: list[bytes], turn: AsyncExitStack
+    ) -> tuple[Resume, list[bytes]]:
         """Do one chunk; return how far the whole is, and which documents have to be looked at again."""
         unread: list[bytes] = []
         try:
+            # A retry whose recorded chunks took turns could use up its time before it got to new ones.
+            if self._shares is not None and self._recorded_chunk() is None:
+                deadline_ns = self._request.deadline_ns
+                await turn.enter_async_context(self._shares.turn(self._database, self._collection, deadline_ns))
             if left:
                 found, unread = await self._search.again(left, CHUNK_RESULT_BYTES)
                 after, is_last = before.after, before.is_last
@@ -337,6 +348,8 @@ class UpdateTask:
                 return Resume(), []
             await self._check_decided(error)
             steps, kept, refused, after, is_last = [], [], [], None, True
+        if not steps:
+            await turn.aclose()
         key = self._next_key()
         self._found = {each.key: each for each in kept}
         resume = self._resume(after, [step[1] for step in steps], refused, is_last=is_last)

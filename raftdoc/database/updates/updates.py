@@ -15,14 +15,15 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from raftdoc.database.access.permits import judged, narrowed
+from raftdoc.database.places import Places
 from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Plan, Wanted
-from raftdoc.database.updates.rivals import Rivals, name_rivals
+from raftdoc.database.updates.rivals import BEHIND_PARTS, Rivals, name_rivals
 from raftdoc.database.updates.search import Search
-from raftdoc.database.updates.task import Changed, UpdateTask
+from raftdoc.database.updates.task import CHUNK_BYTES, Changed, UpdateTask
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import DeadlineExceeded
@@ -41,13 +42,15 @@ ChangeAt: TypeAlias = Callable[[NodeId, GroupId, Request, str, str, Wanted], Awa
 
 
 class Updates:
-    def __init__(self, writes: Writes, reads: Reads, queries: Queries, change_at: ChangeAt) -> None:
+    def __init__(self, writes: Writes, reads: Reads, queries: Queries, places: Places, change_at: ChangeAt) -> None:
+        self._places = places
         self._writes = writes
         self._change_at = change_at
         self._reads = reads
         self._queries = queries
         self._long_changes = LongChanges(writes, reads, queries)
         self._rivals = Rivals(reads.now_ns)
+        self._large_shares = Rivals(reads.now_ns, BEHIND_PARTS)
 
     def patch(
         self,
@@ -87,7 +90,11 @@ class Updates:
         try:
             if not wanted.multi:
                 return await task.change_one(partial(self._change_at_leader, request, database, collection, wanted))
-            return await (task.change_atomically() if wanted.atomic else task.change_chunks())
+            if wanted.atomic:
+                return await task.change_atomically()
+            # A chunk has at least one document. With a large one from each part at once, nodes would miss heartbeats.
+            is_large = wanted.is_share and self._places.mean_document_bytes(database, collection) > CHUNK_BYTES
+            return await task.change_chunks(self._large_shares if is_large else None)
         except DeadlineExceeded as error:
             if task.is_overtaken:
                 name_rivals(error)
