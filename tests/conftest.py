@@ -79,7 +79,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if item.get_closest_marker("long") and not config.getoption("--long"):
             item.add_marker(pytest.mark.skip(reason="takes long: give --long"))
     # The tests that share a cluster come last: its nodes use a tenth of a processor until the session is over.
-    items.sort(key=lambda item: isinstance(item, pytest.Function) and "raftdoc_cluster" in item.fixturenames)
+    items.sort(key=lambda item: "raftdoc_cluster" in getattr(item, "fixturenames", ()) and not has_one_node(item))
+
+
+def has_one_node(tests: pytest.Item | pytest.Collector) -> bool:
+    return tests.get_closest_marker("one_node") is not None and not tests.config.getoption("--long")
 
 
 def pytest_collection_finish() -> None:
@@ -95,16 +99,27 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-@pytest.fixture(scope="session")
-def raftdoc_cluster() -> Iterator[LocalCluster]:
-    """The one that programs get, but of nodes that are patient.
-
-    A node refuses writes if its disk takes half of this time, which that of a busy machine may do.
-    """
+def patient_cluster(node_count: int) -> LocalCluster:
+    """A node refuses writes if its disk takes half of the election timeout, which that of a busy machine may do."""
     from raftdoc.testing import LocalCluster
 
-    with LocalCluster(nodes=3, settings={"election-timeout-ms": "3000"}) as cluster:
+    return LocalCluster(node_count, settings={"election-timeout-ms": "3000"})
+
+
+@pytest.fixture(scope="session")
+def shared_cluster() -> Iterator[LocalCluster]:
+    with patient_cluster(3) as cluster:
         yield cluster
+
+
+@pytest.fixture(scope="module")
+def raftdoc_cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
+    """The one that programs get, but of patient nodes. docs/testing.md says which modules get a single node."""
+    if has_one_node(request.node):
+        with patient_cluster(1) as cluster:
+            yield cluster
+    else:
+        yield request.getfixturevalue("shared_cluster")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

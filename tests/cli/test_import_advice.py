@@ -20,7 +20,7 @@ from raftdoc.client.errors import Unavailable
 from raftdoc.statemachine.document_commands import NO_ROOM
 from raftdoc.testing import LocalCluster
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.one_node]
 DATABASE = "advice"
 UUID_TEXT = "e0fc749b-3aab-40fc-9fd7-4a312951ba18"
 UUID_BINARY = {"$binary": {"base64": "4Px0mzqrQPyf10oxKVG6GA==", "subType": "04"}}

@@ -21,7 +21,7 @@ from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.testing import LocalCluster
 from tests.cli.dev_process import READY_TIMEOUT_S, wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.one_node]
 DATABASE = "files"
 
 

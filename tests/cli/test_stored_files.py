@@ -23,7 +23,7 @@ from raftdoc.client.blocking import Client, Database
 from raftdoc.client.files import FileInfo
 from raftdoc.testing import LocalCluster
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.one_node]
 CONTENT = bytes(range(251)) * 3000
 
 
@@ -37,7 +37,7 @@ def shop(raftdoc_cluster: LocalCluster) -> Iterator[Database]:
 def files(
     cluster: LocalCluster, verb: str, *arguments: str, cwd: Path, given: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
-    line = [sys.executable, "-m", "raftdoc", "files", verb, "--url", cluster.urls[1], "pictures", *arguments]
+    line = [sys.executable, "-m", "raftdoc", "files", verb, "--url", cluster.urls[-1], "pictures", *arguments]
     return subprocess.run(line, capture_output=True, timeout=60, check=False, cwd=cwd, input=given)
 
 

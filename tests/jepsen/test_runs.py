@@ -17,13 +17,13 @@ pytestmark = pytest.mark.processes
 @pytest.mark.parametrize(
     ("workload", "nemesis", "options"),
     [
-        ("register", "kill", ()),
+        long("register", "kill", ()),
         ("register", "partition-leader", ("--locked",)),
-        ("counter", "pause,clock-jump,loss", ()),
+        long("counter", "pause,clock-jump,loss", ()),
         ("set", "power-loss", ()),
         long("set,bank,queue,expiry", "chores", ()),
         ("duplicates", "answers-lost", ()),
-        ("index-scan", "membership-churn", ("--locked",)),
+        long("index-scan", "membership-churn", ("--locked",)),
         long("change-feed", "kill,partition-leader", ()),
         long("list-append", "pause", ()),
         long("bank", "term", ()),

@@ -14,7 +14,7 @@ from .conftest import PATIENCE_MS, Look, expect
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.one_node]
 OF_A_NODE = {"Raftdoc-Node": "n1"}
 SUGGESTED = """{
   "type": "object",

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from raftdoc.testing import LocalCluster
 
+pytestmark = pytest.mark.one_node
 DOCUMENT = (
     '{"_id":7,"10":"ten","2":"two","big":9007199254740993,"one":1.0,"small":1e-7,"zero":-0,"long":0.1000,'
     '"price":{"$numberDecimal":"19.90"},"at":{"$date":"2026-01-02T03:04:05.678901Z"},"__proto__":{"a":[]},"text":"\\u2028<b>\\n"}'
