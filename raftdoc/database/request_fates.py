@@ -134,7 +134,7 @@ class RequestFates:
             return fate_of_one(_last_attempt(machine, record))
         if is_chunk(record.outcome):
             fate = fate_of_chunks(record, newest(machine, key) or record)
-        elif record.whole is not None or _has_rest(record):
+        elif (record.whole is not None and record.whole.commands > 1) or _has_rest(record):
             others = await _others(machine, record)
             self._reads.check_here(replica)
             fate = fate_of_bulk(record, others)

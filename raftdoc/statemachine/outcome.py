@@ -11,7 +11,7 @@ OK = "ok"
 
 
 class Whole(NamedTuple):
-    """The size and order of a request with several commands, stored with the first one, which has the caller's key."""
+    """The size and order of a request that can take several commands, stored under the caller's key."""
 
     commands: int
     documents: int

@@ -109,6 +109,15 @@ async def test_a_retry_with_another_estimate_does_each_line_once(
     assert await values(world) == [1] * 16
 
 
+async def test_an_unfinished_bulk_of_one_chunk_tells_the_number_of_all_its_lines(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    note_transactions(monkeypatch, lost=2)
+    await bulk(world, increments(IDS))
+    fate = await world.database("n1").request_outcome(world.request(), "shop", "k")
+    assert (fate.is_finished, fate.done, fate.total) == (False, 10, 16)
+
+
 # Updates by a filter ------------------------------------------------------------------------------
 
 

@@ -93,7 +93,7 @@ class Bulk:
 
         chunks = _chunks(items)
         gate = gate_of(sum([len(document) for _, document in chunk]) for chunk in chunks)
-        whole = whole_of(self._directory.level, len(chunks), len(items), Mode.UNORDERED)
+        whole = whole_of(self._directory.level, len(chunks), len(items), Mode.UNORDERED) if len(chunks) > 1 else None
 
         async def send(position: int, chunk: Items) -> list[Outcome] | RaftdocError:
             key = chunk_key(request.idempotency, position, whole)
@@ -223,8 +223,11 @@ def _chunks(items: Items) -> list[Items]:
 
 
 def whole_of(level: int, commands: int, documents: int, mode: Mode) -> Whole | None:
-    """Return what is remembered of a bulk beside its parts; None: it has one, or older nodes could not read it."""
-    if commands == 1 or level < 2:
+    """Return what is remembered of a bulk beside its parts; None: it has one line, or older nodes could not read it.
+
+    A single chunk needs it too: if the stored documents are large, it takes several commands.
+    """
+    if documents == 1 or level < 2:
         return None
     return Whole(commands, documents, mode.is_ordered, mode == Mode.ORDERED_PAST_MISSING)
 
