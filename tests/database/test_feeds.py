@@ -441,6 +441,8 @@ async def test_the_loop_runs_between_the_feeds_that_read_a_large_write(monkeypat
             return read_batch(*arguments)
 
         monkeypatch.setattr(feeds, "read_batch", noting)
+        # In virtual time, even a large read takes almost none.
+        monkeypatch.setattr("raftdoc.database.pacing.TURN_NS", 1)
         await put(world, "n1", "a", {"text": "x" * BATCH_BYTES})
         assert [shown(await task) for task in waiting] == [[("insert", "a")]] * 3
         assert steps == ["read", "other work"] * 3

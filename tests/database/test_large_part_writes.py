@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
 import orjson
 import pytest
 import pytest_asyncio
+from virtual_time import let_pass
 from world import World
 
 from raftdoc.database.store import find
@@ -137,7 +137,7 @@ def slow_chunks(monkeypatch: pytest.MonkeyPatch, chunk_s: float) -> list[int]:
         sending.add(self)
         counts.append(len(sending))
         reached = await send(self, *arguments)
-        await asyncio.sleep(chunk_s)
+        await let_pass(chunk_s)
         sending.remove(self)
         return reached
 
