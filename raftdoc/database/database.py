@@ -43,6 +43,7 @@ from raftdoc.database.parts.feeds import PartFeeds
 from raftdoc.database.parts.home import Home
 from raftdoc.database.parts.operations import PartOperations
 from raftdoc.database.parts.queries import PartQueries
+from raftdoc.database.parts.sizes import DocumentSizes
 from raftdoc.database.places import Places
 from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
@@ -142,7 +143,9 @@ class Database:
         self._feeds = Feeds(node, directory, self._reads, router, self._queries)
         self.end_feeds = self._feeds.end
         over_groups = GroupTransactions(node, router, places, home, keeper, self._queries, random)
-        joined = JoinedBulks(over_groups, router, self._reads.replay_here, places.mean_document_bytes)
+        joined = JoinedBulks(
+            over_groups, router, self._reads.replay_here, DocumentSizes(places, road, node.clock.now_ns).mean_bytes
+        )
         bulks = PartBulks(
             places, home, Bulk(directory, router, places), BulkWrites(self._writes, self._reads.replay_here), joined
         )

@@ -179,7 +179,7 @@ class Behind:
 async def test_an_ordered_bulk_pauses_before_it_tries_again_what_the_parts_do_not_have_yet() -> None:
     world: Any = Behind()
     items = [BulkItem("a", update_steps.insert("a", b"{}"), None, 2)]
-    done = await JoinedBulks(world, world, lambda *_: None, lambda *_: 0).write(
+    done = await JoinedBulks(world, world, lambda *_: None, world).write(
         Request(NS_PER_S), "db", "c", items, mode=Mode.ORDERED, bytes_max=MIB
     )
     assert done.is_ok

@@ -20,6 +20,7 @@ from raftdoc.database.updates.task import Changed, UpdateTask
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key
 from raftdoc.errors import DeadlineExceeded, OutcomeUnknown
+from raftdoc.ids import CATALOG_GROUP
 from raftdoc.limits import MIB
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.update_steps import ChangeKind, Mode
@@ -36,14 +37,18 @@ def document(id: str) -> bytes:
 DOCUMENT_BYTES = len(document(IDS[0]))
 
 
+async def fill(world: World) -> None:
+    await world.database("n1").create_database(world.request(), "shop", {"parts": PART_COUNT})
+    items = [(id, document(id)) for id in IDS]
+    await world.database("n1").create_documents(world.request(), "shop", "scans", items, atomic=False)
+
+
 @pytest_asyncio.fixture
 async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
     monkeypatch.setattr(bulks, "STORED_BYTES_MAX", 5 * DOCUMENT_BYTES)
     monkeypatch.setattr(updates, "CHUNK_BYTES", DOCUMENT_BYTES - 1)
     async with World(1) as world:
-        await world.database("n1").create_database(world.request(), "shop", {"parts": PART_COUNT})
-        items = [(id, document(id)) for id in IDS]
-        await world.database("n1").create_documents(world.request(), "shop", "scans", items, atomic=False)
+        await fill(world)
         yield world
 
 
@@ -60,8 +65,8 @@ def increments(ids: list[str]) -> list[BulkItem]:
     return [BulkItem(id, update_steps.update(id_key(id)), change, 0) for id in ids]
 
 
-async def bulk(world: World, items: list[BulkItem]) -> list[str]:
-    request, write = world.request(key="k"), world.database("n1").write_bulk
+async def bulk(world: World, items: list[BulkItem], on: str = "n1") -> list[str]:
+    request, write = world.request(key="k"), world.database(on).write_bulk
     done = await write(request, "shop", "scans", items, mode=Mode.ORDERED, bytes_max=MIB)
     return [result.code for result in done.results]
 
@@ -89,6 +94,22 @@ async def test_an_ordered_bulk_goes_by_the_size_of_the_stored_documents(
     assert await bulk(world, inserts + increments(IDS)) == ["ok"] * 18
     assert counts == [7, 5, 5, 1]
     assert await values(world) == [0, 0] + [1] * 16
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+async def test_a_node_without_parts_asks_for_the_size_but_does_not_need_it(
+    monkeypatch: pytest.MonkeyPatch, is_answered: bool
+) -> None:
+    monkeypatch.setattr(bulks, "STORED_BYTES_MAX", 5 * DOCUMENT_BYTES)
+    async with World(4) as world:
+        await world.database("n1").drain_member(world.request(), world.ids[3], undo=False)
+        await fill(world)
+        assert list(world.node("n4").replicas) == [CATALOG_GROUP]
+        if not is_answered:
+            monkeypatch.setattr("raftdoc.database.parts.sizes.WAIT_NS_MAX", 0)
+        counts = note_transactions(monkeypatch)
+        assert await bulk(world, increments(IDS), on="n4") == ["ok"] * 16
+        assert counts == ([5, 5, 5, 1] if is_answered else [16])
 
 
 @pytest.mark.parametrize("position", [4, 5, 6])

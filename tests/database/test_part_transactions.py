@@ -686,7 +686,7 @@ async def test_a_bulk_that_is_not_refused_for_one_of_its_lines_is_refused_as_a_w
         async def commit(self, *_: Any, **__: Any) -> Outcome:
             return Outcome("access_denied", data={"detail": "the filters are too large together"})
 
-    bulks = JoinedBulks(cast("GroupTransactions", Refusing()), cast("Router", None), lambda *_: None, lambda *_: 0)
+    bulks = JoinedBulks(cast("GroupTransactions", Refusing()), cast("Router", None), lambda *_: None, cast("Any", None))
     lines = [insert("orders", id).item for id in NAMES]
     with pytest.raises(AccessDenied, match="too large together"):
         await bulks.write(Request(0), "bank", "orders", lines, mode=Mode.ORDERED, bytes_max=MIB)

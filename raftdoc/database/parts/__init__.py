@@ -4,5 +4,5 @@ operations   which groups do an operation, and what their results make together
 home         what the home group decides: collections, and what callers' own keys belong to
 queries      each part does its share, and the answers are merged       pending   writes that a read is to see
 bulks        each group gets its documents                              changes   an update of many documents
-feeds        what all parts tell, joined
+feeds        what all parts tell, joined                                sizes     how large documents are, about
 """

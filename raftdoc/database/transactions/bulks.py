@@ -7,7 +7,7 @@ line counts. Each transaction has a key that remembers its results, so a retry g
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -21,6 +21,7 @@ from raftdoc.database.transactions.over_groups import GroupTransactions
 from raftdoc.database.writes.bulk import check_atomic, chunk_key, done_count, rest_key, whole_of
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult, chunks_of, failed_results
 from raftdoc.database.writes.earlier_chunks import EarlierChunks, FindReplay
+from raftdoc.document import DocumentId
 from raftdoc.errors import CATALOGUE, KeyExpired, Moved, PreconditionFailed, RaftdocError
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import MIB
@@ -40,7 +41,7 @@ class JoinedBulks:
         transactions: GroupTransactions,
         router: Router,
         find_replay: FindReplay,
-        mean_document_bytes: Callable[[str, str], int],
+        mean_document_bytes: Callable[[Request, str, str, DocumentId], Awaitable[int]],
     ) -> None:
         self._mean_document_bytes = mean_document_bytes
         self._find_replay = find_replay
@@ -120,7 +121,7 @@ class JoinedBulks:
         So it is with the first line that exceeds STORED_BYTES_MAX.
         """
         # Safety: another attempt may count differently. The key remembers how many lines were done.
-        count = _fitting_count(chunk, self._mean_document_bytes(database, collection))
+        count = await self._fitting_count(request, database, collection, chunk)
         writes = [TransactionWrite(collection, item) for item in chunk[: count + 1]]
         refused: StepResult | None = DEFERRED if count < len(chunk) else None
         moved_count = 0
@@ -158,13 +159,11 @@ class JoinedBulks:
             refused = DEFERRED if position else StepResult(outcome.code, 0, 0, reason or None)
             del writes[position + 1 :]
 
-
-def _fitting_count(chunk: Sequence[BulkItem], document_bytes: int) -> int:
-    """Return how many lines one transaction takes if the stored documents have this size. It takes at least one."""
-    byte_count = 0
-    for position, item in enumerate(chunk):
-        if item.step[0] != StepKind.INSERT:
-            byte_count += document_bytes
-        if position and byte_count > STORED_BYTES_MAX:
-            return position
-    return len(chunk)
+    async def _fitting_count(self, request: Request, database: str, collection: str, chunk: Sequence[BulkItem]) -> int:
+        """Return how many lines the next transaction takes. It changes at least one stored document."""
+        stored = [position for position, item in enumerate(chunk) if item.step[0] != StepKind.INSERT]
+        if len(stored) < 2:
+            return len(chunk)
+        document_bytes = await self._mean_document_bytes(request, database, collection, chunk[stored[0]].id)
+        count = max(1, STORED_BYTES_MAX // max(1, document_bytes))
+        return stored[count] if count < len(stored) else len(chunk)
