@@ -6,6 +6,8 @@ import gc
 import os
 import sys
 from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack
+from functools import cache
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
@@ -78,8 +80,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         # Skipped, not deselected: with several workers, only that shows in the summary.
         if item.get_closest_marker("long") and not config.getoption("--long"):
             item.add_marker(pytest.mark.skip(reason="takes long: give --long"))
-    # The tests that share a cluster come last: its nodes use a tenth of a processor until the session is over.
-    items.sort(key=lambda item: "raftdoc_cluster" in getattr(item, "fixturenames", ()) and not has_one_node(item))
+    # The tests that share a cluster come last: its nodes use a tenth of a processor as long as they run.
+    items.sort(key=shares_cluster)
+
+
+def shares_cluster(item: pytest.Item) -> bool:
+    return "raftdoc_cluster" in getattr(item, "fixturenames", ()) and not has_one_node(item)
 
 
 def has_one_node(tests: pytest.Item | pytest.Collector) -> bool:
@@ -106,10 +112,24 @@ def patient_cluster(node_count: int) -> LocalCluster:
     return LocalCluster(node_count, settings={"election-timeout-ms": "3000"})
 
 
-@pytest.fixture(scope="session")
-def shared_cluster() -> Iterator[LocalCluster]:
-    with patient_cluster(3) as cluster:
-        yield cluster
+_running = ExitStack()
+
+
+@cache
+def shared_cluster() -> LocalCluster:
+    _running.callback(shared_cluster.cache_clear)
+    return _running.enter_context(patient_cluster(3))
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    """Stop the shared cluster when its tests are over. A worker then takes over tests of others, often for minutes."""
+    if nextitem is not None and nextitem.path != item.path and not shares_cluster(nextitem):
+        _running.close()
+
+
+def pytest_sessionfinish() -> None:
+    _running.close()
 
 
 @pytest.fixture(scope="module")
@@ -119,7 +139,7 @@ def raftdoc_cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
         with patient_cluster(1) as cluster:
             yield cluster
     else:
-        yield request.getfixturevalue("shared_cluster")
+        yield shared_cluster()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
