@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -24,7 +24,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.database.access.permits import filter_of, require_whole
 from raftdoc.database.calls.route import ELSEWHERE
 from raftdoc.database.database import Database
-from raftdoc.database.feeds.batches import EVENT_BYTES, Event, Told
+from raftdoc.database.feeds.batches import EVENT_BYTES, Event, Told, divide_events
 from raftdoc.database.feeds.feeds import Since
 from raftdoc.database.feeds.scope import Scope, Subject
 from raftdoc.database.feeds.token import Holder, Joint, Reached, encode_token
@@ -278,12 +278,13 @@ class ChangeStream:
         """
         is_quick = self._options.is_brief and sum(map(_cost_of, events)) <= PARSED_AT_ONCE_BYTES_MAX
         shown: list[_Shown] = []
-        for piece in _pieces(events):
+        # Other clients have the thread between two pieces.
+        for piece in divide_events(events, PARSED_AT_ONCE_BYTES_MAX, event_bytes=EVENT_BYTES):
             work = partial(self._convert, piece, [self._token_of(told, event.reached) for event in piece])
             shown += work() if is_quick else await self._parser.run_in_turn(work)
         return shown
 
-    def _convert(self, events: list[Event], tokens: list[dict[str, str]]) -> list[_Shown]:
+    def _convert(self, events: Sequence[Event], tokens: list[dict[str, str]]) -> list[_Shown]:
         """This may run in a thread."""
         shown = []
         for event, token in zip(events, tokens, strict=True):
@@ -401,16 +402,6 @@ def refuse_start_time(pipeline: object) -> None:
 
 def _cost_of(event: Event) -> int:
     return EVENT_BYTES + event.byte_count
-
-
-def _pieces(events: list[Event]) -> Iterator[list[Event]]:
-    """Yield events in short runs, between which other clients have the thread."""
-    start = cost = 0
-    for stop, event in enumerate(events, 1):
-        cost += _cost_of(event)
-        if cost > PARSED_AT_ONCE_BYTES_MAX or stop == len(events):
-            yield events[start:stop]
-            start, cost = stop, 0
 
 
 def _encoded(shown: Any) -> Any:

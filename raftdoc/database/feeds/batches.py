@@ -7,7 +7,7 @@ See rule 5 of the package.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
 import orjson
@@ -91,14 +91,20 @@ class Batch(NamedTuple):
 
     def pieces(self, piece_bytes: int) -> list[Batch]:
         """Return it as one or more batches. Each ends with the event that brings its documents to this size."""
-        pieces: list[Batch] = []
-        start = byte_count = 0
-        for end, event in enumerate(self.events[:-1], 1):
-            byte_count += event.byte_count
-            if byte_count >= piece_bytes:
-                pieces.append(Batch(self.events[start:end], event.reached))
-                start, byte_count = end, 0
-        return [*pieces, Batch(self.events[start:], self.reached)]
+        *full, last = divide_events(self.events, piece_bytes) or [()]
+        return [*(Batch(events, events[-1].reached) for events in full), Batch(last, self.reached)]
+
+
+def divide_events(events: Sequence[Event], piece_bytes: int, *, event_bytes: int = 0) -> list[tuple[Event, ...]]:
+    """Return events in pieces of about this size. Each event counts with its documents, plus `event_bytes`."""
+    pieces = []
+    start = byte_count = 0
+    for end, event in enumerate(events, 1):
+        byte_count += event_bytes + event.byte_count
+        if byte_count >= piece_bytes or end == len(events):
+            pieces.append(tuple(events[start:end]))
+            start, byte_count = end, 0
+    return pieces
 
 
 class Told(NamedTuple):
