@@ -28,6 +28,7 @@ from tests.api.wire import Answer
 
 READY_TIMEOUT_S = 120.0
 """An upper bound for what must happen, on a machine that does much else."""
+STARTING_PAUSE_S = 0.2
 FAST = ["--election-timeout-ms", "400", "--heartbeat-interval-ms", "50"]
 """For nodes that are to notice soon that another one has gone."""
 PATIENT = ["--election-timeout-ms", "3000"]
@@ -119,6 +120,10 @@ class Cluster:
     session: aiohttp.ClientSession = field(init=False)
     tls: ssl.SSLContext | None = None
     """What the session trusts, if the nodes speak HTTPS."""
+    load_pause_s: float = 0
+    """How long a writer rests after a write. It is 0 unless a node that is waited for does not listen yet.
+
+    A full load would take the processor from that node, and cannot reach it anyway."""
 
     @classmethod
     def plan(cls, directory: Path, count: int = 3, extra: list[str] | None = None) -> Cluster:
@@ -189,8 +194,13 @@ class Cluster:
         code = node.process.poll()
         if code is not None:
             raise RuntimeError(f"{node.id} ended with {code}:\n{node.log_path.read_text()[-3000:]}")
-        async with self.session.get(f"{node.url}/readyz") as answer:
-            return answer.status == 200
+        try:
+            async with self.session.get(f"{node.url}/readyz") as answer:
+                self.load_pause_s = 0
+                return answer.status == 200
+        except aiohttp.ClientConnectorError:
+            self.load_pause_s = STARTING_PAUSE_S
+            raise
 
     async def request(
         self, node: NodeProcess, method: str, path: str, *, body: Any = None, headers: dict[str, str] | None = None

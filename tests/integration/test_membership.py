@@ -65,6 +65,7 @@ class Writers:
                 else:
                     if status in (200, 201):
                         self.acknowledged[id] = got["ETag"]
+            await asyncio.sleep(self._cluster.load_pause_s)
 
 
 async def state_of(cluster: Cluster, on: NodeProcess, node: str) -> str:

@@ -48,7 +48,8 @@ class Files:
 class Load:
     """Clients that write and read, and note each call that fails."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, cluster: Cluster, client: AsyncClient) -> None:
+        self._cluster = cluster
         self.count = 0
         self.failures: list[str] = []
         self._documents = client.database("shop").collection("orders").with_options(timeout_s=60)
@@ -64,6 +65,7 @@ class Load:
                 self.failures.append(repr(error))
             number += 1
             self.count += 1
+            await asyncio.sleep(self._cluster.load_pause_s)
 
     async def more(self, count: int = 100) -> None:
         """Wait until this many further calls are done."""
@@ -76,10 +78,10 @@ class Load:
 
 
 @asynccontextmanager
-async def load(urls: list[str], ca: Path | None = None) -> AsyncIterator[Load]:
-    async with AsyncClient(urls, tls_ca=ca) as client:
+async def load(cluster: Cluster, ca: Path | None = None) -> AsyncIterator[Load]:
+    async with AsyncClient([node.url for node in cluster.nodes], tls_ca=ca) as client:
         await client.create_database("shop")
-        running = Load(client)
+        running = Load(cluster, client)
         tasks = [asyncio.create_task(running.run(writer)) for writer in range(WRITERS)]
         try:
             yield running
@@ -109,7 +111,7 @@ async def test_tls_between_nodes_is_turned_on_node_by_node_without_a_failed_requ
     files.issue(files.issuer, cluster.nodes)
     files.trust(files.issuer)
     plain = {node.id: node.arguments for node in cluster.nodes}
-    async with cluster, load([node.url for node in cluster.nodes]) as running:
+    async with cluster, load(cluster) as running:
         for peer_tls in ("accept", "require"):
             for node in cluster.nodes:
                 node.stop()
@@ -144,7 +146,7 @@ async def test_certificates_and_their_ca_are_replaced_without_a_failed_request(t
             cluster, "links are renewed", "raftdoc_peer_links_renewed_total", lambda count: count >= renewed
         )
 
-    async with cluster, load([node.url for node in cluster.nodes], files.ca) as running:
+    async with cluster, load(cluster, files.ca) as running:
         await running.more()
         files.issue(files.issuer, cluster.nodes)
         await take_up()

@@ -30,6 +30,7 @@ def _first_release(tmp_path: Path) -> None:
 
 async def test_nothing_is_lost_or_done_twice_while_a_cluster_changes_its_release_to_and_fro(tmp_path: Path) -> None:
     async with Run(tmp_path, writers=4, extra=FAST) as run:
+        run.load.is_paced = True
         await run.load.more(50)
         await run.restart("n1", is_new=True)
         await run.load.more(50)

@@ -42,6 +42,8 @@ class Load:
         self.acknowledged: list[Acknowledged] = []
         self.counts = [0] * writers
         """Acknowledged additions per writer."""
+        self.is_paced = False
+        """Whether the writers rest while a node starts. A measurement would count that as silence."""
         self._cluster = cluster
         self._is_over = False
         self._tasks = [asyncio.ensure_future(self._write(number)) for number in range(writers)]
@@ -71,6 +73,8 @@ class Load:
             self.acknowledged.append(Acknowledged(now, now - began))
             method, path, body = self._other(number, count)
             await self.send(method, COLLECTION + path, body, first=number + count)
+            if self.is_paced:
+                await asyncio.sleep(self._cluster.load_pause_s)
 
     def _other(self, number: int, count: int) -> tuple[str, str, dict[str, Any]]:
         """Return a change of the next kind; each is right at any time."""
