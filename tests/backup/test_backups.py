@@ -33,6 +33,7 @@ from raftdoc.limits import DOCUMENT_BYTES_MAX, NAME_LENGTH_MAX
 from raftdoc.testing.cluster import LocalCluster
 from tests.cli.dev_process import wait_until
 
+pytestmark = pytest.mark.one_node
 Run = Callable[..., tuple[int, str, str]]
 
 

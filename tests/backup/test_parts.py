@@ -43,6 +43,9 @@ def cluster(folder: Path) -> Iterator[LocalCluster]:
 def client(cluster: LocalCluster) -> Iterator[Client]:
     with Client(cluster.urls) as client:
         yield client
+        # Each group that stays costs the later tests its heartbeats.
+        for name in client.list_database_names():
+            client.drop_database(name)
 
 
 @pytest.fixture

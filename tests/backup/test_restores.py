@@ -32,6 +32,7 @@ from raftdoc.testing import LocalCluster
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 COUNT = 4000
+on_three_nodes = pytest.mark.parametrize("cluster", [3], indirect=True)
 
 
 class BrokenOff(Exception):
@@ -39,8 +40,9 @@ class BrokenOff(Exception):
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster() as cluster:
+def cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
+    """Most of these tests are about the commands, so they have three nodes only with `--long`."""
+    with LocalCluster(getattr(request, "param", 3 if request.config.getoption("--long") else 1)) as cluster:
         yield cluster
 
 
@@ -48,6 +50,9 @@ def cluster() -> Iterator[LocalCluster]:
 def client(cluster: LocalCluster) -> Iterator[Client]:
     with Client(cluster.urls) as client:
         yield client
+        # Each group that stays costs the later tests its heartbeats.
+        for name in client.list_database_names():
+            client.drop_database(name)
 
 
 @pytest.fixture(autouse=True)
@@ -438,6 +443,7 @@ def test_a_restore_that_is_broken_off_before_it_has_its_collections_still_spread
     assert client["later"]["users"].index("name_1")["unique"]
 
 
+@on_three_nodes
 def test_nodes_may_restart_meanwhile(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     notes = _made(client, "notes")
     assert main(["backup", "create", f"--url={cluster.urls[0]}", "notes", str(tmp_path)]) == 0
@@ -703,6 +709,7 @@ def test_a_copy_into_parts_follows_a_collection_that_begins_with_a_unique_index(
     assert [index["unique"] for index in client[name]["users"].indexes()] == [True]
 
 
+@on_three_nodes
 def test_a_backup_leaves_the_leader_to_its_writers(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     _made(client, "busy")
 
