@@ -380,7 +380,7 @@ async def test_a_large_share_gets_its_turn_among_short_transactions() -> None:
     assert steps, "it has waited for all rivals"
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", sampled(range(4), every=4))
 def test_transactions_that_wait_as_large_ones_do_keep_all_promises(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(f"{Coordinator.__module__}.REPEATED_BYTES_MAX", 0)
     assert World(seed).run() is None

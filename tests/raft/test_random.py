@@ -6,6 +6,8 @@ from collections import Counter
 
 import pytest
 
+from tests.long import sampled
+
 from .world import World
 
 SEEDS = 160
@@ -38,7 +40,7 @@ def run_seeds(seeds: range) -> Counter[str]:
     return total
 
 
-@pytest.mark.parametrize("group", range(GROUPS))
+@pytest.mark.parametrize("group", sampled(range(GROUPS), every=2))
 def test_random_worlds_keep_every_invariant_and_recover(group: int) -> None:
     size = SEEDS // GROUPS
     counts = run_seeds(range(group * size, (group + 1) * size))

@@ -234,7 +234,7 @@ def test_a_scan_that_meets_nothing_gives_way_to_an_index() -> None:
     assert found.counters.documents_examined < 1000
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=examples(25), deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(0, 700), st.integers(1, 700), st.integers(1, 200), st.booleans())
 def test_whichever_way_to_the_first_documents_is_shorter_they_are_the_same(
     random: Random, low: int, width: int, limit: int, is_by_time: bool
