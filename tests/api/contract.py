@@ -31,7 +31,7 @@ class Contract:
         self.description = description
         resource = Resource(contents=description, specification=DRAFT202012)
         self._registry = Registry().with_resource("urn:api", resource)
-        self._paths = sorted(description["paths"], key=lambda path: path.count("{"))
+        self._paths = {path: path.split("/") for path in sorted(description["paths"], key=lambda path: path.count("{"))}
         self._validators: dict[int, Draft202012Validator] = {}
         """By the identity of the schema, which is a part of the description."""
 
@@ -51,8 +51,8 @@ class Contract:
     def _operation(self, method: str, target: str) -> tuple[str, dict[str, Any] | None, dict[str, str]]:
         """Return the path that a target belongs to, its operation, and the values of its parameters."""
         segments = [unquote(part) for part in target.partition("?")[0].split("/")]
-        for path in self._paths:
-            if (values := _path_values(path, segments)) is not None:
+        for path, expected in self._paths.items():
+            if (values := _path_values(expected, segments)) is not None:
                 return path, self.description["paths"][path].get(method.lower()), values
         return "", None, {}
 
@@ -130,9 +130,8 @@ class Contract:
         validator.validate(value)
 
 
-def _path_values(path: str, segments: list[str]) -> dict[str, str] | None:
+def _path_values(expected: list[str], segments: list[str]) -> dict[str, str] | None:
     """Return the path parameters of a target by name; None: it is not of this path."""
-    expected = path.split("/")
     if expected == segments:
         return {}
     if expected[-1] == "{file}" and len(segments) > len(expected):

@@ -7,6 +7,8 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import redirect_stderr, redirect_stdout
+from io import StringIO
 from pathlib import Path
 from urllib.request import Request, urlopen
 
@@ -40,8 +42,10 @@ def raftdoc(cluster: LocalCluster, command: str, *arguments: str) -> subprocess.
 
 
 def imported(cluster: LocalCluster, collection: str, path: Path, *options: str) -> tuple[int, str]:
-    done = raftdoc(cluster, "import", DATABASE, collection, str(path), *options)
-    return done.returncode, done.stdout.strip() or done.stderr
+    """Import in this process: to start another one takes longer than most imports."""
+    with redirect_stdout(StringIO()) as output, redirect_stderr(StringIO()) as errors:
+        code = main(["import", "--url", cluster.urls[0], DATABASE, collection, str(path), *options])
+    return code, output.getvalue().strip() or errors.getvalue()
 
 
 def count(client: Client, collection: str) -> int:
@@ -275,9 +279,9 @@ def test_nothing_is_created_of_a_table_with_a_bad_line(
 def test_the_commands_that_are_shown_work(raftdoc_cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     path = tmp_path / "orders of may.csv"
     path.write_bytes("on;price;who;weight\n05/03/2024;1.234;Crèvecœur;12 kg\n".encode("cp1252"))
-    code, said = imported(raftdoc_cluster, "asked", path, "--infer")
-    assert code == 2
-    done = subprocess.run(said.splitlines()[-1], shell=True, capture_output=True, text=True, check=True)
+    refused = raftdoc(raftdoc_cluster, "import", DATABASE, "asked", str(path), "--infer")
+    assert refused.returncode == 2
+    done = subprocess.run(refused.stderr.splitlines()[-1], shell=True, capture_output=True, text=True, check=True)
     assert done.stdout == "1 created\n"
     (command,) = [line for line in done.stderr.splitlines() if line.startswith("  ")]
     subprocess.run(command, shell=True, capture_output=True, check=True)

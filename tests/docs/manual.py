@@ -26,7 +26,10 @@ def metrics_of_source() -> list[Metric]:
     """Return every metric that the product makes: calls such as `registry.counter("raftdoc_x_total", "Xes.")`."""
     found = set()
     for path in (REPOSITORY / "raftdoc").rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        text = path.read_text(encoding="utf-8")
+        if "raftdoc_" not in text:
+            continue
+        for node in ast.walk(ast.parse(text)):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in METRIC_MAKERS:
                 texts = [part.value for part in node.args if isinstance(part, ast.Constant)]
                 if len(texts) > 1 and re.fullmatch(r"raftdoc_\w+", str(texts[0])):

@@ -439,31 +439,34 @@ def import_a_table(page: Page, text: str) -> str:
     return dialog.inner_text()
 
 
-@pytest.mark.parametrize(
-    ("id", "cells"),
-    [
-        ("42", ["42"]),
-        (42, ["cap", "42"]),
-        (2**63 - 1, [str(2**63), str(2**63 - 1)]),
-        (1e-7, ["1e-07"]),
-        ({"$date": {"$numberLong": "0"}}, ["1970-02-30T00:00:00Z", "0000-01-01T00:00:00Z", "1970-01-01T00:00:00.000Z"]),
-        ({"$oid": "a" * 24}, ["a" * 24]),
-        ({"$oid": "a" * 24}, ['"{""$oid"":""' + "a" * 24 + '""}"']),
-        ({"$binary": {"base64": "A" * 22 + "==", "subType": "04"}}, ["00000000-0000-0000-0000-000000000000"]),
-        (
-            {"$binary": {"base64": "A" * 22 + "==", "subType": "04"}},
-            ['"{""$uuid"" : ""00000000-0000-0000-0000-000000000000""}"'],
-        ),
-        ("1200", [str(number) for number in range(1201)]),
-    ],
-)
-def test_a_table_doubles_no_document_by_the_type_of_its_id(
-    look: Look, raftdoc_database: Any, goods: Any, id: Any, cells: list[str]
-) -> None:
-    goods.insert_one({"_id": id})
-    told = import_a_table(look.at(f"data/{raftdoc_database.name}/goods"), "\n".join(["_id", *cells]))
-    assert goods.count_documents({}) == 3
-    assert "with another type" in told
+IDS_AND_CELLS = [
+    ("42", ["42"]),
+    (42, ["cap", "42"]),
+    (2**63 - 1, [str(2**63), str(2**63 - 1)]),
+    (1e-7, ["1e-07"]),
+    ({"$date": {"$numberLong": "0"}}, ["1970-02-30T00:00:00Z", "0000-01-01T00:00:00Z", "1970-01-01T00:00:00.000Z"]),
+    ({"$oid": "a" * 24}, ["a" * 24]),
+    ({"$oid": "a" * 24}, ['"{""$oid"":""' + "a" * 24 + '""}"']),
+    ({"$binary": {"base64": "A" * 22 + "==", "subType": "04"}}, ["00000000-0000-0000-0000-000000000000"]),
+    (
+        {"$binary": {"base64": "A" * 22 + "==", "subType": "04"}},
+        ['"{""$uuid"" : ""00000000-0000-0000-0000-000000000000""}"'],
+    ),
+    ("1200", [str(number) for number in range(1201)]),
+]
+
+
+def test_a_table_doubles_no_document_by_the_type_of_its_id(look: Look, raftdoc_database: Any) -> None:
+    # All cases share one tab, which takes longer to load than a case.
+    for number, (id, cells) in enumerate(IDS_AND_CELLS):
+        goods = raftdoc_database[f"goods{number}"]
+        goods.insert_many([{"_id": "ink"}, {"_id": "pen"}, {"_id": id}])
+        page = look.at(f"data/{raftdoc_database.name}/{goods.name}")
+        told = import_a_table(page, "\n".join(["_id", *cells]))
+        assert goods.count_documents({}) == 3, cells
+        assert "with another type" in told, cells
+        page.keyboard.press("Escape")
+        expect(page.get_by_role("dialog")).to_have_count(0)
 
 
 def test_an_import_names_the_cell_that_keeps_numbers_as_texts(look: Look, raftdoc_database: Any, goods: Any) -> None:
