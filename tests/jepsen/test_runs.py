@@ -27,7 +27,7 @@ pytestmark = pytest.mark.processes
         long("change-feed", "kill,partition-leader", ()),
         long("list-append", "pause", ()),
         long("bank", "term", ()),
-        long("list-append", "moves", ("--parts", "4", "--nodes", "4")),
+        ("list-append", "moves", ("--parts", "4", "--nodes", "4")),
         long("duplicates", "kill", ("--parts", "3")),
         long("tickets", "transfer", ()),
     ],
