@@ -111,7 +111,8 @@ def _create(plan: LoadPlan, control: Control) -> int:
     path = f"/v1/dbs/{plan.database}"
     if plan.parts is None and (answer := control.ask("GET", path)).status == http.HTTPStatus.OK:
         return int(answer.json()["options"].get("parts", 1))
-    answer = control.ask("PUT", path, {"parts": plan.parts or 1})
+    # A node of 0.1.0 refuses this option, also for one part.
+    answer = control.ask("PUT", path, {} if plan.parts in (None, 1) else {"parts": plan.parts})
     _expect(answer, {200, 201}, f"database {plan.database!r} cannot be created")
     return plan.parts or 1
 

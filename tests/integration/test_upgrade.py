@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from processes import FAST
+from processes import FAST, PATIENT, Cluster
 from upgrades import Run
 
 from raftdoc.client.blocking import Client
@@ -85,3 +86,13 @@ def test_an_import_of_today_does_not_double_what_the_first_release_has_imported(
         assert imported(ROOT, "--drop") == (0, 2, False)
         # The documents of the first release are gone with their collection.
         assert imported(ROOT) == (0, 4, False)
+
+
+async def test_the_bench_of_today_measures_a_node_of_the_first_release(tmp_path: Path) -> None:
+    cluster = Cluster.plan(tmp_path, count=1, extra=PATIENT)
+    (node,) = cluster.nodes
+    node.source = unpack_first_release(tmp_path)
+    async with cluster:
+        flags = ["--url", node.url, "--seconds", "1", "--connections", "1"]
+        bench = await asyncio.create_subprocess_exec(sys.executable, "-m", "raftdoc", "bench", *flags)
+        assert await bench.wait() == 0
