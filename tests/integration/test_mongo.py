@@ -16,7 +16,7 @@ from tests.cli.dev_process import DevProcess, free_port, leader_of
 
 pytestmark = pytest.mark.processes
 WRITERS = 8
-BEFORE = 15
+BEFORE = 50
 """Documents of each writer before the leader is killed, and as many after it."""
 
 
