@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftdoc.client.transaction import AsyncTransaction
     from raftdoc.client.watch import Change
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 __all__ = [
     "AsyncClient",
     "AsyncCollection",

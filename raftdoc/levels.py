@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 LEVEL_MIN: Final = 1
 """The lowest level that this release runs at."""
 
-LEVEL_MAX: Final = 2
+LEVEL_MAX: Final = 3
 """The highest level that this release knows."""
 
 CALLS_SINCE: Final = 2
@@ -121,6 +121,12 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
                 "peers: with that, they tell which groups they lead",
                 "peers: nodes tell each other for how long they refuse votes after they have heard a leader",
             ),
+        ),
+        3: Level(
+            release="0.3.0",
+            disk_format=3,
+            wire_version=3,
+            brings=(),
         ),
     }
 )
