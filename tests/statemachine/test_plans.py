@@ -430,7 +430,7 @@ def test_planning_does_not_grow_with_indexes_that_begin_alike() -> None:
 
 @pytest.mark.parametrize("limit", [7, 30, 100])
 def test_a_sort_needs_no_memory_for_its_large_documents(monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
-    for module in ("sorter", "reads.find"):
+    for module in ("sorter", "reads.sorted_rows"):
         monkeypatch.setattr(f"raftdoc.query.{module}.SORT_BYTES_MAX", 100_000)
     documents = [{"a": number * 7 % 11, "text": "x" * (20_000 if number % 2 else 10)} for number in range(60)]
     check(collection(documents, [{"fields": {"a": 1}}]), {}, {"a": -1}, limit)

@@ -16,10 +16,10 @@ from raftdoc.document.path import MISSING, Path, values_at
 from raftdoc.document.value import JsonValue, sort_key
 from raftdoc.errors import IndexRequired, InvalidCursor, QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
-from raftdoc.limits import DISTINCT_BYTES_MAX, LIST_BYTES_MAX, SCAN_SLICE_BYTES, SORT_BYTES_MAX
+from raftdoc.limits import DISTINCT_BYTES_MAX, LIST_BYTES_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter
-from raftdoc.query.plans.execute import PAUSE_ROWS, Counters, Document, Row, Rows, count_entries, run_plan
+from raftdoc.query.plans.execute import Counters, Document, Row, Rows, count_entries, run_plan
 from raftdoc.query.plans.index_order import OrderedRun, can_seek
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import Wanted, candidates
@@ -27,16 +27,14 @@ from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
 from raftdoc.query.plans.race import Race
 from raftdoc.query.projections.projection import Projection
 from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.sorted_rows import sorted_rows
 from raftdoc.query.sort import Sort
-from raftdoc.query.sorter import Sorter
 from raftdoc.query.values.extent import encode_result
 
 NO_PLAN: Final = 291
 RUN_KEYS: Final = 256
 LOOK_AHEAD_STEPS: Final = 4
 """The number of pauses after a page is full. In this time, the end of the rows may be found."""
-ROW_BYTES: Final = 200
-"""The approximate memory for a row besides its body."""
 RACE_KEYS_MIN: Final = 256
 """Up to this number, entries are counted exactly. A smaller number is read at once."""
 VALUE_BYTES: Final = 32
@@ -202,7 +200,9 @@ def ordered_rows(
     if query.after is not None and not can_seek(plans.chosen, query.sort, query.after):
         plans = plans._replace(chosen=replace(plans.chosen, sort="memory", group=None))
     run = Run(plans, query, reader, context, counters, sort=query.sort, row_count=query.limit + query.skip)
-    return run, _sorted_rows(run.rows(None), query, reader) if run.plan.sort == "memory" else run.rows(query.after)
+    if run.plan.sort == "memory":
+        return run, sorted_rows(run.rows(None), query, reader, context)
+    return run, run.rows(query.after)
 
 
 class Run:
@@ -298,49 +298,6 @@ def projected(row: Row, query: FindQuery, context: Context) -> bytes:
     if projection is None or projection.is_everything:
         return row.body if row.body is not None else encode_result(row.document)
     return encode_result(projection.apply(row.decoded(), query.filter, context))
-
-
-def _sorted_rows(rows: Rows, query: FindQuery, reader: DocumentReader) -> Rows:
-    """Yield the rows in the requested order, beginning after the cursor's position."""
-    assert query.sort is not None
-    after = None if query.after is None else (query.after.first, query.after.id_key)
-    # One more row than the page holds tells whether there is another page.
-    row_count = query.limit + 1 + (query.skip if after is None else 0)
-    sorter = Sorter(row_count)
-    # A document above its share of the memory is read again: a page of large ones ends long before its limit.
-    body_bytes_max = SORT_BYTES_MAX // 2 // row_count
-    for row in rows:
-        if row is None:
-            yield from sorter.settle()
-            yield None
-            continue
-        key, id_key = query.sort.key(row.decoded()), row.position.id_key
-        if sorter.takes(key + id_key) and (after is None or (key, id_key) > after):
-            position = Position("s", 0, key, id_key)
-            if row.body is None:
-                # It was made from the entry of an index, and is small.
-                sorter.add(key + id_key, row._replace(position=position), ROW_BYTES)
-            elif len(row.body) > body_bytes_max:
-                sorter.add(key + id_key, position, ROW_BYTES)
-            else:
-                sorter.add(key + id_key, row._replace(position=position, document=None), len(row.body) + ROW_BYTES)
-    yield from _kept_rows(sorter, reader)
-
-
-def _kept_rows(sorter: Sorter, reader: DocumentReader) -> Rows:
-    """Yield the rows of a sorter. Read those again of which it has only the position."""
-    byte_count = 0
-    for count, (_, kept) in enumerate(sorter.rows(), 1):
-        if isinstance(kept, Position):
-            body = reader.get(kept.id_key)
-            assert body is not None, kept
-            byte_count += len(body)
-            yield Row(kept, body, None)
-        else:
-            yield kept
-        if count % PAUSE_ROWS == 0 or byte_count >= SCAN_SLICE_BYTES:
-            byte_count = 0
-            yield None
 
 
 def count(
