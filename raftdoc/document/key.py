@@ -50,11 +50,14 @@ _IS_DOUBLE: Final = b"\x00"
 _IS_ABOVE: Final = b"\x01"
 _DOUBLE = struct.Struct(">d")
 _UNSIGNED = struct.Struct(">Q")
+_NUMBER_KEY = struct.Struct(">BdB")
+_DATE_KEY = struct.Struct(">BQ")
 _SIGN_BIT: Final = 1 << 63
 _ALL_BITS: Final = (1 << 64) - 1
 _EXPONENT_BIAS: Final = 1 << 15
 _DOUBLE_EXACT_MAX: Final = 1 << 53
 """Up to here every integer is a double."""
+_DOUBLE_EXACT_MIN: Final = -_DOUBLE_EXACT_MAX
 
 
 def encode_key(value: JsonValue, *, descending: bool = False) -> bytes:
@@ -63,13 +66,33 @@ def encode_key(value: JsonValue, *, descending: bool = False) -> bytes:
     Raises:
         InvalidDocument: a tagged scalar whose content is not what its tag says.
     """
-    if type(value) is str and "\0" not in value and "\1" not in value and not descending:
-        return b"\x30%b\x00" % value.encode()
-    if type(value) is int and -_DOUBLE_EXACT_MAX <= value <= _DOUBLE_EXACT_MAX:
-        key = _encode_whole(value)
-        return key.translate(INVERTED) if descending else key
-    key = b"".join(_encode(value))
+    key = ascending_key(value)
     return key.translate(INVERTED) if descending else key
+
+
+def ascending_key(value: JsonValue) -> bytes:
+    """Return the ascending key of a value, for `map` and other loops over many. Raises as `encode_key` does.
+
+    The usual scalars take a short cut to the bytes that `_encode` makes.
+    """
+    if type(value) is str:
+        if "\0" not in value and "\1" not in value:
+            return b"\x30" + value.encode() + b"\x00"
+    elif type(value) is int or type(value) is float:
+        if 0 < value <= _DOUBLE_EXACT_MAX:
+            # The negative of a double has the same bits, and the sign.
+            return _NUMBER_KEY.pack(NUMBER, -value, 0x00)
+        if _DOUBLE_EXACT_MIN <= value < 0:
+            return _NUMBER_KEY.pack(NUMBER ^ 0xFF, value, 0xFF).translate(INVERTED)
+        if value == 0:
+            return _NUMBER_KEY.pack(NUMBER, -0.0, 0x00)
+    elif type(value) is dict and len(value) == 1:
+        if "$date" in value:
+            return _DATE_KEY.pack(DATE, date_ms_of(value) + _SIGN_BIT)
+        if "$oid" in value:
+            return b"\x68" + object_id_of(value)
+    tag, rest = _encode(value)
+    return tag + rest
 
 
 def decode_key(data: bytes, offset: int = 0) -> tuple[JsonValue, int]:
@@ -81,21 +104,16 @@ def decode_key(data: bytes, offset: int = 0) -> tuple[JsonValue, int]:
         StateCorrupt: there is no key at offset.
     """
     try:
-        if data[offset] < 0x80:
-            return _decode(data[offset], data, offset + 1)
-        # Only the rest of the data is inverted, so that offsets stay what they are.
-        ascending = data[:offset] + data[offset:].translate(INVERTED)
-        return _decode(ascending[offset], ascending, offset + 1)
+        tag = data[offset]
+        if tag == STRING:
+            return _decode_text(data, offset + 1)
+        if tag == NUMBER:
+            return _decode_number(data, offset + 1)
+        if tag < 0x80:
+            return _decode(tag, data, offset + 1)
+        return _decode(tag ^ 0xFF, data.translate(INVERTED), offset + 1)
     except (IndexError, ValueError, struct.error) as error:
         raise StateCorrupt(f"not a key at offset {offset}: {data[:64].hex()}: {error}") from error
-
-
-def _encode_whole(value: int) -> bytes:
-    """Return the key of an integer that is a double exactly."""
-    double = _DOUBLE.pack(value)
-    if value < 0:
-        return b"\x20%b\x00" % double.translate(INVERTED)
-    return b"\x20%c%b\x00" % (double[0] | 0x80, double[1:])
 
 
 def _encode(value: JsonValue) -> tuple[bytes, bytes]:
@@ -165,6 +183,9 @@ def _decode(tag: int, data: bytes, offset: int) -> tuple[JsonValue, int]:
             return _decode_text(data, offset)
         case 0x20:
             return _decode_number(data, offset)
+        case 0x78:
+            (biased,) = _UNSIGNED.unpack_from(data, offset)
+            return {"$date": {"$numberLong": str(biased - _SIGN_BIT)}}, offset + 8
         case 0x70:
             return data[offset] == 1, offset + 1
         case 0x10:
@@ -179,7 +200,10 @@ def _decode(tag: int, data: bytes, offset: int) -> tuple[JsonValue, int]:
 
 def _decode_text(data: bytes, offset: int) -> tuple[str, int]:
     stop = data.index(END, offset)
-    return data[offset:stop].replace(b"\x01\x01", b"\x00").replace(b"\x01\x02", b"\x01").decode(), stop + 1
+    text = data[offset:stop].decode()
+    if "\1" in text:
+        text = text.replace("\1\1", "\0").replace("\1\2", "\1")
+    return text, stop + 1
 
 
 def _decode_array(data: bytes, offset: int) -> tuple[JsonValue, int]:
@@ -200,9 +224,6 @@ def _decode_object(data: bytes, offset: int) -> tuple[JsonValue, int]:
 
 
 def _decode_tagged(tag: int, data: bytes, offset: int) -> tuple[JsonValue, int]:
-    if tag == DATE:
-        (biased,) = _UNSIGNED.unpack_from(data, offset)
-        return {"$date": {"$numberLong": str(biased - _SIGN_BIT)}}, offset + 8
     if tag == OBJECT_ID:
         return {"$oid": _exactly(data, offset, 12).hex()}, offset + 12
     if tag != BINARY:
@@ -220,14 +241,17 @@ def _exactly(data: bytes, offset: int, size: int) -> bytes:
 
 
 def _decode_number(data: bytes, offset: int) -> tuple[JsonValue, int]:
-    (bits,) = _UNSIGNED.unpack_from(data, offset)
-    (floor,) = _DOUBLE.unpack(_UNSIGNED.pack(bits ^ (_SIGN_BIT if bits & _SIGN_BIT else _ALL_BITS)))
-    if data[offset + 8] != _IS_DOUBLE[0]:
+    if data[offset] < 0x80:
+        (floor,) = _DOUBLE.unpack(data[offset : offset + 8].translate(INVERTED))
+    else:
+        floor = -_DOUBLE.unpack_from(data, offset)[0]
+    if data[offset + 8]:
         return _decode_digits(data, offset + 9, is_negative=floor < 0)
+    if floor.is_integer():
+        whole = int(floor)
+        return (whole if INTEGER_MIN <= whole <= INTEGER_MAX else floor), offset + 9
     if not math.isfinite(floor):
         return {"$numberDecimal": "Infinity" if floor > 0 else "-Infinity"}, offset + 9
-    if floor.is_integer() and INTEGER_MIN <= floor <= INTEGER_MAX:
-        return int(floor), offset + 9
     return floor, offset + 9
 
 

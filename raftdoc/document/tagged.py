@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import binascii
 import re
-from datetime import date
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Final
 
@@ -50,7 +50,12 @@ _LONG = re.compile(r"-?[0-9]{1,19}")
 _DATE = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)T(\d\d):(\d\d)(?::(\d\d)(?:\.(\d{1,9}))?)?(?:Z|([+-])(\d\d):?(\d\d)?)", re.ASCII
 )
+_IN_UTC = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}T(?:[01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](?:\.[0-9]{3})?Z")
+"""The form in which drivers and this server write dates. Every version of Python reads it alike."""
 _EPOCH_DAY: Final = date(1970, 1, 1).toordinal()
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_read_iso: Final = datetime.fromisoformat
+_A_DATE: Final = 'an ISO 8601 time with a zone, or {"$numberLong": "milliseconds since 1970"}'
 
 
 def tag_of(value: dict[str, JsonValue]) -> str | None:
@@ -135,9 +140,15 @@ def decode_base64(text: str) -> bytes:
 def date_ms_of(value: dict[str, JsonValue]) -> int:
     """Return milliseconds since 1970, an int64."""
     content = value["$date"]
+    if type(content) is str and _IN_UTC.fullmatch(content):
+        try:
+            passed = _read_iso(content) - _EPOCH
+        except ValueError:
+            raise _invalid("$date", _A_DATE) from None
+        return passed.days * 86_400_000 + passed.seconds * 1000 + passed.microseconds // 1000
     milliseconds = _date_ms(content) if isinstance(content, str) else _long(content)
     if milliseconds is None or not INTEGER_MIN <= milliseconds <= INTEGER_MAX:
-        raise _invalid("$date", 'an ISO 8601 time with a zone, or {"$numberLong": "milliseconds since 1970"}')
+        raise _invalid("$date", _A_DATE)
     return milliseconds
 
 

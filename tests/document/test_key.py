@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdoc.document import compare, decode_key, encode_key
-from raftdoc.errors import StateCorrupt
+from raftdoc.errors import InvalidDocument, StateCorrupt
 
 from .values import json_values, scalars
 
@@ -35,6 +35,30 @@ def test_order_of_keys_is_the_order_of_scalars(left, right) -> None:
 @given(json_values, json_values)
 def test_descending_keys_have_the_opposite_order(left, right) -> None:
     assert _order(encode_key(left, descending=True), encode_key(right, descending=True)) == -compare(left, right)
+
+
+@given(scalars)
+def test_short_cuts_make_the_key_that_a_scalar_has_in_an_array(value) -> None:
+    assert encode_key(value) == encode_key([value])[1:-1]
+
+
+def _key_or_refusal(text: str) -> bytes | str:
+    try:
+        return encode_key({"$date": text})
+    except InvalidDocument as error:
+        return error.detail
+
+
+@given(
+    st.tuples(
+        st.integers(0, 9999) | st.sampled_from([0, 1, 1900, 1969, 2000]),
+        *[st.integers(0, last) | st.integers(last - 3, last) for last in (13, 32, 25, 61, 61)],
+    ),
+    st.sampled_from(["", ".000", ".001", ".999", ".5", ".9999"]),
+)
+def test_date_in_utc_is_read_or_refused_like_one_with_the_zone_zero(fields, fraction) -> None:
+    text = "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}".format(*fields) + fraction
+    assert _key_or_refusal(text + "Z") == _key_or_refusal(text + "+00:00")
 
 
 @given(json_values)
