@@ -5,10 +5,15 @@ from __future__ import annotations
 from itertools import pairwise
 
 from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
+from raftdoc.wire.messages import WIRE_VERSION_MAX
 
 
 def test_every_level_that_this_release_knows_is_in_the_table() -> None:
     assert list(LEVELS) == list(range(LEVEL_MIN, LEVEL_MAX + 1))
+
+
+def test_the_highest_level_has_the_highest_wire_version() -> None:
+    assert LEVELS[LEVEL_MAX].wire_version == WIRE_VERSION_MAX
 
 
 def test_a_higher_level_has_a_higher_disk_format_so_that_older_releases_are_kept_out() -> None:

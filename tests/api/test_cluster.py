@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftdoc.levels import LEVEL_MAX
+
 from .conftest import JSON, Api
 from .fake_backend import FakeBackend
 
@@ -83,11 +85,11 @@ async def test_an_upgrade_is_shown_and_finished_when_nothing_is_in_the_way(api: 
     backend.waits_for = ("node n2 runs raftdoc 0.1.0",)
     shown = (await api("GET", "/v1/cluster")).json()
     assert (shown["level"], shown["members"][0]["version"]) == (1, "0.2.0")
-    assert shown["upgrade"] == {"level": 2, "waits_for": ["node n2 runs raftdoc 0.1.0"]}
+    assert shown["upgrade"] == {"level": LEVEL_MAX, "waits_for": ["node n2 runs raftdoc 0.1.0"]}
     refused = await api("POST", FINISH)
     assert (refused.status, refused.code) == (409, "node_too_old")
     backend.waits_for = ()
-    assert (await api("POST", FINISH, {})).json() == {"level": 2, "raised": True}
-    assert (await api("POST", FINISH)).json() == {"level": 2, "raised": False}
+    assert (await api("POST", FINISH, {})).json() == {"level": LEVEL_MAX, "raised": True}
+    assert (await api("POST", FINISH)).json() == {"level": LEVEL_MAX, "raised": False}
     assert (await api("GET", "/v1/cluster")).json()["upgrade"] is None
     assert (await api("POST", FINISH, {"force": True})).code == "unknown_option"

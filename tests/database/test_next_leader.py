@@ -65,7 +65,7 @@ async def test_a_transfer_to_a_full_node_is_refused_until_it_has_room() -> None:
         await world.until("it leads", lambda: cores[leader].leader == full)
 
 
-@pytest.mark.parametrize("old", [(), ("n1", "n2", "n3")], ids=["level 2", "level 1"])
+@pytest.mark.parametrize("old", [(), ("n1", "n2", "n3")], ids=["highest level", "level 1"])
 async def test_a_leader_whose_state_hangs_hands_over_only_to_a_node_that_has_applied_more(
     old: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:

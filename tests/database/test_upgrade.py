@@ -16,6 +16,8 @@ from raftdoc.statemachine import update_commands, update_steps
 from raftdoc.statemachine.update_steps import Mode
 
 OLD_FORMAT, NEW_FORMAT = LEVELS[LEVEL_MIN].disk_format, LEVELS[LEVEL_MAX].disk_format
+RELEASE = LEVELS[LEVEL_MAX].release
+older_levels = pytest.mark.parametrize("level", range(LEVEL_MIN, LEVEL_MAX))
 
 
 def levels_of(world: World) -> set[int]:
@@ -46,11 +48,15 @@ async def test_new_cluster_begins_at_the_highest_level_before_anything_else_is_w
         assert (status.level, status.upgrade) == (LEVEL_MAX, None)
 
 
-async def test_new_cluster_with_an_older_node_begins_at_its_level() -> None:
-    async with World(old=["n3"]) as world:
+@older_levels
+async def test_new_cluster_with_an_older_node_begins_at_its_level(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(steward, "FOUNDING_MS_MAX", 0)
+    # The older node starts last, so that a newer one begins the cluster.
+    async with World(old=["n3"], old_level=level, late=["n3"]) as world:
+        await world.start(NodeId("n3"))
+        await world.until("all are at its level", lambda: levels_of(world) == {level})
         await world.create()
-        assert levels_of(world) == {LEVEL_MIN}
-        assert formats_of(world) == {OLD_FORMAT}
+        assert (levels_of(world), formats_of(world)) == ({level}, {LEVELS[level].disk_format})
 
 
 async def test_new_cluster_whose_last_node_starts_late_comes_to_the_highest_level_with_it(
@@ -64,14 +70,16 @@ async def test_new_cluster_whose_last_node_starts_late_comes_to_the_highest_leve
         await world.until("all are at the highest level", lambda: levels_of(world) == {LEVEL_MAX})
 
 
-async def test_upgrade_is_refused_by_name_while_a_node_is_older_and_nothing_is_changed() -> None:
-    async with World(old=["n2", "n3"]) as world:
+@older_levels
+async def test_upgrade_is_refused_by_name_while_a_node_is_older_and_nothing_is_changed(level: int) -> None:
+    hindrance = f"node n3 runs raftdoc {LEVELS[level].release}"
+    async with World(old=["n2", "n3"], old_level=level) as world:
         await restart(world, "n2", is_old=False)
-        with pytest.raises(NodeTooOld, match=r"node n3 runs raftdoc 0\.1\.0: every node has to run raftdoc 0\.2\.0"):
+        with pytest.raises(NodeTooOld, match=f"{hindrance}: every node has to run raftdoc {RELEASE}"):
             await world.database("n1").finish_upgrade(world.request())
-        assert (levels_of(world), formats_of(world)) == ({LEVEL_MIN}, {OLD_FORMAT})
+        assert (levels_of(world), formats_of(world)) == ({level}, {LEVELS[level].disk_format})
         upgrade = world.database("n1").cluster_status().upgrade
-        assert upgrade == (LEVEL_MAX, ("node n3 runs raftdoc 0.1.0",))
+        assert upgrade == (LEVEL_MAX, (hindrance,))
 
 
 async def test_upgrade_is_refused_by_name_while_a_node_is_away() -> None:
@@ -83,13 +91,14 @@ async def test_upgrade_is_refused_by_name_while_a_node_is_away() -> None:
         assert (levels_of(world), formats_of(world)) == ({LEVEL_MIN}, {OLD_FORMAT})
 
 
-async def test_upgrade_is_finished_on_any_node_and_may_be_repeated() -> None:
-    async with World(old=["n3"]) as world:
+@older_levels
+async def test_upgrade_is_finished_on_any_node_and_may_be_repeated(level: int) -> None:
+    async with World(old=["n3"], old_level=level) as world:
         await world.create()
         await restart(world, "n3", is_old=False)
         status = world.database("n2").cluster_status
         await world.until("all are known", lambda: status().upgrade == (LEVEL_MAX, ()))
-        assert {member.version for member in status().members} == {"0.2.0"}
+        assert {member.version for member in status().members} == {RELEASE}
         assert await world.database("n2").finish_upgrade(world.request()) == (LEVEL_MAX, True)
         assert formats_of(world) == {NEW_FORMAT}
         await world.until("all know", lambda: levels_of(world) == {LEVEL_MAX})
@@ -102,7 +111,7 @@ async def test_upgrade_waits_for_a_node_whose_disk_does_not_take_the_new_format(
         await restart(world, "n3", is_old=False)
         await world.until("all are known", lambda: world.database("n1").cluster_status().upgrade == (LEVEL_MAX, ()))
         world.members[NodeId(full)].is_full = True
-        with pytest.raises(NodeUnreachable, match=f"node {full} did not get ready for level 2: read its log"):
+        with pytest.raises(NodeUnreachable, match=f"node {full} did not get ready for level {LEVEL_MAX}: read its log"):
             await world.database("n1").finish_upgrade(world.request())
         assert levels_of(world) == {LEVEL_MIN}
         world.members[NodeId(full)].is_full = False
@@ -125,10 +134,11 @@ async def test_upgrade_that_was_broken_off_is_finished_by_the_next_try() -> None
         assert formats_of(world) == {NEW_FORMAT}
 
 
-async def test_older_node_is_not_let_in_after_the_upgrade_and_is_told_what_to_run() -> None:
+@older_levels
+async def test_older_node_is_not_let_in_after_the_upgrade_and_is_told_what_to_run(level: int) -> None:
     async with World() as world:
-        joining = JoiningNode(NodeId("n9"), StoreId("s"), ClusterId("test"), "http://n9", "n9:1", "n9")
-        with pytest.raises(NodeTooOld, match=r"at level 2: node n9 has to run raftdoc 0\.2\.0 or later"):
+        joining = JoiningNode(NodeId("n9"), StoreId("s"), ClusterId("test"), "http://n9", "n9:1", "n9", level)
+        with pytest.raises(NodeTooOld, match=f"at level {LEVEL_MAX}: node n9 has to run raftdoc {RELEASE} or later"):
             await world.database("n1").add_member(world.request(), joining)
 
 

@@ -25,7 +25,7 @@ from raftdoc.database.requests import JoiningNode, Request
 from raftdoc.database.router import Router
 from raftdoc.errors import NodeRemoved
 from raftdoc.ids import CATALOG_GROUP, BootId, ClusterId, GroupId, NodeId, StoreId
-from raftdoc.levels import LEVEL_MAX
+from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
 from raftdoc.limits import LOG_BYTES_MAX, MIB, NS_PER_MS
 from raftdoc.node.clock import Clock, SystemClock
 from raftdoc.node.log_writer import Ticket
@@ -46,7 +46,6 @@ REST_S_MAX = 0.01
 STALL_NS_MAX = 50 * NS_PER_MS
 MEMORY_BYTES_MAX = 1024 * MIB
 CACHE_BYTES_MAX = MIB
-OLD, NEW = Release("0.1.0", 1), Release("0.2.0", 2)
 
 
 class SteadyClock:
@@ -128,7 +127,9 @@ class Member:
     fatal: list[BaseException] = field(default_factory=list)
     format: int = FORMAT_MIN
     is_old: bool = False
-    """It runs the first release, as far as the others see."""
+    """It runs an older release, as far as the others see."""
+    old_level: int = LEVEL_MIN
+    """The highest level that this older release knows."""
 
     is_full: bool = False
     memory_samples: Iterator[int] = field(default_factory=lambda: repeat(MIB))
@@ -149,12 +150,13 @@ class World:
         log_bytes_max: int = LOG_BYTES_MAX,
         clock: Clock | None = None,
         old: Collection[str] = (),
+        old_level: int = LEVEL_MIN,
         late: Collection[str] = (),
     ) -> None:
         """`late`: those of the first nodes that a test starts itself."""
         self.hub = MemoryHub(asyncio.get_running_loop().call_soon)
         self.ids = [NodeId(f"n{number}") for number in range(1, count + 1)]
-        self.members = {id: Member(id, Random(id), is_old=id in old) for id in self.ids}
+        self.members = {id: Member(id, Random(id), is_old=id in old, old_level=old_level) for id in self.ids}
         self.founders = list(self.ids)
         self.processes: dict[NodeId, Process] = {}
         self._late = late
@@ -319,7 +321,8 @@ class Process:
         self.log = SharedLog.open(
             Path("unused"), segment_bytes=MIB, reserve_bytes=1, log_bytes_max=log_bytes_max, files=member.files
         )
-        own = OLD if member.is_old else NEW
+        level = member.old_level if member.is_old else LEVEL_MAX
+        own = Release(LEVELS[level].release, level)
         self.transport = hub.transport(member.id, boot_id, own.level_max)
         platform = Platform(
             boot_id=boot_id,

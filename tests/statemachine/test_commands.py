@@ -199,7 +199,7 @@ def test_commands_of_an_entry_have_the_level_of_the_cluster_or_the_higher_one_th
     assert levels == [LEVEL_MIN, LEVEL_MAX, LEVEL_MIN]
 
 
-def test_below_the_highest_level_an_entry_is_the_bytes_that_the_first_release_made() -> None:
+def test_at_the_first_level_an_entry_is_the_bytes_that_the_first_release_made() -> None:
     for command, fields in EXAMPLES:
         if fields[1] == LEVEL_MIN:
             assert commands.batch([command], LEVEL_MIN) == b"\x91" + command
@@ -210,7 +210,8 @@ def test_command_that_needs_a_higher_level_is_refused_below_it_and_says_what_to_
     assert msgpack.unpackb(command) == [33, LEVEL_MAX, None, "c"]
     assert commands.at_least(LEVEL_MIN, command) == command
     commands.refuse_early(command, LEVEL_MAX)
-    with pytest.raises(UpgradeUnfinished, match=r"needs level 2, .* at level 1: .* `raftdoc cluster finish-upgrade`"):
+    told = f"needs level {LEVEL_MAX}, .* at level {LEVEL_MAX - 1}: .* `raftdoc cluster finish-upgrade`"
+    with pytest.raises(UpgradeUnfinished, match=told):
         commands.refuse_early(command, LEVEL_MAX - 1)
 
 
@@ -255,7 +256,7 @@ def test_the_command_that_raises_the_level_is_the_only_one_that_comes_before_it(
 
 
 @pytest.mark.parametrize(
-    "command", [b"", b"\x94", b"\x94\x01", b"\x94\x7f\x01\xc0", b"\x94\x01\x03\xc0", b"\xc0\x01\x01"]
+    "command", [b"", b"\x94", b"\x94\x01", b"\x94\x7f\x01\xc0", b"\x94\x01%c\xc0" % (LEVEL_MAX + 1), b"\xc0\x01\x01"]
 )
 def test_command_of_another_version_is_not_known(command) -> None:
     assert not commands.is_known(command)

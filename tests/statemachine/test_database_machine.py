@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from raftdoc.document import id_key, with_id
 from raftdoc.errors import FormatTooNew, NotFound, StateCorrupt
 from raftdoc.ids import Index, Term
+from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import APPLY_EFFORT_US_MAX, COLLECTIONS_MAX
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine import commands, update_steps
@@ -439,8 +440,8 @@ def test_unknown_command_stops_the_machine_and_changes_nothing() -> None:
     unknown = b"\x94\x7f\x01\xc0\xc0"
     with pytest.raises(FormatTooNew, match="command 127"):
         runner.run(commands.put("c", "b", document("b", 1)), unknown)
-    newer = commands.put("c", "b", document("b", 1)).replace(b"\x96\x01\x01", b"\x96\x01\x03", 1)
-    with pytest.raises(FormatTooNew, match="level 3, and this version knows levels up to 2"):
+    newer = commands.put("c", "b", document("b", 1)).replace(b"\x96\x01\x01", b"\x96\x01%c" % (LEVEL_MAX + 1), 1)
+    with pytest.raises(FormatTooNew, match=f"level {LEVEL_MAX + 1}, and this version knows levels up to {LEVEL_MAX}"):
         runner.run(newer)
     assert runner.machine.digest() == before
 

@@ -202,7 +202,7 @@ async def test_an_upgraded_node_speaks_the_newer_version_from_its_next_life_on(w
     await until(lambda: not b.is_connected(N1))
     a = await world.start(N1, 2)
     await connect([a, b])
-    await until(lambda: b.transport.wire_version(N1) == 2)
+    await until(lambda: b.transport.wire_version(N1) == SPOKEN.highest)
     items = [(GroupId(0), LevelCall(1, 0))]
     b.transport.send(N1, Lane.BULK, items)
     await until(lambda: a.frames)

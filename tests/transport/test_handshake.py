@@ -114,7 +114,7 @@ def challenge_body(**changes: object) -> bytes:
         (challenge_body(cluster="c9"), "wrong_cluster"),
         (challenge_body(node="n1"), "own_id"),
         (challenge_body(node="n3"), "other_node"),
-        (challenge_body(version=3), "wire_version"),
+        (challenge_body(version=Versions().highest + 1), "wire_version"),
         (challenge_body(nonce=b"short"), "malformed"),
         (encode_handshake(Welcome(b"m" * 32)), "malformed"),
         (encode_handshake(Proof(b"m" * 32)), "malformed"),

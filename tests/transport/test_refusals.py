@@ -17,7 +17,7 @@ from raftdoc.transport.settings import TcpSettings
 from raftdoc.transport.transport import Lane, Refusal
 from raftdoc.wire.codec import encode_handshake
 from raftdoc.wire.frames import HEADER, FrameKind, encode_frame
-from raftdoc.wire.messages import Hello, Welcome
+from raftdoc.wire.messages import WIRE_VERSION_MAX, Hello, Welcome
 
 from .strangers import Stranger
 from .worlds import N1, N2, N3, Endpoint, TcpWorld, connect, tcp_transport, until
@@ -168,8 +168,9 @@ async def test_names_that_nobody_has_proven_do_not_fill_the_log(
 async def test_another_wire_version_is_told_so(world: TcpWorld) -> None:
     a, b = await pair(world)
     stranger = await Stranger.dial(world.address(N1))
-    stranger.write_handshake(bytes(msgpack.packb(["raftdoc", 3, 4, 1, ["of", "another", "form"]])))
-    assert await stranger.refusal() == Refusal("wire_version", "no wire version in common: 3 to 4 against 1 to 2 here")
+    stranger.write_handshake(bytes(msgpack.packb(["raftdoc", 8, 9, 1, ["of", "another", "form"]])))
+    told = f"no wire version in common: 8 to 9 against 1 to {WIRE_VERSION_MAX} here"
+    assert await stranger.refusal() == Refusal("wire_version", told)
     await assert_unharmed(a, b)
 
 
@@ -203,7 +204,7 @@ async def test_strangers_do_not_take_the_places_of_peers() -> None:
     [
         HEADER.pack(FRAME_BYTES_MAX + 1, FrameKind.MESSAGES, 0),
         encode_frame(FrameKind.MESSAGES, b"\xc1"),
-        encode_frame(FrameKind.MESSAGES, b"\x92\x02\x91\x93\x00\xcd\x03\xe7\x90"),
+        encode_frame(FrameKind.MESSAGES, b"\x92%c\x91\x93\x00\xcd\x03\xe7\x90" % WIRE_VERSION_MAX),
         encode_frame(FrameKind.MESSAGES, b"\x92\x01\x90"),
         encode_frame(FrameKind.HANDSHAKE, encode_handshake(Welcome(b"m"))),
         b"\x00\x00\x00\x04\x02" + b"\x00" * 8 + b"body",

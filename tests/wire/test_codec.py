@@ -140,10 +140,10 @@ def test_no_messages_make_an_empty_frame() -> None:
         (b"\x01", "version"),
         (bytes(msgpack.packb([1, [], 3])), "version"),
         (bytes(msgpack.packb([1, {}])), "version"),
-        (bytes(msgpack.packb([3, []])), "version 3"),
+        (bytes(msgpack.packb([WIRE_VERSION_MAX + 1, []])), f"version {WIRE_VERSION_MAX + 1}"),
         (bytes(msgpack.packb([True, []])), "version bool"),
-        (bytes(msgpack.packb([2, [5]])), "group, number, fields"),
-        (bytes(msgpack.packb([2, [[1, 2]]])), "group, number, fields"),
+        (bytes(msgpack.packb([WIRE_VERSION_MAX, [5]])), "group, number, fields"),
+        (bytes(msgpack.packb([WIRE_VERSION_MAX, [[1, 2]]])), "group, number, fields"),
         (body_of(1, 999, []), "number 999"),
         (body_of(1, True, [1, 1]), "number bool"),
         (body_of(1, "1", [1, 1]), "number str"),
@@ -264,14 +264,14 @@ def test_hostile_lengths_and_nesting_take_little_memory(body: bytes) -> None:
 
 
 def test_a_node_of_another_version_is_told_so_whatever_its_hello_looks_like() -> None:
-    later_hello = bytes(msgpack.packb(["raftdoc", 3, 4, 1, ["c", "n1", "and", "six", "new", "fields", 1, 2, 3]]))
-    with pytest.raises(VersionMismatch, match=r"3 to 4 against 1 to 2"):
+    later_hello = bytes(msgpack.packb(["raftdoc", 8, 9, 1, ["c", "n1", "and", "six", "new", "fields", 1, 2, 3]]))
+    with pytest.raises(VersionMismatch, match=f"8 to 9 against 1 to {WIRE_VERSION_MAX}"):
         decode_handshake(later_hello)
 
 
 def test_a_refusal_of_another_version_is_read() -> None:
-    body = encode_handshake(Refuse("wire_version", "too old"), Versions(3, 4))
-    assert decode_handshake(body) == (3, 4, Refuse("wire_version", "too old"))
+    body = encode_handshake(Refuse("wire_version", "too old"), Versions(8, 9))
+    assert decode_handshake(body) == (8, 9, Refuse("wire_version", "too old"))
 
 
 def test_versions_that_overlap_are_spoken() -> None:

@@ -154,13 +154,13 @@ class Steward:
     async def _begin_level(self) -> None:
         """Raise a new cluster to the highest level that its first nodes know, if all of them were heard from."""
         try:
-            await self._upgrade.finish(self._deadline_ns())
-        except NodeTooOld as error:
-            log.info("the cluster begins at an older level: not every node knows the newest reason=%s", error)
-        except NodeUnreachable as error:
+            begun = await self._upgrade.begin(self._deadline_ns())
+        except (NodeTooOld, NodeUnreachable) as error:
             log.debug("the level of the new cluster is not known yet reason=%s", error)
             self._misses_founders = True
             return
+        if begun.level < self._releases.own.level_max:
+            log.info("the cluster begins at an older level: not every node knows the newest level=%d", begun.level)
         self._misses_founders = False
 
     def _is_founding_over(self) -> bool:

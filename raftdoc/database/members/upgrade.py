@@ -37,8 +37,22 @@ class Upgrade:
             NodeTooOld: a node runs an older release.
             NodeUnreachable: one has not been heard from, or could not get ready.
         """
-        level = self._releases.own.level_max
+        return await self._raise_to(self._releases.own.level_max, await self._nodes(deadline_ns), deadline_ns)
+
+    async def begin(self, deadline_ns: int) -> UpgradeInfo:
+        """Raise a new cluster's level to the highest that all of its nodes know.
+
+        Raises:
+            NodeTooOld: an older node has appeared in the meantime; another try takes its level.
+            NodeUnreachable: a node has not been heard from, or could not get ready.
+        """
         nodes = await self._nodes(deadline_ns)
+        await self._releases.look(sorted(nodes))
+        releases = self._releases.own, *map(self._releases.of, nodes)
+        level = min(release.level_max for release in releases if release is not None)
+        return await self._raise_to(level, nodes, deadline_ns)
+
+    async def _raise_to(self, level: int, nodes: set[NodeId], deadline_ns: int) -> UpgradeInfo:
         before = self._directory.level
         if before >= level:
             return UpgradeInfo(before, is_raised=False)

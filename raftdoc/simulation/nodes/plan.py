@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
+from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
 from raftdoc.limits import APPEND_BYTES_MAX, KIB, LOG_SEGMENT_BYTES, MIB, NS_PER_MS
 from raftdoc.storage.log.reading import READ_AHEAD_BYTES
 from raftdoc.storage.log.recovery import CHUNK_BYTES
@@ -123,7 +124,9 @@ class Plan:
     """After the cluster has recovered, a minority gets some of these, and the other nodes have to serve meanwhile."""
     has_index: bool = True
     old_count: int = 0
-    """The number of nodes that run the first release, until an operator upgrades them and finishes the upgrade."""
+    """The number of nodes that run an older release, until an operator upgrades them and finishes the upgrade."""
+    old_level: int = LEVEL_MIN
+    """The highest level that this older release knows."""
     has_collections: bool = True
     """Whether a second collection is created and dropped again and again."""
 
@@ -313,5 +316,7 @@ def draw(random: Random) -> Plan:
     )
     plan = replace(plan, list_client_count=3 if plan.client_count == min(CLIENT_COUNTS) else 0)
     plan = replace(plan, reader_count=choice((0, 0, 3)))
+    if plan.old_count:
+        plan = replace(plan, old_level=random.randrange(LEVEL_MIN, LEVEL_MAX))
     has_parts = plan.client_count == max(CLIENT_COUNTS) and not plan.reader_count and plan.node_count > 1
     return replace(plan, part_client_count=2, part_list_client_count=2, part_reader_count=1) if has_parts else plan

@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 from raftdoc.database.requests import Request
 from raftdoc.errors import DiskFailed, NodeRemoved, RaftdocError
 from raftdoc.ids import GroupId, NodeId
-from raftdoc.levels import LEVEL_MAX, LEVEL_MIN
+from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 from raftdoc.raft.invariants import InvariantBroken, require
 from raftdoc.simulation.history import Recorder
@@ -100,7 +100,7 @@ class World:
         for _ in range(plan.node_count):
             machine = self.add_machine()
             self.machines[machine.id] = machine
-            machine.level_max = LEVEL_MIN if machine.number <= plan.old_count else LEVEL_MAX
+            machine.level_max = plan.old_level if machine.number <= plan.old_count else LEVEL_MAX
         self._founders = tuple(self.machines)
         self.members = Members(self, Random(random.getrandbits(62)), plan.node_count)
         self.clients: list[Client] = []
