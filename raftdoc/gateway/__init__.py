@@ -18,7 +18,7 @@ The other modules, by subject:
 
 - connections: `server`, `settings`, `compression`, `replica_set`, `monitors`, `underway`
 - options: `command`, `absent`, `harmless`, `collations`, `hints`, `variables`, `index_names`
-- BSON: `documents`, `codec_losses`
+- BSON: `documents`, `codec_losses`; for answers `converter`, `encoding`, `bson_cache`
 - reads: `cursors`, `sizes`, `without_input`
 - writes: `inserts`, `statements`, `retries`, `outputs`, `databases`, `spread_chunks`
 - transactions: `transactions`, `held_writes`, `pending`, `write_conflicts`, `unique_values`, `drivers`

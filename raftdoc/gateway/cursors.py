@@ -16,6 +16,7 @@ from bson.int64 import Int64
 
 from raftdoc.errors import OverBudget, RaftdocError
 from raftdoc.gateway.command import Command
+from raftdoc.gateway.encoding import DocumentArray
 from raftdoc.gateway.failures import CURSOR_FROM_OUTSIDE, CURSOR_NOT_FOUND, CommandRefused
 from raftdoc.gateway.retries import key_of
 from raftdoc.gateway.transactions import Transaction, Transactions
@@ -33,7 +34,7 @@ FIRST_BATCH: Final = 101
 
 
 class Batch(NamedTuple):
-    documents: list[Any]
+    documents: list[Any] | DocumentArray
     """As BSON has them."""
     is_last: bool
     held_bytes: int = 0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -12,7 +12,8 @@ from bson.raw_bson import RawBSONDocument
 
 from raftdoc.document import DocumentId, document_of, with_id
 from raftdoc.errors import InvalidDocument, InvalidName
-from raftdoc.gateway.values import bson_document, bson_of, json_of
+from raftdoc.gateway.encoding import encode_documents
+from raftdoc.gateway.values import bson_of, json_of
 from raftdoc.limits import KIB
 from raftdoc.query.values.regex import PATTERN
 
@@ -41,11 +42,6 @@ def stored_document(
     return id, with_id(parsed.normal, id)
 
 
-def encoded_documents(texts: Sequence[bytes]) -> list[Any]:
-    """Return the same as `bson_documents`, of which the loop has only to copy the bytes."""
-    return [RawBSONDocument(bson.encode(bson_document(text))) for text in texts]
-
-
 def encode_values(values: list[Any]) -> list[Any]:
     """Turn JSON values into those of BSON, and return the same list. The loop has only to copy the objects then.
 
@@ -61,11 +57,6 @@ def encode_values(values: list[Any]) -> list[Any]:
     return values
 
 
-def bson_documents(texts: Sequence[bytes]) -> list[Any]:
-    """Return stored documents as BSON has them."""
-    return [bson_document(text) for text in texts]
-
-
 def changed_document(text: bytes, *, is_held: bool) -> Any:
     """Return a document that a command has changed or deleted, as BSON has it; None: there was none before it.
 
@@ -77,7 +68,7 @@ def changed_document(text: bytes, *, is_held: bool) -> Any:
     if text == b"null":
         return None
     try:
-        return encoded_documents([text])[0]
+        return RawBSONDocument(encode_documents([text])[0])
     except InvalidDocument as error:
         if not is_held:
             error.detail = f"the change was made, but {error.detail}"

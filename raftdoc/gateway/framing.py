@@ -20,6 +20,7 @@ from raftdoc.errors import RaftdocError
 from raftdoc.gateway import compression
 from raftdoc.gateway.codec_losses import find_loss
 from raftdoc.gateway.compression import Compressor, Content
+from raftdoc.gateway.encoding import DocumentArray
 from raftdoc.limits import MONGO_MESSAGE_BYTES_MAX
 
 Body: TypeAlias = "dict[str, Any]"
@@ -48,6 +49,8 @@ _INT32: Final = struct.Struct("<i")
 _UINT32: Final = struct.Struct("<I")
 _REPLY: Final = struct.Struct("<iqii")
 _REPLY_BYTES: Final = HEADER.size + _REPLY.size
+_CURSOR_START: Final = struct.Struct("<i8si")
+"""Of an answer with a cursor: its length, type and name of the first member, and the length of that."""
 _MORE_FLAGS: Final = _UINT32.pack(MORE_TO_COME)
 _COMPRESSED_OPCODE: Final = _INT32.pack(OP_COMPRESSED)
 _COMPRESSED_BYTES_MIN: Final = HEADER.size + compression.HEAD_BYTES
@@ -213,7 +216,7 @@ def _parse_query(header: Header, data: bytes) -> Message:
 
 def encode_answer(request: Message, body: Body) -> bytes:
     """Return the answer to a message."""
-    content = bson.encode(body)
+    content = _encode_body(body)
     if request.is_old:
         head = HEADER.pack(_REPLY_BYTES + len(content), 0, request.id, OP_REPLY) + _REPLY.pack(0, 0, 0, 1)
         return head + content
@@ -222,6 +225,21 @@ def encode_answer(request: Message, body: Body) -> bytes:
         # The next answer must name the id of this one as its request. So all have the same.
         return HEADER.pack(size, request.id, request.id, OP_MSG) + _MORE_FLAGS + b"\0" + content
     return HEADER.pack(size, 0, request.id, OP_MSG) + b"\0\0\0\0\0" + content
+
+
+def _encode_body(body: Body) -> bytes:
+    """Return the BSON of an answer. The batch of a cursor, which is the first member of the first, may be bytes."""
+    cursor = body.get("cursor")
+    name, batch = next(iter(cursor.items())) if type(cursor) is dict and cursor else ("", None)
+    if type(batch) is not DocumentArray:
+        return bson.encode(body)
+    empty = bson.encode(body | {"cursor": body["cursor"] | {name: ()}})
+    size, head, cursor_size = _CURSOR_START.unpack_from(empty)
+    assert head == b"\x03cursor\0", head
+    more = len(batch.data) - DOCUMENT_BYTES_MIN
+    at = _CURSOR_START.size + len(name) + 2
+    start = _CURSOR_START.pack(size + more, head, cursor_size + more)
+    return b"".join((start, empty[_CURSOR_START.size : at], batch.data, empty[at + DOCUMENT_BYTES_MIN :]))
 
 
 def promises_more(answer: bytes) -> bool:

@@ -146,7 +146,7 @@ def bson_of(value: Any) -> Any:
     if type(value) is dict:
         if len(value) == 1:
             (name,) = value
-            read = _READERS.get(name)
+            read = READERS.get(name)
             if read is not None:
                 return read(value)
         return {
@@ -199,7 +199,7 @@ def _decimal_of(value: dict[str, Any]) -> Decimal128:
     return Decimal128(decimal_of(value))
 
 
-_READERS: Final[Mapping[str, Callable[[dict[str, Any]], Any]]] = MappingProxyType(
+READERS: Final[Mapping[str, Callable[[dict[str, Any]], Any]]] = MappingProxyType(
     {
         "$oid": lambda value: ObjectId(object_id_of(value)),
         "$date": lambda value: DatetimeMS(date_ms_of(value)),
@@ -207,3 +207,4 @@ _READERS: Final[Mapping[str, Callable[[dict[str, Any]], Any]]] = MappingProxyTyp
         "$numberDecimal": _decimal_of,
     }
 )
+"""By tag: what makes the value of BSON."""

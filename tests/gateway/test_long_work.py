@@ -15,9 +15,9 @@ from world import World
 
 from raftdoc.database import pacing
 from raftdoc.database.transactions import over_groups
-from raftdoc.gateway import change_streams, documents, inserts, statements
+from raftdoc.gateway import change_streams, converter, documents, inserts, statements
 from raftdoc.gateway.collations import Collation
-from raftdoc.gateway.commands import bulk_writes, reads
+from raftdoc.gateway.commands import bulk_writes
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
 from raftdoc.gateway.statements import Statements
 from raftdoc.query.context import Context
@@ -76,7 +76,7 @@ async def test_the_loop_converts_only_a_small_document(
     orders: Any, monkeypatch: pytest.MonkeyPatch, method: str, document: Any, place: str
 ) -> None:
     await orders.insert_one(document)
-    places = places_of(monkeypatch, "bson_document", documents, reads)
+    places = places_of(monkeypatch, "encode_documents", documents, converter)
     assert await getattr(orders, method)({"_id": 1}) == document
     assert places == {place}
 

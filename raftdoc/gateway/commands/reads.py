@@ -18,9 +18,11 @@ from raftdoc.errors.mongo_codes import INVALID_NAMESPACE, TYPE_MISMATCH
 from raftdoc.gateway.change_streams import STAGE, ChangeStream, refuse_start_time
 from raftdoc.gateway.command import Answer, Command, Row, checked_namespace, integer_of, shown_bson
 from raftdoc.gateway.commands.operations import lists_operations, of_stage, source_of
+from raftdoc.gateway.converter import Converter
 from raftdoc.gateway.cursors import BATCH_BYTES, Batch, Cursors
 from raftdoc.gateway.databases import in_database
-from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX, bson_documents, encode_values, encoded_documents
+from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX, encode_values
+from raftdoc.gateway.encoding import DocumentArray
 from raftdoc.gateway.failures import HISTORY_LOST, NOT_IN_TRANSACTIONS, QUERY_PLAN_KILLED, CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.hints import Hints, in_order
@@ -29,7 +31,6 @@ from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.sizes import collection_stats
 from raftdoc.gateway.transactions import Transactions, encode_pending, seeing
-from raftdoc.gateway.values import bson_document
 from raftdoc.gateway.without_input import SOURCE, run_without_collections, run_without_input, taking_nothing
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
@@ -71,6 +72,7 @@ class Reads:
         self._transactions = transactions
         self._cursors = cursors
         self._parser = parser
+        self._converter = Converter(parser)
         self._hints = Hints(database)
         self._pending = Pending(database, parser)
 
@@ -137,7 +139,7 @@ class Reads:
         except NotFound:
             return _one_batch(namespace, [])
         if found is None or (isinstance(found, tuple) and len(found.body) <= CONVERTED_AT_ONCE_BYTES_MAX):
-            return _one_batch(namespace, [] if found is None else [bson_document(found.body)])
+            return _one_batch(namespace, [] if found is None else self._converter.convert_one(found.body))
         return self._find_by_id_later(command, namespace, found)
 
     async def _find_by_id_later(
@@ -168,12 +170,9 @@ class Reads:
                 for name, filter_ in read_by(collection, request.body):
                     self._transactions.note_read(transaction, name, filter_, command.request)
 
-    async def converted(self, command: Command, texts: list[bytes]) -> list[Any]:
-        """Return documents as BSON has them; many of them are encoded in a thread."""
-        byte_count = sum(map(len, texts))
-        if byte_count <= CONVERTED_AT_ONCE_BYTES_MAX:
-            return bson_documents(texts)
-        return await self._parser.run(partial(encoded_documents, texts), byte_count, command.request.deadline_ns)
+    def converted(self, command: Command, texts: list[bytes]) -> Awaitable[DocumentArray]:
+        """Return documents as the batch of an answer."""
+        return self._converter.convert(texts, command.request.deadline_ns)
 
     async def _parse(
         self, command: Command, parse: Callable[[dict[str, Any]], ReadRequest[Q]], body: dict[str, Any]
@@ -404,7 +403,7 @@ class _Held:
         return Batch(batch, not self._documents, sum(map(len, self._documents)))
 
 
-def _one_batch(namespace: str, documents: list[Any]) -> Body:
+def _one_batch(namespace: str, documents: list[Any] | DocumentArray) -> Body:
     return {"cursor": {"firstBatch": documents, "id": NO_CURSOR, "ns": namespace}, "ok": 1.0}
 
 
