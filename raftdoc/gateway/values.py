@@ -6,8 +6,10 @@ another one.
 
 from __future__ import annotations
 
+from binascii import b2a_base64
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from datetime import datetime, timedelta
 from math import isfinite
 from types import MappingProxyType
 from typing import Any, Final
@@ -39,6 +41,10 @@ DEPTH_MAX: Final = 200
 
 _ALIKE: Final = frozenset({str, int, bool, type(None)})
 """Types of values that are the same in both."""
+
+_EPOCH: Final = datetime(1970, 1, 1)
+_USUAL_MS: Final = range(-(1 << 45), 1 << 47)
+"""Dates from the year 855 to 6429, which Python's own calendar has."""
 
 _REGEX_OPTIONS: Final = ((2, "i"), (4, "l"), (8, "m"), (16, "s"), (32, "u"), (64, "x"))
 """By the flags of Python's `re`: all that the codec keeps. Queries refuse `l`."""
@@ -82,7 +88,7 @@ def _json_of(value: Any, levels_left: int) -> Any:
             element if type(element) in _ALIKE else _member_of(place, element, levels_left)
             for place, element in enumerate(value)
         ]
-    write = _WRITERS.get(kind)
+    write = WRITERS.get(kind)
     if write is None:
         raise InvalidDocument(f"{_REFUSED.get(kind, kind.__name__)} cannot be stored", pointer="")
     return write(value)
@@ -103,6 +109,13 @@ def _double(value: float) -> float:
     return value
 
 
+def _date(value: DatetimeMS) -> JsonValue:
+    ms = int(value)
+    if ms not in _USUAL_MS:
+        return tagged_date(ms, "")
+    return {"$date": (_EPOCH + timedelta(0, 0, 0, ms)).isoformat("T", "milliseconds" if ms % 1000 else "seconds") + "Z"}
+
+
 def _decimal(value: Decimal128) -> JsonValue:
     text = str(value)
     if "NaN" in text:
@@ -111,8 +124,6 @@ def _decimal(value: Decimal128) -> JsonValue:
 
 
 def _binary(value: bytes) -> JsonValue:
-    from binascii import b2a_base64
-
     subtype = getattr(value, "subtype", 0)
     return {"$binary": {"base64": b2a_base64(value, newline=False).decode(), "subType": f"{subtype:02x}"}}
 
@@ -123,18 +134,19 @@ def _pattern(value: Regex[str]) -> JsonValue:
     return {PATTERN: {"pattern": value.pattern, "options": options}}
 
 
-_WRITERS: Final[Mapping[type, Callable[[Any], JsonValue]]] = MappingProxyType(
+WRITERS: Final[Mapping[type, Callable[[Any], JsonValue]]] = MappingProxyType(
     {
         float: _double,
         Int64: int,
-        ObjectId: lambda value: {"$oid": str(value)},
-        DatetimeMS: lambda value: tagged_date(int(value), ""),
+        ObjectId: lambda value: {"$oid": value.binary.hex()},
+        DatetimeMS: _date,
         bytes: _binary,
         Binary: _binary,
         Decimal128: _decimal,
         Regex: _pattern,
     }
 )
+"""By type of BSON: what makes the JSON value."""
 
 
 def bson_of(value: Any) -> Any:

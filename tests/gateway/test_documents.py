@@ -1,0 +1,89 @@
+"""A document of a driver is stored, or refused, exactly as by way of its JSON value."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import bson
+import pytest
+from bson.datetime_ms import DatetimeMS
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftdoc.document import with_id
+from raftdoc.errors import RaftdocError
+from raftdoc.gateway.documents import parsed_document, stored_document
+from raftdoc.gateway.framing import AS_SENT
+from raftdoc.gateway.values import json_of
+from raftdoc.limits import DOCUMENT_BYTES_MAX, DOCUMENT_DEPTH_MAX
+from raftdoc.query.expressions.calendar import tagged_date
+
+longs = st.integers(-(1 << 63), (1 << 63) - 1)
+times = longs | st.integers(-(1 << 48), 1 << 48) | st.integers(-(1 << 35), 1 << 38).map(lambda s: s * 1000)
+REFUSED = [bson.Code("f()"), bson.Regex("a"), bson.MinKey(), bson.Timestamp(1, 2), bson.DBRef("c", 1)]
+ODD = [
+    float("nan"),
+    float("inf"),
+    bson.Decimal128("NaN"),
+    "$5",
+    "null",
+    '{"$',
+    {"$oid": "0" * 24},
+    {"$numberLong": "1"},
+]
+scalars = st.one_of(
+    st.none() | st.booleans() | longs | st.floats() | st.text(max_size=3),
+    st.integers(0, 9).map(bson.Int64),
+    times.map(DatetimeMS),
+    st.binary(min_size=12, max_size=12).map(bson.ObjectId),
+    st.builds(bson.Binary, st.binary(max_size=4), st.sampled_from([0, 1, 128])),
+    st.sampled_from(["1.50", "-Infinity", "0E-6176", "9E+6144"]).map(bson.Decimal128),
+    st.sampled_from(REFUSED + ODD),
+)
+names = st.sampled_from(["a", "b", "c", "é", "", "_id", "_id", "a$", "$a", "$date"])
+values = st.recursive(
+    scalars, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(names, inner, max_size=2), max_leaves=4
+)
+
+
+def outcome(act: Callable[[], object]) -> str:
+    try:
+        return repr(act())
+    except RaftdocError as error:
+        return f"{type(error).__name__} {error.pointer} {error.detail}"
+
+
+def check(sent: dict[str, Any], bytes_max: int = DOCUMENT_BYTES_MAX) -> None:
+    document = bson.decode(bson.encode({"": sent}), AS_SENT)[""]
+
+    def plainly() -> object:
+        normal, id = parsed_document(document, bytes_max)
+        id = "new" if id is None else id
+        return id, with_id(normal, id)
+
+    assert outcome(lambda: stored_document(document, lambda: "new", bytes_max)) == outcome(plainly)
+
+
+@given(st.dictionaries(names, values, max_size=3), st.sampled_from([30, DOCUMENT_BYTES_MAX, DOCUMENT_BYTES_MAX]))
+def test_a_document_is_stored_as_its_json_value(sent: dict[str, Any], bytes_max: int) -> None:
+    check(sent, bytes_max)
+
+
+@pytest.mark.parametrize("value", REFUSED + ODD, ids=repr)
+def test_an_odd_value_is_found_beside_tagged_scalars(value: Any) -> None:
+    check({"_id": bson.ObjectId(), "none": None, "a": [{"at": DatetimeMS(1), "b": value}]})
+
+
+@pytest.mark.parametrize("innermost", [1, DatetimeMS(1), b"x"], ids=repr)
+def test_the_levels_of_tagged_scalars_count(innermost: Any) -> None:
+    value = innermost
+    for depth in range(2, 260):
+        value = [value]
+        if abs(depth - DOCUMENT_DEPTH_MAX) < 4 or depth % 50 == 9:
+            check({"a": value})
+
+
+@given(times)
+def test_a_date_is_written_as_expressions_write_it(ms: int) -> None:
+    assert json_of(DatetimeMS(ms)) == tagged_date(ms, "")
