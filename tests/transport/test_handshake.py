@@ -142,7 +142,7 @@ def hello_body(**changes: object) -> bytes:
         (hello_body(address="nowhere"), "malformed"),
         (encode_handshake(Proof(b"m" * 32)), "malformed"),
         (encode_handshake(Welcome(b"m" * 32)), "malformed"),
-        (bytes(msgpack.packb(["raftdoc", 3, 3, 1, ["a", "new", "form"]])), "wire_version"),
+        (bytes(msgpack.packb(["raftdoc", 9, 9, 1, ["a", "new", "form"]])), "wire_version"),
     ],
 )
 def test_the_dialled_checks_who_calls(body: bytes, code: str) -> None:
