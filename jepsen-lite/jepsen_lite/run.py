@@ -72,7 +72,7 @@ class _Run:
         self._observer = Observer(self._cluster, self._clock)
         self._quorum = QuorumWatch(self._cluster, self._links, self._observer, self._clock)
         # The first release does not promise that every node serves.
-        self._probes = probes_of(options.parts) if options.nemesis and "upgrade" not in options.nemesis else []
+        self._probes = probes_of(options.parts) if options.nemesis and "upgrade-first" not in options.nemesis else []
         side_of = partial(self._quorum.serving_side, replica_count=options.replicas)
         self._prober = Prober(self._probes, self._probe, side_of, self._cluster.starved_s, self._clock)
         self._workloads: list[Workload] = [WORKLOADS[name]() for name in options.workloads]

@@ -1,6 +1,6 @@
-"""Upgrade a cluster of the first release under load, roll it back, upgrade it again and finish, on this machine:
+"""Upgrade a cluster of an earlier release under load, roll it back, upgrade it again and finish, on this machine:
 
-    python tests/integration/measure_upgrade.py [--writers 16] [--calm 10]
+    python tests/integration/measure_upgrade.py [--release 0.2.0] [--writers 16] [--calm 10]
 
 Three nodes with the default timeouts. Every writer adds to a document of its own, one write at a time, at any node, and
 repeats it under its idempotency key until it is acknowledged. Printed per phase: acknowledged additions, the longest
@@ -22,7 +22,7 @@ sys.path[:0] = [str(ROOT), str(Path(__file__).parent)]
 
 from upgrades import Run  # noqa: E402
 
-from tests.first_release import Missing  # noqa: E402
+from tests.releases import COMMITS, Missing  # noqa: E402
 
 
 async def calm(seconds: float) -> None:
@@ -31,11 +31,11 @@ async def calm(seconds: float) -> None:
             await asyncio.Event().wait()
 
 
-async def measure(writers: int, calm_s: float) -> int:
+async def measure(release: str, writers: int, calm_s: float) -> int:
     with tempfile.TemporaryDirectory(prefix="raftdoc-upgrade-") as place:
-        async with Run(Path(place), writers=writers) as run:
+        async with Run(Path(place), release, writers=writers) as run:
             steps = {
-                "first release": lambda: calm(calm_s),
+                "older release": lambda: calm(calm_s),
                 "upgraded, node by node": lambda: run.restart_all(is_new=True),
                 "rolled back, node by node": lambda: run.restart_all(is_new=False),
                 "upgraded again": lambda: run.restart_all(is_new=True),
@@ -58,10 +58,11 @@ async def measure(writers: int, calm_s: float) -> int:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--release", choices=COMMITS, default=list(COMMITS)[-1], help="to begin with (the newest)")
     parser.add_argument("--writers", type=int, default=16)
     parser.add_argument("--calm", type=float, default=10.0, metavar="SECONDS", help="of the phases between (10)")
     arguments = parser.parse_args()
     try:
-        sys.exit(asyncio.run(measure(arguments.writers, arguments.calm)))
+        sys.exit(asyncio.run(measure(arguments.release, arguments.writers, arguments.calm)))
     except Missing as error:
         sys.exit(str(error))

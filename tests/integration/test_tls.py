@@ -14,7 +14,7 @@ from processes import FAST, Cluster, NodeProcess, wait_until
 
 from raftdoc import AsyncClient
 from tests.certificates import Certificates, crt, key
-from tests.first_release import Missing, unpack_first_release
+from tests.releases import release_or_skip
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -186,10 +186,7 @@ async def test_a_cluster_that_was_off_while_its_certificates_expired_starts_and_
 
 
 async def test_a_node_that_accepts_tls_goes_on_with_those_of_the_first_release(tmp_path: Path) -> None:
-    try:
-        first_release = unpack_first_release(tmp_path)
-    except Missing as error:
-        pytest.skip(str(error))
+    first_release = release_or_skip("0.1.0", tmp_path)
     cluster = Cluster.plan(tmp_path, extra=FAST)
     files = Files(tmp_path)
     files.trust(files.issuer)

@@ -1,4 +1,4 @@
-"""A real cluster of the first release is upgraded, rolled back, upgraded again and finished under load."""
+"""A real cluster of an earlier release is upgraded, rolled back, upgraded again and finished under load."""
 
 from __future__ import annotations
 
@@ -15,42 +15,43 @@ from upgrades import Run
 from raftdoc.client.blocking import Client
 from raftdoc.client.errors import RaftdocError
 from raftdoc.client.generated_ids import KeySource
+from raftdoc.levels import LEVEL_MAX, LEVEL_MIN, LEVELS
 from raftdoc.testing import LocalCluster
-from tests.first_release import ROOT, Missing, unpack_first_release
+from tests.releases import ROOT, release_or_skip
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 
-@pytest.fixture(autouse=True)
-def _first_release(tmp_path: Path) -> None:
-    try:
-        unpack_first_release(tmp_path)
-    except Missing as error:
-        pytest.skip(str(error))
-
-
-async def test_nothing_is_lost_or_done_twice_while_a_cluster_changes_its_release_to_and_fro(tmp_path: Path) -> None:
-    async with Run(tmp_path, writers=4, extra=FAST) as run:
+@pytest.mark.parametrize("level", range(LEVEL_MIN, LEVEL_MAX))
+async def test_nothing_is_lost_or_done_twice_while_a_cluster_changes_its_release_to_and_fro(
+    tmp_path: Path, level: int
+) -> None:
+    old, new = LEVELS[level], LEVELS[LEVEL_MAX]
+    release_or_skip(old.release, tmp_path)
+    async with Run(tmp_path, old.release, writers=4, extra=FAST) as run:
         run.load.is_paced = True
         await run.load.more(50)
         await run.restart("n1", is_new=True)
         await run.load.more(50)
-        assert "node n2 runs raftdoc 0.1.0; node n3 runs raftdoc 0.1.0" in (await run.finish(expected=409))["detail"]
-        # The way back: what the new release wrote is opened by the first one.
+        refusal = await run.finish(expected=409)
+        assert f"node n2 runs raftdoc {old.release}; node n3 runs raftdoc {old.release}" in refusal["detail"]
+        # The way back: what the new release wrote is opened by the older one.
         await run.restart("n1", is_new=False)
         await run.load.more(50)
         await run.restart_all(is_new=True)
         await run.load.more(50)
-        assert (await run.status("n2"))["level"] == 1
-        assert await run.finish() == {"level": 2, "raised": True}
+        assert (await run.status("n2"))["level"] == level
+        assert await run.finish() == {"level": LEVEL_MAX, "raised": True}
         await run.load.more(50)
-        assert "node n4 has to run raftdoc 0.2.0 or later" in await run.refusal_to_join()
+        # The first release does not know levels, so the cluster refuses it. Later ones refuse the cluster.
+        told = f"node n4 has to run raftdoc {new.release} or later" if level == 1 else f"knows levels up to {level}"
+        assert told in await run.refusal_to_join()
         outcome = await run.outcome()
         assert outcome.acknowledged > 0
         assert (outcome.lost, outcome.doubled) == (0, 0)
         first, *others = await run.digests()
         assert others == [first, first]
-        assert "n1 has format 2, this version knows 1; use the version" in run.refusal_of_first_release("n1")
+        assert f"n1 has format {new.disk_format}, " in run.refusal_of_older_release("n1")
 
 
 def run_keyed_program(package: Path, url: str, prefix: str) -> list[str]:
@@ -63,7 +64,7 @@ def test_the_client_of_today_can_repeat_each_write_of_the_first_one(tmp_path: Pa
     prefix = KeySource().next_key()[:32]
     with LocalCluster(1) as cluster, Client(cluster.urls) as client:
         orders = client.create_database("shop", options)["orders"]
-        first = run_keyed_program(unpack_first_release(tmp_path), cluster.urls[0], prefix)
+        first = run_keyed_program(release_or_skip("0.1.0", tmp_path), cluster.urls[0], prefix)
         assert run_keyed_program(ROOT, cluster.urls[0], prefix) == first
         with pytest.raises(RaftdocError) as refused:
             orders.with_options(idempotency_key=f"{prefix}0001").insert_one({"n": "another"})
@@ -81,7 +82,7 @@ def test_an_import_of_today_does_not_double_what_the_first_release_has_imported(
             done = subprocess.run([*command, *flags], cwd=package, capture_output=True, text=True, check=False)
             return done.returncode, shop["orders"].count_documents({}), "0.1.0 has imported" in done.stderr
 
-        assert imported(unpack_first_release(tmp_path)) == (0, 2, False)
+        assert imported(release_or_skip("0.1.0", tmp_path)) == (0, 2, False)
         assert imported(ROOT) == (2, 2, True)
         assert imported(ROOT, "--drop") == (0, 2, False)
         # The documents of the first release are gone with their collection.
@@ -91,7 +92,7 @@ def test_an_import_of_today_does_not_double_what_the_first_release_has_imported(
 async def test_the_bench_of_today_measures_a_node_of_the_first_release(tmp_path: Path) -> None:
     cluster = Cluster.plan(tmp_path, count=1, extra=PATIENT)
     (node,) = cluster.nodes
-    node.source = unpack_first_release(tmp_path)
+    node.source = release_or_skip("0.1.0", tmp_path)
     async with cluster:
         flags = ["--url", node.url, "--seconds", "1", "--connections", "1"]
         bench = await asyncio.create_subprocess_exec(sys.executable, "-m", "raftdoc", "bench", *flags)

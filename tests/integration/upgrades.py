@@ -1,4 +1,4 @@
-"""A cluster of the first release is upgraded, rolled back, upgraded again and finished, while clients write.
+"""A cluster of an earlier release is upgraded, rolled back, upgraded again and finished, while clients write.
 
 Each writer has a document of its own and adds one to it again and again, under an idempotency key, until the write is
 acknowledged. So the number in it says exactly what was lost and what was done twice. Beside that it makes changes of
@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 from processes import Cluster, NodeProcess, wait_until
 
-from tests.first_release import unpack_first_release
+from tests.releases import unpack_release
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 COLLECTION: Final = "/v1/dbs/shop/collections/orders"
@@ -127,10 +127,10 @@ class Outcome(NamedTuple):
 
 
 class Run:
-    """One cluster whose nodes change their release. Enter it: three nodes of the first release serve."""
+    """One cluster whose nodes change their release. Enter it: three nodes of the older `release` serve."""
 
-    def __init__(self, place: Path, *, writers: int, extra: list[str] | None = None) -> None:
-        self._old = unpack_first_release(place)
+    def __init__(self, place: Path, release: str, *, writers: int, extra: list[str] | None = None) -> None:
+        self._old = unpack_release(release, place)
         self.cluster = Cluster.plan(place, extra=extra)
         for node in self.cluster.nodes:
             node.source = self._old
@@ -207,8 +207,8 @@ class Run:
             lost, doubled = lost + max(0, count - stored), doubled + max(0, stored - count)
         return Outcome(sum(self.load.counts), lost, doubled)
 
-    def refusal_of_first_release(self, id: str) -> str:
-        """Return what the first release says of the directory of a node that is stopped."""
+    def refusal_of_older_release(self, id: str) -> str:
+        """Return what the older release says of the directory of a node that is stopped."""
         node = self.cluster.node(id)
         command = [sys.executable, "-m", "raftdoc", "serve", *node.arguments]
         ended = subprocess.run(command, cwd=self._old, capture_output=True, text=True, timeout=60, check=False)
@@ -216,7 +216,7 @@ class Run:
         return ended.stdout + ended.stderr
 
     async def refusal_to_join(self) -> str:
-        """Return what a new node of the first release says when it asks to join."""
+        """Return what a new node of the older release says when it asks to join."""
         node = self.cluster.newcomer(self.cluster.nodes[0])
         node.source = self._old
         node.start()

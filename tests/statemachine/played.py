@@ -1,9 +1,17 @@
-"""Applies entries, and writes the state digest after each one. It runs in this release and in the first one."""
+"""Applies entries, and writes what each one has done. It runs in this release and in the earlier ones.
+
+A line of the input is the log time and the payload of an entry; an empty line begins a new database.
+"""
 
 from __future__ import annotations
 
-import json
+import hashlib
+import subprocess
 import sys
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+import msgpack
 
 from raftdoc.ids import GroupId, Incarnation, Index, Term
 from raftdoc.raft.messages import Entry, EntryKind
@@ -12,12 +20,35 @@ from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.memory import MemoryEngine
 
 
-def main() -> None:
-    machine = DatabaseMachine(MemoryEngine(), GroupKeys(GroupId(7), Incarnation(1)))
-    for number, line in enumerate(sys.stdin, start=1):
-        machine.apply([Entry(Index(number), Term(1), EntryKind.COMMANDS, 1_000 + number, bytes.fromhex(line))])
-        sys.stdout.write(f"{json.dumps(machine.digest())}\n")
+def played(package: Path, histories: Iterable[Sequence[tuple[int, bytes]]], *, answers: bool) -> list[str]:
+    """Return a line for each entry, by the release at this place: the digests of the state.
+
+    With `answers`, the line also has the outcomes, and a hash of every byte in the engine.
+    """
+    given = "\n".join("".join(f"{time_ms} {payload.hex()}\n" for time_ms, payload in each) for each in histories)
+    command = [sys.executable, __file__, *(["--answers"] if answers else [])]
+    run = subprocess.run(
+        command, input=given, env={"PYTHONPATH": str(package)}, capture_output=True, text=True, check=False
+    )
+    assert run.returncode == 0, run.stderr
+    return run.stdout.splitlines()
+
+
+def _play(lines: Iterable[str], *, answers: bool) -> None:
+    engine = MemoryEngine()
+    machine = DatabaseMachine(engine, GroupKeys(GroupId(7), Incarnation(1)))
+    for number, line in enumerate(lines, start=1):
+        time_ms, payload = line.split()
+        entry = Entry(Index(number), Term(1), EntryKind.COMMANDS, int(time_ms), bytes.fromhex(payload))
+        (outcomes,) = machine.apply([entry])
+        told: list[object] = [machine.digest()]
+        if answers:
+            stored = msgpack.packb(list(engine.scan(b"", b"\xff" * 16)))
+            # As they cross the link to a peer.
+            told += msgpack.unpackb(msgpack.packb(outcomes), strict_map_key=False), hashlib.sha256(stored).hexdigest()
+        sys.stdout.write(f"{told!a}\n")
 
 
 if __name__ == "__main__":
-    main()
+    for history in sys.stdin.read().split("\n\n"):
+        _play(history.splitlines(), answers="--answers" in sys.argv)

@@ -5,14 +5,10 @@ The outcomes of requests with a key are part of the state: so are the texts of r
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
 from typing import Any
-
-import pytest
 
 from raftdoc.document import encode_json, id_key
 from raftdoc.errors import InvalidRequest
@@ -23,7 +19,9 @@ from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.update_changes import Change
 from raftdoc.statemachine.update_steps import ChangeKind
-from tests.first_release import ROOT, Missing, unpack_first_release
+from tests.releases import ROOT, release_or_skip
+
+from .played import played
 
 DATE = {"$date": "2020-01-01T00:00:00.000Z"}
 DOCUMENT = {"_id": 1, "text": "x", "list": [1, 2, {"q": 1}], "large": (1 << 63) - 1, "o": {"p": {"q": 1}}, "date": DATE}
@@ -53,42 +51,30 @@ def changes() -> Iterator[tuple[ChangeKind, Any]]:
         yield ChangeKind.MERGE_PATCH, {"o": {"p": value}}
 
 
-def entries() -> Iterator[tuple[str, bytes]]:
-    """Yield what each entry asks for, and the entry as a cluster at level 1 has it."""
-
-    def entry(*payloads: bytes) -> bytes:
-        return commands.batch(payloads, LEVEL_MIN)
-
-    yield "indexes", entry(*[commands.create_index("c", parse_index_definition(index)) for index in INDEXES])
-    yield "another document", entry(commands.put("c", 2, encode_json({"_id": 2, "text": "z"})))
+def asked_changes(level: int) -> tuple[bytes, list[tuple[str, bytes]]]:
+    """Return the entries of a cluster at this level: a first one, and one for each change, with what it asks for."""
+    indexes = [commands.create_index("c", parse_index_definition(index)) for index in INDEXES]
+    setup = commands.batch([*indexes, commands.put("c", 2, encode_json({"_id": 2, "text": "z"}))], level)
     put = commands.put("c", 1, encode_json(DOCUMENT))
     step = update_steps.update(id_key(1))
+    asked = []
     for number, (kind, body) in enumerate(changes()):
         change = update_steps.change(kind, body)
         try:
-            Change(change, bytes_max=1_000, now_ms=0, level=LEVEL_MIN)
+            Change(change, bytes_max=1_000, now_ms=0, level=level)
         except InvalidRequest:
             continue  # It is refused before it is proposed.
         key = Idempotency(f"k{number}", b"f" * 16, 1_000_000)
-        yield f"{kind.name} {body}", entry(put, commands.modify("c", step, [change], bytes_max=1_000, idempotency=key))
-
-
-def played(package: Path, given: str) -> list[str]:
-    """Return the state digests after each entry, by the release at this place."""
-    command = [sys.executable, str(Path(__file__).with_name("played.py"))]
-    run = subprocess.run(
-        command, input=given, env={"PYTHONPATH": str(package)}, capture_output=True, text=True, check=False
-    )
-    assert run.returncode == 0, run.stderr
-    return run.stdout.splitlines()
+        modify = commands.modify("c", step, [change], bytes_max=1_000, idempotency=key)
+        asked.append((f"{kind.name} {body}", commands.batch([put, modify], level)))
+    return setup, asked
 
 
 def test_replicas_of_the_first_release_and_of_this_one_do_not_part(tmp_path: Path) -> None:
-    try:
-        first_release = unpack_first_release(tmp_path)
-    except Missing as error:
-        pytest.skip(str(error))
-    asked, payloads = zip(*entries(), strict=True)
-    given = "".join(f"{payload.hex()}\n" for payload in payloads)
-    for what, then, now in zip(asked, played(first_release, given), played(ROOT, given), strict=True):
+    first_release = release_or_skip("0.1.0", tmp_path)
+    setup, asked = asked_changes(LEVEL_MIN)
+    whats, payloads = zip(("the indexes", setup), *asked, strict=True)
+    history = list(enumerate(payloads, start=1_001))
+    before, after = played(first_release, [history], answers=False), played(ROOT, [history], answers=False)
+    for what, then, now in zip(whats, before, after, strict=True):
         assert then == now, what

@@ -14,7 +14,7 @@ from jepsen_lite.faults.fault import Fault
 from jepsen_lite.faults.network import Bend
 from jepsen_lite.faults.operators import DescriptorExhaustion, MembershipChurn, Moves, SnapshotStorm, Transfer
 from jepsen_lite.faults.processes import CrashLoop, Kill, Pause, RollingRestart
-from jepsen_lite.faults.upgrade import Upgrade
+from jepsen_lite.faults.upgrade import FIRST_RELEASE, Upgrade
 from jepsen_lite.links import Rule
 
 FAULTS: Final[dict[str, Callable[[], Fault]]] = {
@@ -64,10 +64,11 @@ FAULTS: Final[dict[str, Callable[[], Fault]]] = {
     "chores": lambda: Chores("chores"),
     "descriptors": lambda: DescriptorExhaustion("descriptors"),
     "upgrade": lambda: Upgrade("upgrade"),
+    "upgrade-first": lambda: Upgrade("upgrade-first", commit=FIRST_RELEASE),
 }
 
 WIDE: Final = {"partition-ring": 5, "partition-bridge": 3, "moves": 4}
 """The minimal number of nodes for a fault."""
 
-BY_NAME_ONLY: Final = frozenset(("upgrade",))
-"""Not in a package, because most workloads need a cluster that has this release from the beginning."""
+BY_NAME_ONLY: Final = frozenset(("upgrade", "upgrade-first"))
+"""Not in a package, because an older release may lack what a workload needs."""

@@ -17,26 +17,29 @@ from jepsen_lite.faults.fault import Plain, World
 ROOT: Final = Path(__file__).resolve().parents[3]
 FIRST_RELEASE: Final = "865c4eb"
 """The commit of 0.1.0."""
+LAST_RELEASE: Final = "9fc0d1c"
+"""The commit of 0.2.0, the release before this one."""
 BACK_SHARE: Final = 0.2
-"""How often a node gets the first release again, as long as that can be done."""
+"""How often a node gets the older release again, as long as that can be done."""
 NEWER_SETTINGS: Final = ("mongo", "backup-folder")
 """Settings that the first release does not know."""
 
 
 @dataclass(slots=True)
 class Upgrade(Plain):
-    """All nodes begin with the first release. Noticed: nodes with this one say at which level the cluster is."""
+    """All nodes begin with an older release. Noticed: nodes with this one say at which level the cluster is."""
 
+    commit: str = LAST_RELEASE
     upgraded: set[str] = field(default_factory=set)
     is_finished: bool = False
 
     def available(self) -> str | None:
-        found = _git("cat-file", "-e", f"{FIRST_RELEASE}^{{commit}}")
-        return None if found is not None else f"commit {FIRST_RELEASE} is not in this clone"
+        found = _git("cat-file", "-e", f"{self.commit}^{{commit}}")
+        return None if found is not None else f"commit {self.commit} is not in this clone"
 
     def equip(self, cluster: Cluster) -> None:
-        archive = _git("archive", "--format=zip", FIRST_RELEASE, "raftdoc")
-        assert archive is not None, FIRST_RELEASE
+        archive = _git("archive", "--format=zip", self.commit, "raftdoc")
+        assert archive is not None, self.commit
         with zipfile.ZipFile(io.BytesIO(archive)) as files:
             files.extractall(_place(cluster))
         for node in cluster.founders:
@@ -57,7 +60,7 @@ class Upgrade(Plain):
         await cluster.stop(node)
         self._give(cluster, node, is_newer=is_newer)
         cluster.start(node)
-        return {"node": node, "release": "this one" if is_newer else "the first one"}
+        return {"node": node, "release": "this one" if is_newer else "the older one"}
 
     async def stop(self, world: World) -> Any:
         return sorted(self.upgraded)
@@ -75,7 +78,7 @@ class Upgrade(Plain):
         else:
             self.upgraded.discard(node)
             one.environment["PYTHONPATH"] = str(_place(cluster))
-        for name in NEWER_SETTINGS:
+        for name in NEWER_SETTINGS if self.commit == FIRST_RELEASE else ():
             if is_newer:
                 del one.flags[name]
             else:
@@ -83,7 +86,7 @@ class Upgrade(Plain):
 
 
 def _place(cluster: Cluster) -> Path:
-    return cluster.directory.resolve() / "first-release"
+    return cluster.directory.resolve() / "older-release"
 
 
 async def _finish(world: World) -> bool:

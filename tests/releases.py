@@ -1,0 +1,43 @@
+"""The package as it was released earlier, to run beside that of today."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import zipfile
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+ROOT: Final = Path(__file__).resolve().parents[1]
+COMMITS: Final = {"0.1.0": "865c4eb", "0.2.0": "9fc0d1c"}
+
+
+class Missing(Exception):
+    """The commit of a release is not in this clone."""
+
+
+def unpack_release(version: str, place: Path) -> Path:
+    """Return a directory with the package of a release, made in `place`.
+
+    Raises:
+        Missing: it cannot be had here.
+    """
+    command = ["git", "-C", str(ROOT), "archive", "--format=zip", COMMITS[version], "raftdoc"]
+    try:
+        archive = subprocess.run(command, capture_output=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError) as error:
+        raise Missing(f"commit {COMMITS[version]} is not in this clone: {error}") from error
+    target = place / f"raftdoc-{version}"
+    with zipfile.ZipFile(io.BytesIO(archive)) as files:
+        files.extractall(target)
+    return target
+
+
+def release_or_skip(version: str, place: Path) -> Path:
+    """Return what `unpack_release` does, or skip the test."""
+    try:
+        return unpack_release(version, place)
+    except Missing as error:
+        pytest.skip(str(error))
