@@ -20,6 +20,7 @@ from raftdoc.errors import InvalidSettings
 from raftdoc.server import setting_values
 from raftdoc.server.setting_values import Address
 from raftdoc.server.settings import BY_NAME, DERIVED, REQUIRED, SETTINGS, Settings
+from raftdoc.wire.http_urls import may_hold_secret
 
 ENVIRONMENT_PREFIX = "RAFTDOC_"
 CONFIG_VARIABLE = "RAFTDOC_CONFIG"
@@ -105,7 +106,7 @@ def environment_for_backups(file: Path | None, data: Path) -> dict[str, str]:
     try:
         lines = file.read_text(encoding=TEXT).splitlines()
     except (OSError, UnicodeDecodeError) as error:
-        raise InvalidSettings(f"backup_credentials {file} cannot be read: {error}") from error
+        raise InvalidSettings(_why_unread("backup_credentials", file, "cannot be read", error)) from None
     given: dict[str, str] = {}
     for number, line in enumerate(lines, start=1):
         name, equals, value = line.strip().partition("=")
@@ -159,12 +160,40 @@ def _merge(layers: Iterable[Layer], faults: list[str]) -> dict[str, tuple[str, A
     for source, values in layers:
         for name, raw in values.items():
             if name in BY_NAME:
-                given[name] = (source, raw)
+                given[name] = (source, _without_strays(source, name, raw, faults))
             else:
                 near = difflib.get_close_matches(name, BY_NAME, n=1)
                 hint = f"; did you mean {near[0]}?" if near else ""
                 faults.append(f"{source} has an unknown setting {name!r}{hint}")
     return given
+
+
+def _without_strays(source: str, name: str, raw: Any, faults: list[str]) -> Any:
+    """Return a value without the settings that have fallen into its table; they are added to the faults.
+
+    In TOML, every line behind `[peers]` belongs to that table. But a node may have the name of a setting.
+    """
+    if not isinstance(raw, dict):
+        return raw
+    strays = [key for key in raw if key in BY_NAME and (BY_NAME[key].is_secret or not _is_address(raw[key]))]
+    faults += [f"{key} stands in the table [{name}] of {source}: move it above the first table" for key in strays]
+    return {key: value for key, value in raw.items() if key not in strays}
+
+
+def _is_address(raw: Any) -> bool:
+    try:
+        setting_values.address(raw)
+    except ValueError:
+        return False
+    return True
+
+
+def _may_be_shown(raw: Any) -> bool:
+    """Return whether a message may repeat a wrong value: not a table, a key of several lines, or a URL with a login."""
+    if isinstance(raw, list):
+        return all(map(_may_be_shown, raw))
+    text = str(raw)
+    return not isinstance(raw, dict) and "\n" not in text and "secret=" not in text and not may_hold_secret(text)
 
 
 def _parse(given: Mapping[str, tuple[str, Any]], faults: list[str]) -> dict[str, Any]:
@@ -176,7 +205,7 @@ def _parse(given: Mapping[str, tuple[str, Any]], faults: list[str]) -> dict[str,
             try:
                 values[setting.name] = setting.parse(raw)
             except ValueError as error:
-                shown = "" if setting.is_secret else f", not {raw!r}"
+                shown = f", not {raw!r}" if not setting.is_secret and _may_be_shown(raw) else ""
                 faults.append(f"{setting.name}, given by {source}, must be {error}{shown}")
         elif setting.default is REQUIRED:
             faults.append(f"{setting.name} is not set: {setting.help} ({setting.flag} {setting.metavar})")
@@ -329,8 +358,19 @@ def read_secret(file: Path) -> bytes:
     """
     try:
         return setting_values.secret(file.read_text(encoding="utf-8").partition("\n")[0].strip())
-    except (OSError, ValueError) as error:
-        raise InvalidSettings(f"secret_file {file} must hold a usable secret: {error}") from error
+    except (OSError, UnicodeDecodeError) as error:
+        raise InvalidSettings(_why_unread("secret_file", file, "must hold a usable secret", error)) from None
+    except ValueError as error:
+        raise InvalidSettings(f"secret_file {file} must hold a usable secret: {error}") from None
+
+
+def _why_unread(setting: str, file: Path, fault: str, error: OSError | UnicodeDecodeError) -> str:
+    """Return the message about a file with secrets. Its name may be a secret too, given in the place of the file."""
+    if isinstance(error, UnicodeDecodeError):
+        return f"{setting} {file} {fault}: it is not UTF-8"
+    if os.path.lexists(file) or any(os.path.isdir(folder) for folder in file.parents if folder.name):
+        return f"{setting} {file} {fault}: {error.strerror}"
+    return f"{setting} must be the path of a file that exists"
 
 
 def _host_label() -> str:

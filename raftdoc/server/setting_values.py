@@ -8,11 +8,12 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.parse import urlsplit
 
 from raftdoc.ids import NodeId
+from raftdoc.wire.http_urls import parse_url
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,119}")
 _BYTES = re.compile(r"(\d+) ?(B|KiB|MiB|GiB)?")
@@ -57,14 +58,19 @@ def node_id(raw: Any) -> NodeId:
 
 
 def path(raw: Any) -> Path:
+    if isinstance(raw, str) and "\n" in raw:
+        # It may be a key, given in the place of its file. Every message about the file would repeat it.
+        raise ValueError("the path of a file, not its content")
     if isinstance(raw, str) and raw and "\0" not in raw:
         return Path(raw)
     raise ValueError("a path")
 
 
 def secret(raw: Any) -> bytes:
-    if isinstance(raw, str) and len(raw.encode()) >= SECRET_BYTES_MIN:
-        return raw.encode()
+    # The error of the encoding would quote a character of the secret.
+    with suppress(UnicodeEncodeError):
+        if isinstance(raw, str) and len(raw.encode()) >= SECRET_BYTES_MIN:
+            return raw.encode()
     raise ValueError(f"a text of at least {SECRET_BYTES_MIN} bytes")
 
 
@@ -98,11 +104,8 @@ def reachable_address(raw: Any) -> str:
 
 
 def url(raw: Any) -> str:
-    if isinstance(raw, str):
-        parts = urlsplit(raw)
-        if parts.scheme in {"http", "https"} and parts.hostname and not parts.query and not parts.fragment:
-            return raw.rstrip("/")
-    raise ValueError("a URL such as http://db1.example:8101")
+    parse_url(raw)
+    return str(raw).rstrip("/")
 
 
 def host_names(raw: Any) -> frozenset[str]:
@@ -151,7 +154,8 @@ def node_addresses(raw: Any) -> dict[NodeId, str]:
         try:
             addresses[node_id(name)] = reachable_address(value)
         except ValueError as error:
-            raise ValueError(f"n1=host:port, with commas between several; of {name!r}: {error}") from error
+            which = repr(name) if _NAME.fullmatch(name) else "a name"
+            raise ValueError(f"n1=host:port, with commas between several; of {which}: {error}") from error
     return addresses
 
 

@@ -7,7 +7,7 @@ operations manual has to list. A setting that is not in the table does not exist
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
@@ -41,7 +41,7 @@ class Settings:
     node_groups_max: int
     join: str
     dial: Mapping[NodeId, str]
-    secret: bytes
+    secret: bytes = field(repr=False)
     secret_file: Path | None
     insecure: bool
     tls_cert: Path | None

@@ -6,7 +6,8 @@
     id_lists    divides ids into lists that fit into a filter
     codec       turns messages into the body of a frame and back, and checks them against the annotations of their
                 classes
-    http_*      HTTP/1.1 out of a stream of bytes: `http_requests`, `http_answers`, `http_fields`, `http_bodies`
+    http_*      HTTP/1.1 out of a stream of bytes: `http_requests`, `http_answers`, `http_fields`, `http_bodies`;
+                `http_urls` reads the URL of a node
     codings     gzip and zstd, as HTTP names them
     shapes      builds the checks of `codec` from the annotations
 

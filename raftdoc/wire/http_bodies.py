@@ -12,8 +12,8 @@ from raftdoc.wire.http_fields import Header
 if TYPE_CHECKING:
     from asyncio import Future
 
-_CHUNK_SIZE: Final = re.compile(rb"(0?[0-9A-Fa-f]{1,15})(?:;[\t\x20-\x7e\x80-\xff]*)?")
-_CHUNK_SIZE_BEGUN: Final = re.compile(rb"0?[0-9A-Fa-f]{0,15}(?:;[\t\x20-\x7e\x80-\xff]*)?\r?")
+_CHUNK_SIZE: Final = re.compile(rb"(0?[0-9A-Fa-f]{1,15})(?:[ \t]*+;[\t\x20-\x7e\x80-\xff]*)?")
+_CHUNK_SIZE_BEGUN: Final = re.compile(rb"0?[0-9A-Fa-f]{0,15}[ \t]*+(?:;[\t\x20-\x7e\x80-\xff]*)?\r?")
 
 
 class Flow(Protocol):
@@ -54,6 +54,11 @@ class Body:
         """Whether the end has arrived, and everything before it was taken."""
         return self.is_whole and not self._pieces
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a reader has to wait: there is neither a piece, nor the end, nor a fault."""
+        return not self._pieces and not self.is_whole and self.fault is None
+
     def take(self) -> bytes:
         """Return what is here.
 
@@ -74,7 +79,13 @@ class Body:
 
     async def next_piece(self) -> bytes:
         """Return what arrives next: nothing at the end. Raises as `take` does."""
-        while not self._pieces and not self.is_whole and self.fault is None:
+        if self.is_awaited:
+            await self.wait()
+        return self.take()
+
+    async def wait(self) -> None:
+        """Wait for a piece, the end or a fault, and take nothing."""
+        while self.is_awaited:
             assert self._flow is not None, "a body without an end needs a connection"
             assert self._waiter is None, "somebody else reads this body"
             self._waiter = self._flow.create_future()
@@ -82,7 +93,6 @@ class Body:
                 await self._waiter
             finally:
                 self._waiter = None
-        return self.take()
 
     # What the parser calls --------------------------------------------------------------------------
 

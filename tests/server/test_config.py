@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from raftdoc.server.config import (
     environment_layer,
     load_settings,
     parse_settings,
+    read_secret,
 )
 from raftdoc.server.setting_values import Address
 from raftdoc.server.settings import SETTINGS, Settings
@@ -88,6 +90,53 @@ def test_every_fault_is_told_at_once() -> None:
 
 def test_secret_is_never_shown() -> None:
     assert faults_of(secret="hunter2") == ("secret, given by the test, must be a text of at least 8 bytes",)
+
+
+SECRET = "Tr0ub4dor"
+
+
+@pytest.mark.parametrize(
+    "raw",
+    [
+        {"secret": SECRET},
+        {"secret": f"{SECRET}:1"},
+        {"n1": "h:1", "secrett": SECRET},
+        [{"secret": SECRET}],
+        ["n1=h:1", f"secret={SECRET}"],
+        f"http://ada:{SECRET}@h:1",
+        f"http://h:1/?token={SECRET}",
+        f"-----BEGIN PRIVATE KEY-----\n{SECRET}\n",
+    ],
+)
+def test_no_setting_repeats_a_secret_that_has_got_into_it(raw: Any) -> None:
+    for setting in SETTINGS:
+        with suppress(InvalidSettings):
+            settings_of(**{setting.name: raw})
+            continue
+        assert SECRET not in str(faults_of(**{setting.name: raw})), setting.name
+    assert faults_of(join=raw)
+    assert SECRET not in repr(settings_of(secret=SECRET))
+
+
+def test_a_setting_that_has_fallen_into_a_table_is_named(tmp_path: Path) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text(f'[peers]\nn1 = "127.0.0.1:7101"\nhost = "127.0.0.1:7102"\nsecret = "{SECRET}"\nreplicas = 3\n')
+    with pytest.raises(InvalidSettings) as caught:
+        load_settings(NEEDED, file)
+    assert caught.value.faults == tuple(
+        f"{name} stands in the table [peers] of {file}: move it above the first table"
+        for name in ("secret", "replicas")
+    )
+
+
+@pytest.mark.parametrize("value", [SECRET, f"ab/{SECRET}", f"/{SECRET}"])
+def test_a_secret_in_the_place_of_its_file_is_not_repeated(value: str, tmp_path: Path) -> None:
+    for read in (read_secret, lambda file: environment_for_backups(file, tmp_path)):
+        with pytest.raises(InvalidSettings, match="must be the path of a file") as caught:
+            read(Path(value))
+        assert SECRET not in str(caught.value)
+        with pytest.raises(InvalidSettings, match="missing .*: No such file"):
+            read(tmp_path / "missing")
 
 
 @pytest.mark.parametrize("name", ["http", "peer"])
