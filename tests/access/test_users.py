@@ -301,14 +301,16 @@ async def test_a_token_says_that_it_may_do_what_its_user_may(locked: Ask) -> Non
     assert verbs == {"grants": [["read", "write"]], "within": [["read"]]}
 
 
-async def test_a_token_makes_none_that_outlives_it(locked: Ask) -> None:
-    await add_user(locked, "bob", "write@shop")
+@pytest.mark.parametrize("role", ["write@shop", "root"])
+async def test_a_token_makes_none_that_outlives_it(locked: Ask, role: str) -> None:
+    await add_user(locked, "bob", role)
     made = (await locked("PUT", "/v1/tokens/short", {"ttl_ms": 60_000}, by="bob")).json()
     for ttl_ms in (None, 120_000):
         refused = await locked("PUT", "/v1/tokens/long", {"ttl_ms": ttl_ms}, by=made["token"])
         assert (refused.status, refused.code) == (403, "access_denied")
-    other = (await locked("PUT", "/v1/tokens/other", {}, by=made["token"])).json()
-    assert other["expires_ms"] == made["expires_ms"]
+    for name, body in (("other", {}), ("usual", {"ttl_ms": 90 * 24 * 3600 * 1000})):
+        other = (await locked("PUT", f"/v1/tokens/{name}", body, by=made["token"])).json()
+        assert other["expires_ms"] == made["expires_ms"]
     endless = (await locked("PUT", "/v1/tokens/endless", {"ttl_ms": None}, by="bob")).json()
     assert (await locked("PUT", "/v1/tokens/more", {"ttl_ms": None}, by=endless["token"])).status == 201
 

@@ -179,17 +179,21 @@ class AccessResources:
         """Return when a new token ends; None: never.
 
         Raises:
-            AccessDenied: that is after the token that is to make it. Administrators can give themselves any access.
+            AccessDenied: that is after the token that is to make it.
         """
         ttl_ms = _ttl_ms(body.get("ttl_ms", TOKEN_MS))
         end_ms = None if ttl_ms is None else self._wall_ms() + ttl_ms
-        if caller is None or caller.identity.credential != "token" or caller.rights.may(Verb.ADMIN):
+        if caller is None or caller.identity.credential != "token":
             return end_ms
         last_ms = caller.identity.expires_ms
         if last_ms is None or (end_ms is not None and end_ms <= last_ms):
             return end_ms
-        if "ttl_ms" in body:
-            raise AccessDenied(f"the token {caller.identity.token} ends before that: it creates none that outlives it")
+        # Clients and commands send the default if their user has named no time.
+        if ttl_ms != TOKEN_MS:
+            raise AccessDenied(
+                f"the token {caller.identity.token} ends before that: it creates none that outlives it. Choose a "
+                "shorter time, or log in with a password"
+            )
         return last_ms
 
     async def delete_token(self, call: Call) -> Response:
