@@ -84,7 +84,6 @@ class Connection(asyncio.Protocol):
         """The common name of the client's certificate, which was verified; empty without one."""
         self.has_tls = False
         self.known: KnownHeader | None = None
-        self.is_known = False
         self.admitted: tuple[bytes | None, Caller] | None = None
         self.is_busy = False
         """Whether a request is being answered."""

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -20,7 +21,16 @@ from raftdoc.api.http_metrics import HttpMetrics
 from raftdoc.api.operations.operation import EVENTS, JSON, PATCH_MEDIA, Audience, Body
 from raftdoc.api.operations.table import OPERATIONS
 from raftdoc.api.protocol.answers import state_fields
-from raftdoc.api.protocol.bodies import check_length, discard, has_arrived, read_whole, take
+from raftdoc.api.protocol.bodies import (
+    check_length,
+    discard,
+    has_arrived,
+    has_body,
+    read_whole,
+    take,
+    wait_for_start,
+    waits_for_continue,
+)
 from raftdoc.api.protocol.credentials import credential_of
 from raftdoc.api.protocol.errors import problem_response
 from raftdoc.api.protocol.exchange import Call, Channel, Handler, Later, Reply, Response, Route, Streamed
@@ -45,7 +55,7 @@ from raftdoc.database.access.gate import Gate
 from raftdoc.database.cancellation import WHY
 from raftdoc.database.diagnostics.slow import SlowLog
 from raftdoc.database.requests import Request
-from raftdoc.document.document import check_text_length, text_room
+from raftdoc.document.document import check_text_length, parse_name, text_room
 from raftdoc.errors import (
     Cancelled,
     Fatal,
@@ -98,6 +108,7 @@ class Dispatcher:
         elsewhere: Callable[[str], Sequence[str]],
         may_be_unfinished: Callable[[str], bool],
         refuse_unfinished: Callable[[Request, str], Awaitable[None]],
+        bind: Callable[[Request, str], Awaitable[None]],
         renamed_at: Callable[[GroupId], Index | None],
         catalog_index: Callable[[], Index],
         level: Callable[[], int],
@@ -110,6 +121,7 @@ class Dispatcher:
 
         `elsewhere` returns the URLs to which a request about a database has to be handed on: see `forwarding`.
         `refuse_unfinished` raises Unfinished if a database is being restored. It is needed only if `may_be_unfinished`.
+        `bind` raises NotFound if no database has a name.
         """
         self._node = node
         self._now_ns = now_ns
@@ -145,6 +157,8 @@ class Dispatcher:
         self._forwarding = Forwarding(node, now_ns, elsewhere)
         self._may_be_unfinished = may_be_unfinished
         self._refuse_unfinished = refuse_unfinished
+        self._bind = bind
+        self._prefix = settings.advertised_prefix
         self._renamed_at = renamed_at
         self._catalog_index = catalog_index
 
@@ -226,6 +240,8 @@ class Dispatcher:
         if length is None:
             reply = self._in_form(call, reply)
         status, fields, content = reply[:3]
+        if self._prefix:
+            fields = fields.replace("Location: /v1/", f"Location: {self._prefix}/v1/")
         origin = call.fields.get(b"origin")
         if origin is not None:
             fields += self._guests.fields(call, origin.decode("latin-1"))
@@ -295,12 +311,8 @@ class Dispatcher:
         if message.target == "*":
             return self._other_method(call, self._router.methods)
         path, query = split_target(message.target)
-        has_pretty = NAME in query
-        if has_pretty:
-            query, call.is_pretty = take_pretty(query)
-        if has_pretty or not message.target.startswith("/"):
-            # From here on it is as if it had been sent in the plain form: to a retry, and to another node.
-            call.message = message = message._replace(target=f"{path}?{query}" if query else path)
+        if NAME in query or self._prefix or not message.target.startswith("/"):
+            path, query = self._make_plain(call, path, query)
         known = channel.known
         if known is None or known.header is not message.header:
             known = KnownHeader(message)
@@ -321,9 +333,18 @@ class Dispatcher:
             call.query = read_query(query, route.query)
         if not known.is_plain:
             self._take_terms(call, known.terms(route.id, message.method, route.fields, is_write=route.is_write))
-        if route.needs is not Audience.EVERYBODY and not (channel.is_known and self._gate.is_open):
-            return self._let_in(call)
+        if route.needs is not Audience.EVERYBODY and not (known.is_guest and self._gate.is_open):
+            return self._let_in(call, known)
         return self._take_in(call)
+
+    def _make_plain(self, call: Call, path: str, query: str) -> tuple[str, str]:
+        """Return a target without `pretty` and the prefix. To a retry and to another node, it was sent like that."""
+        if NAME in query:
+            query, call.is_pretty = take_pretty(query)
+        if path.startswith(f"{self._prefix}/"):
+            path = path.removeprefix(self._prefix)
+        call.message = call.message._replace(target=f"{path}?{query}" if query else path)
+        return path, query
 
     def _take_terms(self, call: Call, terms: Terms) -> None:
         request = call.request
@@ -335,7 +356,7 @@ class Dispatcher:
         if is_forwarded(call) and call.route.needs is not Audience.EVERYBODY and not self._gate.is_open:
             raise InvalidRequest("only nodes of a cluster at level 1 send Raftdoc-Forwarded, and this one is locked")
 
-    def _let_in(self, call: Call) -> Answer:
+    def _let_in(self, call: Call, known: KnownHeader) -> Answer:
         """Find out who sends a call, and go on if he may."""
         channel = call.channel
         admitted = channel.admitted
@@ -348,7 +369,7 @@ class Dispatcher:
         credential = credential_of(call.fields, channel.certificate_name)
         if self._gate.is_open and not credential.secret.startswith(CLUSTER):
             self._guests.check(call)
-            channel.is_known = True
+            known.is_guest = True
             return self._take_in(call)
         admission = self._gate.admit(credential, channel.address, call.request.deadline_ns)
         if admission is None or isinstance(admission, Caller):
@@ -359,7 +380,9 @@ class Dispatcher:
         return await _settled(call, self._admitted(call, await caller))
 
     def _admitted(self, call: Call, caller: Caller | None) -> Answer:
-        if caller is not None:
+        if caller is None:
+            self._guests.check(call)
+        else:
             call.channel.admitted = call.fields.get(b"authorization"), caller
             call.request.caller = caller
             check_rights(caller, call.route, call.parameters)
@@ -370,6 +393,27 @@ class Dispatcher:
         route = call.route
         if self._audit is not None:
             self._audit.check(route)
+        if call.payload.is_awaited:
+            return self._take_in_before_body(call, route)
+        return self._take_in_now(call, route)
+
+    def _take_in_before_body(self, call: Call, route: Route) -> Answer:
+        """Do first what has to be known before a body is asked for, or refused."""
+        # Java and some proxies send every request in chunks, also one that has no body.
+        is_unwanted = route.is_bodiless or (route.body not in STREAMED_BODIES and b"content-type" not in call.fields)
+        if is_unwanted and call.message.header.codings:
+            return self._take_in_after(call, route, partial(wait_for_start, call, self._now_ns))
+        if route.has_database and waits_for_continue(call):
+            # On a copy: the handler decides to which database the request is bound.
+            database = parse_name(call.parameters[0])
+            return self._take_in_after(call, route, partial(self._bind, replace(call.request), database))
+        return self._take_in_now(call, route)
+
+    async def _take_in_after(self, call: Call, route: Route, step: Callable[[], Awaitable[None]]) -> Reply:
+        await step()
+        return await _settled(call, self._take_in_now(call, route))
+
+    def _take_in_now(self, call: Call, route: Route) -> Answer:
         if route.is_bodiless:
             if call.fields and not _ABOUT_BODIES.isdisjoint(call.fields):
                 self._check_no_body(call, route)
@@ -382,7 +426,7 @@ class Dispatcher:
 
     def _check_no_body(self, call: Call, route: Route) -> None:
         fields = call.fields
-        if call.message.header.has_body:
+        if has_body(call):
             raise InvalidRequest(f"{call.message.method} cannot have a body here")
         if b"accept" in fields and route.media:
             accepted_media(fields, route.media)
@@ -393,7 +437,7 @@ class Dispatcher:
         fields = call.fields
         if route.body is Body.PATCH:
             _check_patch_media(fields)
-        elif route.body is Body.DOCUMENT or call.message.header.has_body:
+        elif route.body is Body.DOCUMENT or has_body(call):
             media_type(fields, JSON_ONLY)
         if b"accept" in fields and route.media:
             accepted_media(fields, route.media)

@@ -79,6 +79,7 @@ class HttpServer:
             elsewhere=backend.elsewhere,
             may_be_unfinished=backend.may_be_unfinished,
             refuse_unfinished=backend.refuse_unfinished,
+            bind=backend.bind,
             renamed_at=backend.renamed_at,
             catalog_index=backend.catalog_index,
             level=lambda: backend.level,

@@ -26,6 +26,8 @@ class HttpSettings:
     """By which clients may call a node, beside its addresses and `advertised_name`."""
     advertised_name: str = ""
     """The host of the URL that the node advertises."""
+    advertised_prefix: str = ""
+    """The path of that URL. A request may have it before its own path."""
     cors_origins: frozenset[str] = frozenset()
     """Of the web pages that may use the node; `*`: of all."""
     audit_file: Path | None = None

@@ -86,12 +86,13 @@ class Call(NamedTuple):
         authority: str,
         timeout_ms: int,
         *,
+        prefix: str = "",
         authorization: str = "",
         is_packed: bool = False,
         accepts_packed: bool = False,
     ) -> bytes:
         """Return the request for one node. `authorization` is a header line; `is_packed`: with the packed body."""
-        head = f"{self.method} {self.path} HTTP/1.1\r\nHost: {authority}\r\n{authorization}{self.fields}"
+        head = f"{self.method} {prefix}{self.path} HTTP/1.1\r\nHost: {authority}\r\n{authorization}{self.fields}"
         head += f"Raftdoc-Timeout: {timeout_ms}ms\r\n"
         session = self.options.session
         # A write follows all that was answered before it, and nodes refuse it with this header.

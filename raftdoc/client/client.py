@@ -38,7 +38,7 @@ from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import InvalidUse, missing_is_answer
 from raftdoc.client.generated_ids import KeySource
-from raftdoc.client.nodes import Balancer, NodeState, parse_nodes
+from raftdoc.client.nodes import Balancer, parse_node, parse_nodes
 from raftdoc.client.options import CallOptions, ClientOptions, Session
 from raftdoc.client.retry import Retrier
 from raftdoc.client.topology import Topology
@@ -491,7 +491,7 @@ class AsyncClient(NamesElsewhere):
     def _bind(self, loop: asyncio.AbstractEventLoop) -> None:
         options, random = self._client_options, Random()
         self._loop = loop
-        self._topology = Topology([NodeState(node.host, node.port, node.is_tls) for node in self._nodes], options, loop)
+        self._topology = Topology([parse_node(node.url) for node in self._nodes], options, loop)
         balancer = Balancer(options.balance, random)
         self._retrier = Retrier(self._topology, balancer, RetryBudget(options.retry_rate_max), random)
         self._lanes = Lanes(self._retrier)

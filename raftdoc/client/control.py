@@ -305,8 +305,9 @@ def is_local(url: str) -> bool:
 
 def _is_near(url: str) -> bool:
     """Return whether the host of a URL is this machine."""
+    node = parse_node(url)
     try:
-        for family, kind, _, _, address in socket.getaddrinfo(*parse_node(url).address, type=socket.SOCK_DGRAM):
+        for family, kind, _, _, address in socket.getaddrinfo(node.host, node.port, type=socket.SOCK_DGRAM):
             # This sends nothing: the system only chooses the way.
             with suppress(OSError), socket.socket(family, kind) as way:
                 way.connect(address)

@@ -89,6 +89,7 @@ class Lease:
             request = call.encode(
                 node.authority,
                 timeout_ms,
+                prefix=node.prefix,
                 authorization=self._pool.authorization,
                 is_packed=self.is_packed,
                 accepts_packed=self._accepts_packed,

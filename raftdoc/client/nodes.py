@@ -7,11 +7,11 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from random import Random
 from typing import Final
-from urllib.parse import urlsplit
 
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.options import Balance
 from raftdoc.pauses import doubled
+from raftdoc.wire.http_urls import may_hold_secret, parse_url
 
 BREAK_AFTER: Final = 2
 """Failures in a row that open the breaker: the node is asked last until it has rested."""
@@ -28,6 +28,8 @@ class NodeState:
     host: str
     port: int
     is_tls: bool
+    prefix: str = ""
+    """Stands before the path of each request."""
     id: str | None = None
     """As the cluster names it; None until it has been learned."""
     cluster_id: str | None = None
@@ -51,8 +53,9 @@ class NodeState:
     """When it last began an answer, whatever that was."""
 
     @property
-    def address(self) -> tuple[str, int]:
-        return self.host, self.port
+    def address(self) -> tuple[str, int, str]:
+        """What tells it from other nodes. Behind a proxy, several may differ only in their prefixes."""
+        return self.host, self.port, self.prefix
 
     @property
     def authority(self) -> str:
@@ -61,7 +64,7 @@ class NodeState:
 
     @property
     def url(self) -> str:
-        return f"{'https' if self.is_tls else 'http'}://{self.authority}"
+        return f"{'https' if self.is_tls else 'http'}://{self.authority}{self.prefix}"
 
     @property
     def has_answered(self) -> bool:
@@ -103,24 +106,16 @@ class NodeState:
 
 
 def parse_node(url: str) -> NodeState:
-    """Return the node at `http://host:port` or `https://host:port`.
+    """Return the node at `http[s]://host[:port][/prefix]`.
 
     Raises:
         InvalidUse: it is no such address.
     """
-    if not isinstance(url, str):
-        raise InvalidUse(f"an address must be http://host:port, not {url!r:.60}")
-    if "@" in url:
-        # What stands before it may be a password: it is not repeated.
-        raise InvalidUse("an address must be http://host:port, without a user or a password; give these by themselves")
     try:
-        parts = urlsplit(url)
-        port = parts.port
-    except ValueError:
-        raise InvalidUse(f"an address must be http://host:port, not {url!r:.60}") from None
-    if parts.scheme not in ("http", "https") or not parts.hostname or port is None or parts.path.strip("/"):
-        raise InvalidUse(f"an address must be http://host:port, not {url!r}")
-    return NodeState(parts.hostname, port, parts.scheme == "https")
+        return NodeState(*parse_url(url))
+    except ValueError as error:
+        shown = "" if may_hold_secret(repr(url)) else f", not {url!r:.100}"
+        raise InvalidUse(f"an address must be {error}{shown}") from None
 
 
 def _is_loopback(host: str) -> bool:

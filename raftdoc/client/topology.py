@@ -36,7 +36,7 @@ class Topology:
         self._options = options
         self._loop = loop
         self._pulse = Pulse(loop)
-        self._pools: dict[tuple[str, int], Pool] = {}
+        self._pools: dict[tuple[str, int, str], Pool] = {}
         self._nodes: list[NodeState] = []
         self._has_warned = False
         """Whether the log says that others can read the credentials on the way."""
@@ -237,7 +237,7 @@ class Topology:
     async def _try_tls(self, node: NodeState, call: Call) -> Answer | None:
         """Ask a node by HTTPS, and keep to that if it answers. No node may be left that tells its new URL by HTTP."""
         # A pool has no way back, and a proxy without TLS may only have passed the refusal on.
-        trial = Pool(NodeState(node.host, node.port, is_tls=True), self._options, self._loop)
+        trial = Pool(NodeState(node.host, node.port, is_tls=True, prefix=node.prefix), self._options, self._loop)
         try:
             answer = await probe(trial, call)
         except RaftdocError:

@@ -7,10 +7,10 @@ import random
 import ssl
 from collections.abc import Awaitable, Callable
 from typing import Literal, NamedTuple, TypeAlias
-from urllib.parse import urlsplit
 
 from raftdoc.client.collection import AsyncCollection
 from raftdoc.client.values import Document
+from raftdoc.wire.http_urls import parse_url
 
 Workload = Literal["put", "get", "mixed", "bulk", "query", "txn", "mixed-scan"]
 PartOf: TypeAlias = Callable[[str, int], int]
@@ -34,14 +34,24 @@ class Target(NamedTuple):
     tls: ssl.SSLContext | None = None
     part: int | None = None
     """The part of the database whose documents the requests are about. None: all."""
+    prefix: str = ""
+    """Stands before the path of each request."""
 
     @classmethod
     def of(cls, url: str, fields: str = "", tls: ssl.SSLContext | None = None, part: int | None = None) -> Target:
         """Return the target of a URL; `tls` is needed for https."""
-        parts = urlsplit(url)
-        if parts.scheme != ("https" if tls else "http") or not parts.hostname:
+        try:
+            parts = parse_url(url)
+        except ValueError as error:
+            raise ValueError(f"the address is not {error}") from None
+        if parts.is_tls != (tls is not None):
             raise ValueError(f"{url!r} is not a URL such as http://127.0.0.1:8101")
-        return cls(parts.hostname, parts.port or (443 if tls else 80), fields, tls, part)
+        return cls(parts.host, parts.port, fields, tls, part, parts.prefix)
+
+    def prefixed(self, make: Callable[[], bytes]) -> Callable[[], bytes]:
+        """Return a function that makes the same requests, with the prefix before their paths."""
+        start = f" {self.prefix}/".encode()
+        return (lambda: make().replace(b" /", start, 1)) if self.prefix else make
 
 
 def document(document_bytes: int) -> bytes:
@@ -90,6 +100,9 @@ class Requests:
 
     def source(self, target: Target) -> Callable[[], bytes]:
         """Return a function that makes the next request to send to target."""
+        return target.prefixed(self._source(target))
+
+    def _source(self, target: Target) -> Callable[[], bytes]:
         host = f" HTTP/1.1\r\nHost: {target.host}:{target.port}\r\n{target.fields}".encode()
         keys = self._keys if target.part is None else self._keys_of[target.part]
         put = self._keyed(b"PUT ", host + self._entity(b"application/json", len(self._document)) + self._document, keys)
@@ -133,7 +146,7 @@ class Requests:
         path = self._path.removesuffix(b"/docs") + b"/query"
         head = f" HTTP/1.1\r\nHost: {target.host}:{target.port}\r\n{target.fields}Raftdoc-Timeout: 600s\r\n"
         request = b"POST " + path + head.encode() + self._entity(b"application/json", len(SCAN)) + SCAN
-        return lambda: request
+        return target.prefixed(lambda: request)
 
     def _keyed(self, verb: bytes, rest: bytes, keys: list[bytes]) -> Callable[[], bytes]:
         head, count, chance = verb + self._path + b"/", len(keys), self._random.random

@@ -524,6 +524,7 @@ def _http_settings(settings: Settings) -> HttpSettings:
         idempotency_retention_ms=settings.idempotency_retention_ms,
         http_names=settings.http_names,
         advertised_name=host_of(urlsplit(settings.http_advertise).netloc),
+        advertised_prefix=urlsplit(settings.http_advertise).path,
         cors_origins=settings.cors_origins,
         audit_file=settings.audit_file,
         audit=settings.audit,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from itertools import product
 
 import pytest
 import pytest_asyncio
@@ -54,6 +55,22 @@ async def ask(port: int, method: str, path: str, **headers: str) -> Answer:
 async def test_only_names_that_nobody_else_owns_are_taken(port: int, host: str, status: int) -> None:
     answer = await ask(port, "GET", "/v1/dbs", Host=host)
     assert answer.status == status, answer.body
+
+
+async def test_no_request_is_trusted_for_the_one_before_it(port: int) -> None:
+    """A proxy sends the requests of all its clients over one connection."""
+    statuses = {"db.example.com": 200, "evil.example": 403}
+    wire = await Wire.open(port)
+    for hosts in product(statuses, repeat=3):
+        for host in hosts:
+            assert (await wire.call("GET", "/v1/dbs", Host=host)).status == statuses[host], hosts
+    await wire.close()
+
+
+@pytest.mark.parametrize("leases", [True, False])
+async def test_a_made_up_proof_does_not_pass_the_check_of_the_name(port: int) -> None:
+    answer = await ask(port, "GET", "/v1/dbs", Host="evil.example", Authorization="Bearer rdc_x")
+    assert answer.status in (401, 403)
 
 
 @pytest.mark.parametrize(

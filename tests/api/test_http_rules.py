@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from raftdoc.api.server import HttpServer
+
 from .conftest import Api
-from .requests import DOCS, HOST, JSON, put
+from .requests import DOCS, HOST, JSON, Connect, put, until
 from .wire import Wire
 
 QUERY = "/v1/dbs/shop/collections/orders/query"
@@ -34,6 +36,53 @@ async def test_another_major_version_is_505_and_the_end(wire: Wire, line: str) -
     answer = await wire.answer()
     assert (answer.status, answer.code, answer["Connection"]) == (505, "unsupported_version", "close")
     assert await wire.rest() == b""
+
+
+@pytest.mark.parametrize("is_late", [False, True], ids=["at once", "behind the head"])
+@pytest.mark.parametrize(
+    ("line", "statuses"),
+    [(f"GET {DOCS}/1", (200, 400)), (f"DELETE {DOCS}/1", (204, 400)), ("PUT /v1/dbs/blog", (201, 415))],
+)
+async def test_chunks_without_bytes_are_no_body(
+    shop: Api, connect: Connect, server: HttpServer, line: str, statuses: tuple[int, int], is_late: bool
+) -> None:
+    for chunks, status in zip((b"0\r\n\r\n", b"2\r\n{}\r\n0\r\n\r\n"), statuses, strict=True):
+        await shop("PUT", f"{DOCS}/1", {})
+        wire, head = await connect(), f"{line} {HOST}Transfer-Encoding: chunked\r\n\r\n".encode()
+        if is_late:
+            await wire.send(head)
+            await until(lambda: bool(server.dispatcher.waiting))
+        await wire.send(chunks if is_late else head + chunks)
+        assert (await wire.answer()).status == status
+
+
+@pytest.mark.parametrize("size", ["7 ;a=b", "7\t; a = b"])
+async def test_blanks_may_stand_before_the_extension_of_a_chunk(shop: Api, wire: Wire, size: str) -> None:
+    await wire.send(f"PUT {DOCS}/1 {HOST}{JSON}Transfer-Encoding: chunked\r\n\r\n{size[:2]}".encode())
+    await shop("GET", "/livez")
+    await wire.send(f'{size[2:]}\r\n{{"n":1}}\r\n0\r\n\r\n'.encode())
+    assert (await wire.answer()).status == 201
+
+
+async def test_the_qualities_that_java_sends_are_understood(shop: Api, wire: Wire) -> None:
+    answer = await wire.call("GET", "/v1/dbs", Accept="text/html, image/gif, image/jpeg, *; q=.2, */*; q=.2")
+    assert answer.status == 200
+
+
+@pytest.mark.parametrize(
+    ("line", "media"),
+    [
+        ("PUT /v1/dbs/none/files/a.bin", "application/octet-stream"),
+        ("PUT /v1/dbs/none/collections/c/docs/1", "application/json"),
+        ("POST /v1/dbs/none/collections/c/docs", "application/x-ndjson"),
+    ],
+)
+async def test_no_body_is_asked_for_if_its_database_is_missing(wire: Wire, line: str, media: str) -> None:
+    head = f"{line} {HOST}Content-Type: {media}\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n"
+    await wire.send(head.encode())
+    answer = await wire.answer()
+    assert answer.status == 404
+    assert (answer.code, answer.json()["outcome"]) == ("database_not_found", "not_applied")
 
 
 async def test_a_client_of_http_1_0_is_not_told_to_continue(shop: Api, wire: Wire) -> None:

@@ -8,9 +8,10 @@ from random import Random
 import pytest
 
 from raftdoc.client import errors
+from raftdoc.client.call import make_call
 from raftdoc.client.cluster_view import view_of
 from raftdoc.client.nodes import BREAK_AFTER, REST_S_MAX, Balancer, NodeState, parse_node, parse_nodes
-from raftdoc.client.options import BALANCES, Balance
+from raftdoc.client.options import BALANCES, Balance, CallOptions
 
 
 def nodes_of(count: int) -> list[NodeState]:
@@ -125,10 +126,16 @@ def test_an_address_is_a_host_and_a_port(url: str, authority: str) -> None:
     assert parse_node(url).authority == authority
 
 
-@pytest.mark.parametrize("url", ["http://h:99999", "http://[::1:1", "http://h:1/path", "h:1", "http://:1", "http://h"])
+@pytest.mark.parametrize("url", ["http://h:99999", "http://[::1:1", "http://h:1/v1", "h:1", "http://:1", "ftp://h"])
 def test_what_is_no_address_is_refused(url: str) -> None:
     with pytest.raises(errors.InvalidUse, match="an address must be"):
         parse_node(url)
+
+
+def test_a_request_has_the_prefix_of_its_node() -> None:
+    node = parse_node("https://db.example/db/")
+    request = make_call("GET", "/v1/dbs", CallOptions()).encode(node.authority, 1, prefix=node.prefix)
+    assert request.startswith(b"GET /db/v1/dbs HTTP/1.1\r\nHost: db.example:443\r\n")
 
 
 def test_an_address_that_is_given_twice_is_one_node() -> None:

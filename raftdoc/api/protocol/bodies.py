@@ -7,7 +7,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TypeVar
 
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.request_fields import content_coding, expects_continue
@@ -16,10 +17,33 @@ from raftdoc.errors import DeadlineExceeded, InvalidRequest, TooLarge, shown
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
 from raftdoc.wire.codings import CodingError, Unpacker
 
+T = TypeVar("T")
+
 
 def has_arrived(call: Call) -> bool:
     """Return whether the whole body has arrived and needs no unpacking, so that `take` returns it at once."""
     return call.payload.is_whole and call.payload.fault is None and b"content-encoding" not in call.fields
+
+
+def has_body(call: Call) -> bool:
+    """Return whether a request brings bytes, before any are taken. Chunks count unless they have ended without any."""
+    return call.message.header.has_body and not call.payload.is_read
+
+
+def waits_for_continue(call: Call) -> bool:
+    """Return whether the client holds its body back until it is told to send it."""
+    return expects_continue(call.fields) and not call.payload.is_whole
+
+
+async def wait_for_start(call: Call, now_ns: Callable[[], int]) -> None:
+    """Wait until `has_body` knows whether a body in chunks is empty.
+
+    Raises:
+        DeadlineExceeded: nothing arrived in time.
+    """
+    if waits_for_continue(call):
+        call.channel.write_continue()
+    await _in_time(call, call.payload.wait(), now_ns)
 
 
 def take(call: Call, limit: int, room: int = 0) -> bytes:
@@ -101,7 +125,7 @@ async def _unpacked(arriving: AsyncIterator[bytes], coding: str, limit: int, roo
 
 async def _arriving(call: Call, limit: int, now_ns: Callable[[], int], room: int) -> AsyncIterator[bytes]:
     check_length(call, limit, room)
-    if expects_continue(call.fields) and not call.payload.is_whole:
+    if waits_for_continue(call):
         call.channel.write_continue()
     size = 0
     while True:
@@ -114,10 +138,14 @@ async def _arriving(call: Call, limit: int, now_ns: Callable[[], int], room: int
         yield piece
 
 
-async def _next_piece(call: Call, now_ns: Callable[[], int]) -> bytes:
+def _next_piece(call: Call, now_ns: Callable[[], int]) -> Awaitable[bytes]:
+    return _in_time(call, call.payload.next_piece(), now_ns)
+
+
+async def _in_time(call: Call, arrival: Awaitable[T], now_ns: Callable[[], int]) -> T:
     try:
         async with asyncio.timeout((call.request.deadline_ns - now_ns()) / NS_PER_S):
-            return await call.payload.next_piece()
+            return await arrival
     except TimeoutError:
         # After a timeout, a client would send a cancelled request again.
         call.request.check_wanted()

@@ -79,9 +79,6 @@ class Channel(Protocol):
     known: KnownHeader | None
     """What the header of its newest request says; None: there is none yet, or it is too long to be kept."""
 
-    is_known: bool
-    """Whether its first request was one that an open cluster takes."""
-
     admitted: tuple[bytes | None, Caller] | None
     """The value of Authorization in its newest request to a locked cluster, and who proved to be there with it: a
     client brings the same one each time."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 import ipaddress
 import logging
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final
 
 from raftdoc.api.protocol.exchange import Call
@@ -61,7 +62,7 @@ class Guests:
         self._has_warned = False
 
     def check(self, call: Call) -> None:
-        """Look at the first request of a connection to an open cluster. A browser keeps one for each name.
+        """Look at a request to an open cluster.
 
         Raises:
             AccessDenied: says what helps.
@@ -113,6 +114,7 @@ def host_of(value: str) -> str:
     return value.partition(":")[0].rstrip(".").lower()
 
 
+@lru_cache(maxsize=64)
 def is_address(name: str) -> bool:
     """Return whether no page can have this name: an address, or one without a dot, which nobody can register."""
     if "." not in name or name.endswith(".localhost"):

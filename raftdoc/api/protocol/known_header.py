@@ -33,9 +33,13 @@ class Terms(NamedTuple):
 
 
 class KnownHeader:
-    """Of the newest request on a connection."""
+    """Of the newest request on a connection.
 
-    __slots__ = ("_operation", "_terms", "fields", "header", "is_plain", "request_id")
+    Safety: a proxy sends the requests of many clients over one connection. So what is found out about a request is kept
+    here, where it counts only for a header with the very same bytes, and not with the connection.
+    """
+
+    __slots__ = ("_operation", "_terms", "fields", "header", "is_guest", "is_plain", "request_id")
 
     def __init__(self, message: RequestHead) -> None:
         """Read the fields. Raises as `read_fields` does."""
@@ -48,6 +52,8 @@ class KnownHeader:
         self.is_plain = fields.keys() <= PLAIN_FIELDS and b"raftdoc-forwarded" not in message.header.fields
         self.request_id = request_id(fields)
         """The client's own name for the request; empty: it has none."""
+        self.is_guest = False
+        """Whether an open cluster has taken a request with this header."""
         self._operation = ""
         self._terms: Terms | None = None
 

@@ -68,6 +68,8 @@ _CONTENT_TYPE: Final = re.compile(
     rb'\s*+([\w.+/-]++)\s*+(?:;\s*+charset\s*+=\s*+"?utf-?8"?\s*+)?+;?\s*+', re.IGNORECASE
 )
 """Possessive, so that white space is read only once."""
+_QUALITY: Final = re.compile(r"[01](\.\d{0,3})?|\.\d{1,3}")
+"""RFC 9110 wants a digit before the point, but Java sends `q=.2`."""
 _VISIBLE: Final = re.compile(rb"[\x20-\x7e]+")
 
 
@@ -293,7 +295,7 @@ def _range(part: str) -> tuple[str, float]:
     for parameter in parameters:
         name, _, value = parameter.partition("=")
         if name.strip() == "q":
-            return media, float(value) if re.fullmatch(r"[01](\.\d{0,3})?", value.strip()) else 0.0
+            return media, float(value) if _QUALITY.fullmatch(value.strip()) else 0.0
     return media, 1.0
 
 
