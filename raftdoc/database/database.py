@@ -127,7 +127,8 @@ class Database:
         self.accounts = accounts
         self.backups = backups
         self.diagnostics = diagnostics
-        self.wall_ms = node.time_ms
+        # Deadlines count on the second clock.
+        self.wall_ms, self.now_ns = node.time_ms, node.clock.now_ns
         self._router, self._road = router, road
         self.own_step = road.own_step
         self._reads = Reads(node, directory, router, places, keeper.see_committed)
@@ -206,10 +207,6 @@ class Database:
         """The level of the cluster (`raftdoc.levels`) that this node knows. It may have been raised since, but never
         lowered."""
         return self._directory.level
-
-    def now_ns(self) -> int:
-        """Return the clock that deadlines count on."""
-        return self._node.clock.now_ns()
 
     @property
     def page_bytes_max(self) -> int:

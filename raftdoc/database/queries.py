@@ -105,8 +105,11 @@ class Queries:
             context.budget.on_loop = is_brief(work.value.body if isinstance(work, Asked) else asked)
             context.budget.can_hold_much = isinstance(work, Asked) and can_hold_much(work.value.kind, work.value.body)
             documents = reader.collection(collection, sight)
-            with closing(work(documents, context)) as steps:
+            steps = work(documents, context)
+            try:
                 answer = await self.finish(steps, context.budget, deadline_ns, request.group, request.cancellation)
+            finally:
+                steps.close()
             if request.group is not None:
                 self.index_uses.note(request.group, documents, context.budget)
             return answer

@@ -240,8 +240,11 @@ class Reads:
 
     async def _state(self, request: Request, database: str) -> Replica:
         """Return the replica, when it has every entry that it needs for the requested consistency."""
-        replica = await self.find(request, database)
-        request.check_bound(database, replica.group)
+        replica = self._directory.replica(database) if request.part is None else None
+        if replica is None:
+            replica = await self.find(request, database)
+        if request.bound_to is not None:
+            request.check_bound(database, replica.group)
         for group, index in request.min_index:
             other = self._node.replicas.get(group)
             # Other parts and databases are nothing to this read, and may have lost their leaders.

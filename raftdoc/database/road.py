@@ -110,13 +110,24 @@ class Road:
     async def _do_in_database(
         self, kind: Kind[Result], request: Request, database: str, arguments: tuple[Any, ...]
     ) -> Result:
-        if request.part is None and not request.is_sent_on and self._directory.replica(database) is None:
+        done: Result
+        is_whole = request.part is None and not request.is_sent_on
+        if is_whole and self._directory.replica(database) is None:
             record = await self._places.record(database, deadline_ns=request.deadline_ns)
             if record.parts:
                 act = self._over_parts.get(kind.name)
                 if act is None:
                     raise OnePartOnly(f"{database} has {len(record.parts)} parts, and this does not work there yet")
-                done: Result = await act(request, database, *arguments)
+                done = await act(request, database, *arguments)
+                return done
+        elif is_whole and not kind.is_write and kind.name not in self._lacks:
+            # Nearly every read ends here, so it does not prepare a search for another node.
+            try:
+                done = await self._acts[kind.name](request, database, *arguments)
+            except RaftdocError as error:
+                if not goes_on(error):
+                    raise
+            else:
                 return done
         return await self._do(kind, request, database, arguments)
 

@@ -19,7 +19,7 @@ from raftdoc.gateway.change_streams import STAGE, ChangeStream, refuse_start_tim
 from raftdoc.gateway.command import Answer, Command, Row, checked_namespace, integer_of, shown_bson
 from raftdoc.gateway.commands.operations import lists_operations, of_stage, source_of
 from raftdoc.gateway.converter import Converter
-from raftdoc.gateway.cursors import BATCH_BYTES, Batch, Cursors
+from raftdoc.gateway.cursors import BATCH_BYTES, FIRST_BATCH, Batch, Cursors
 from raftdoc.gateway.databases import in_database
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX, encode_values
 from raftdoc.gateway.encoding import DocumentArray
@@ -100,7 +100,8 @@ class Reads:
 
     def find(self, command: Command) -> Answer:
         collection = command.collection()
-        filter_, projection = command.json("filter"), command.json("projection")
+        filter_ = command.json("filter")
+        projection = command.json("projection") if "projection" in command.body else None
         if "let" in command.body:
             variables = command.variables(self.now_of(command))
             filter_, projection = variables.in_filter(filter_), variables.in_projection(projection)
@@ -113,20 +114,27 @@ class Reads:
     async def _find(
         self, command: Command, collection: str, filter_: JsonValue, projection: JsonValue, limit: int
     ) -> Body:
-        collation = command.collation()
-        collation.check_projection(projection)
+        asked = command.body
+        sort = command.json("sort") if "sort" in asked else None
+        if sort is not None or "hint" in asked:
+            sort = in_order(sort, asked.get("hint"))
+        if "collation" in asked:
+            collation = command.collation()
+            collation.check_projection(projection)
+            filter_, sort = collation.filter(filter_), collation.sort(sort, filter_)
         body: dict[str, Any] = {
-            "filter": collation.filter(filter_),
-            "sort": collation.sort(in_order(command.json("sort"), command.body.get("hint")), filter_) or None,
+            "filter": filter_,
+            "sort": sort or None,
             "projection": projection or None,
-            "skip": command.integer("skip", 0) or None,
-            "hint": await self._hints.name(command, collection),
+            "skip": command.integer("skip", 0) or None if "skip" in asked else None,
+            "hint": await self._hints.name(command, collection) if "hint" in asked else None,
         }
-        request = await self._parse(command, requests.parse_find, body)
         is_single = command.flag("singleBatch")
-        size = _size(command.body)
+        size = _size(asked)
         if is_single and size is None:
             size = limit or None
+        first = min(size or FIRST_BATCH, limit or LIST_LIMIT_MAX, LIST_LIMIT_MAX)
+        request = await self._parse(command, partial(requests.parse_find, limit=first, bytes_max=BATCH_BYTES), body)
         found = _Found(self, command.database, collection, request, limit, is_single=is_single)
         namespace = command.namespace(collection)
         return await self._cursors.open(command, namespace, found.fetch, size, held_bytes=found.held_bytes)
@@ -157,10 +165,13 @@ class Reads:
         """Return the answer to a query; None: there is no such collection, or no such database."""
         transaction = self._transactions.around(command)
         try:
-            with seeing(0 if transaction is None else len(transaction.writes)):
-                return await self._database.run_query(
-                    command.request, database, collection, Asked.of(request, work), max_time_ms=None
-                )
+            query = self._database.run_query(
+                command.request, database, collection, Asked.of(request, work), max_time_ms=None
+            )
+            if transaction is None:
+                return await query
+            with seeing(len(transaction.writes)):
+                return await query
         except NotFound as error:
             if error.what not in ("database", "collection"):
                 raise
@@ -357,9 +368,11 @@ class _Found:
 
     async def fetch(self, command: Command, size: int | None) -> Batch:
         command.request.now_ms = self._now_ms = self._now_ms or self._reads.now_of(command)
-        wanted = min(number for number in (size, self._left, LIST_LIMIT_MAX) if number is not None)
-        query = replace(self._request.query, limit=wanted, bytes_max=BATCH_BYTES)
-        request = replace(self._request, query=query)
+        wanted = min(size or LIST_LIMIT_MAX, self._left or LIST_LIMIT_MAX, LIST_LIMIT_MAX)
+        request, query = self._request, self._request.query
+        if query.limit != wanted:
+            query = replace(query, limit=wanted)
+            request = replace(request, query=query)
         page: FindAnswer | None
         try:
             page = await self._reads.run(command, self._database, self._collection, request, answers.find_work)
@@ -374,9 +387,9 @@ class _Found:
         documents = await self._reads.converted(command, page.documents)
         if self._left is not None:
             self._left -= len(page.documents)
-        if page.after is not None:
-            self._request = replace(self._request, query=requests.go_on(query, page.after))
         is_last = page.after is None or self._left == 0 or self._is_single
+        if page.after is not None and not is_last:
+            self._request = replace(self._request, query=requests.go_on(query, page.after))
         return Batch(documents, is_last, self.held_bytes)
 
 

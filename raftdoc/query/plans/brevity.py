@@ -41,21 +41,20 @@ def is_long(asked: Any, parts_max: int) -> bool:
 
 def is_brief(asked: Any) -> bool:
     """Return whether a request, or a part of one, is brief. `asked` consists of JSON values."""
-    left, part_count = [asked], 0
-    while left:
-        node = left.pop()
-        if isinstance(node, dict):
-            if any(name[:1] == "$" and name not in BRIEF_OPERATORS for name in node):
+    # The list grows while the loop goes through it. It has the request itself, and all parts that were found.
+    parts = [asked]
+    for node in parts:
+        if isinstance(node, str):
+            if len(node) > TEXT_LENGTH_MAX:
                 return False
-            members = list(node.values())
-        elif isinstance(node, list):
-            members = node
-        else:
-            if isinstance(node, str) and len(node) > TEXT_LENGTH_MAX:
+        elif isinstance(node, (dict, list)):
+            if len(parts) + len(node) > SPEC_PARTS_MAX + 1:
                 return False
-            continue
-        part_count += len(members)
-        if part_count > SPEC_PARTS_MAX:
-            return False
-        left += members
+            if isinstance(node, list):
+                parts += node
+                continue
+            for name in node:
+                if name[:1] == "$" and name not in BRIEF_OPERATORS:
+                    return False
+            parts += node.values()
     return True

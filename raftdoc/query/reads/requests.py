@@ -10,7 +10,14 @@ from raftdoc.document.path import Path, split_path
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidId, InvalidQuery, shown, unknown_member
 from raftdoc.errors.mongo_codes import BAD_VALUE, TYPE_MISMATCH
-from raftdoc.limits import GET_MANY_IDS_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, REQUEST_TIMEOUT_MS_MAX, SKIP_MAX
+from raftdoc.limits import (
+    GET_MANY_IDS_MAX,
+    LIST_BYTES_MAX,
+    LIST_LIMIT_DEFAULT,
+    LIST_LIMIT_MAX,
+    REQUEST_TIMEOUT_MS_MAX,
+    SKIP_MAX,
+)
 from raftdoc.query.aggregate import Pipeline, parse_pipeline, split_writing
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.plans.position_token import Position
@@ -86,8 +93,8 @@ def check_members(body: Body, known: tuple[str, ...]) -> None:
             raise unknown_member(name, known)
 
 
-def parse_find(body: Body) -> ReadRequest[FindQuery]:
-    """Return the request of `C/query`.
+def parse_find(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIST_BYTES_MAX) -> ReadRequest[FindQuery]:
+    """Return the request of `C/query`. `limit` holds if the body has none; `bytes_max` is the size of a page.
 
     Raises:
         UnknownOption, InvalidQuery: with a pointer into the body.
@@ -96,10 +103,10 @@ def parse_find(body: Body) -> ReadRequest[FindQuery]:
     cursor = body.get("cursor")
     if cursor is not None and not isinstance(cursor, str):
         raise _wrong(f"cursor must be a string, not {shown(cursor)}", "/cursor")
-    return ReadRequest(_find_query(body), _time(body), cursor, "find", body)
+    return ReadRequest(_find_query(body, limit, bytes_max), _time(body), cursor, "find", body)
 
 
-def _find_query(body: Body) -> FindQuery:
+def _find_query(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIST_BYTES_MAX) -> FindQuery:
     selection = _selection(body, _filter(body))
     projection: Projection | None = None
     if body.get("projection") is not None:
@@ -112,8 +119,9 @@ def _find_query(body: Body) -> FindQuery:
         documents_max=selection.documents_max,
         sort=_sort(body),
         projection=projection,
-        limit=_integer(body, "limit", 1, LIST_LIMIT_MAX) or LIST_LIMIT_DEFAULT,
+        limit=_integer(body, "limit", 1, LIST_LIMIT_MAX) or limit,
         skip=_integer(body, "skip", 0, SKIP_MAX) or 0,
+        bytes_max=bytes_max,
     )
 
 
