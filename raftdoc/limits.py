@@ -54,7 +54,7 @@ LIST_BYTES_MAX: Final = 16 * MIB
 FILTER_DEPTH_MAX: Final = 100
 """Levels of `$and $or $nor $not $elemMatch` in each other."""
 FILTER_VALUES_MAX: Final = 4096
-"""Of one `$in`, `$nin` or `$all`."""
+"""Of one `$all`; and of one `$in` or `$nin` in a short filter (`query/spec_size.py`)."""
 FILTER_TESTS_MAX: Final = 1_000_000
 """Of one document by a filter or a sort: some 200 ms. Conditions or fields, times elements of arrays."""
 DOCUMENT_TESTS_PER_BYTE_MAX: Final = 2
@@ -150,10 +150,15 @@ EXPIRE_BYTES_MAX: Final = 2 * MIB
 """An entry expires no more documents after this many bytes of them."""
 
 # Queries ----------------------------------------------------------------------------------------
-QUERY_PARTS_MAX: Final = 2048
-"""Members and nested elements of a filter, an update, a projection or a pipeline: read in one go, 3 to 15 us each."""
-QUERY_VALUES_MAX: Final = 8192
-"""Elements of all its arrays, at 0.5 to 3 us each."""
+QUERY_PARTS_MAX: Final = 250_000
+"""Members and nested elements of a filter, an update, a projection or a pipeline: parsed in 3 to 15 us each."""
+QUERY_VALUES_MAX: Final = 500_000
+"""Elements of all its arrays, at 0.1 to 3 us each."""
+QUERY_BODY_BYTES_MAX: Final = 8 * MIB
+"""Of a query or an update over HTTP: 100,000 UUIDs, or twice as many ObjectIds."""
+SHORT_QUERY_PARTS_MAX: Final = 2048
+SHORT_QUERY_VALUES_MAX: Final = 8192
+"""Parts and values of what apply or the loop parses."""
 PIPELINE_STAGES_MAX: Final = 1000
 PIPELINE_DEPTH_MAX: Final = 20
 """Pipelines inside of pipelines, as of `$lookup`."""

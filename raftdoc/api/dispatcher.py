@@ -73,7 +73,13 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.levels import LEVEL_MIN
-from raftdoc.limits import ACCOUNT_BYTES_MAX, HTTP_HEADER_KEPT_BYTES_MAX, NS_PER_MS, OPTIONS_BYTES_MAX
+from raftdoc.limits import (
+    ACCOUNT_BYTES_MAX,
+    HTTP_HEADER_KEPT_BYTES_MAX,
+    NS_PER_MS,
+    OPTIONS_BYTES_MAX,
+    QUERY_BODY_BYTES_MAX,
+)
 from raftdoc.transport.standstills import GIVEN_UP
 from raftdoc.wire.http_answers import WITHOUT_BODY
 from raftdoc.wire.http_bodies import NO_BODY
@@ -145,6 +151,7 @@ class Dispatcher:
         self._body_bytes_max = settings.document_bytes_max
         self._body_room = text_room(settings.document_bytes_max)
         self._other_bytes_max = {
+            Body.OBJECT: max(QUERY_BODY_BYTES_MAX, self._body_bytes_max + self._body_room),
             Body.OPTIONS: OPTIONS_BYTES_MAX,
             Body.ACCOUNT: ACCOUNT_BYTES_MAX,
             Body.WRITES: settings.atomic_bytes_max,

@@ -43,6 +43,7 @@ from raftdoc.query.aggregate import Pipeline, parse_pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.plans.brevity import is_brief
+from raftdoc.query.spec_size import SHORT, check_spec_size
 from raftdoc.statemachine.guards import check_size_with_grants
 
 STAGE: Final = "$changeStream"
@@ -365,6 +366,7 @@ class ChangeStream:
                 raise CommandRefused(f"a change stream can only be followed by {', '.join(sorted(STAGES))}", BAD_VALUE)
         # An empty token is a wrong one: to begin now instead would leave out changes.
         token = next((asked[name] for name in ("resumeAfter", "startAfter") if asked.get(name) is not None), None)
+        check_spec_size(stages, "/pipeline", SHORT)
         return StreamOptions(
             since="now" if token is None else self._opened(token),
             with_late=asked.get("fullDocument") in LATE_IMAGES,

@@ -6,6 +6,7 @@ They may still join other collections. So they run over one that is there, of wh
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final
 
 from raftdoc.access.grants import Verb
@@ -27,7 +28,8 @@ async def run_without_input(database: Database, command: Command, pipeline: list
     """Return what a pipeline makes of no documents, or of those that it begins with."""
     gone: set[str] = set()
     while (collection := await _any_collection(database, command, gone)) is not None:
-        request = requests.parse_aggregate({"pipeline": taking_nothing(pipeline)})
+        parse = partial(requests.parse_aggregate, {"pipeline": taking_nothing(pipeline)})
+        request = await database.aside_if_large(command.size, parse)
         work = Asked.of(request, answers.aggregate_work)
         try:
             answer = await database.run_query(command.step(), command.database, collection, work, max_time_ms=None)
@@ -45,7 +47,8 @@ async def run_without_collections(database: Database, command: Command, pipeline
     """Return what a pipeline makes if none of its collections exists. This reads nothing."""
     now = tagged_date(command.request.now_ms or database.wall_ms(), "")
     context = Context(now=now, seed=database.now_ns(), reader=_NoCollections())
-    made = parse_pipeline(pipeline, "/pipeline").run(iter(()), context)
+    parsed = await database.aside_if_large(command.size, partial(parse_pipeline, pipeline, "/pipeline"))
+    made = parsed.run(iter(()), context)
     steps = answers.whole_answer(made, lambda: answers.Stats(0, 0, None))
     # A few documents can become millions, by `$range` and `$unwind`.
     context.budget.on_loop = is_brief(pipeline)

@@ -1,24 +1,31 @@
 """The size of a filter, an update, a projection or a pipeline. The time for parsing it is proportional to this.
 
-It is counted before parsing, because nothing else can run on the node's loop in the meantime. A part is a member of an
-object, or an element of an array that is an object, an array or a field path. A value is any element of an array, or
-anything below `$literal`. A pattern counts as several parts, by the size of its program, and a path of an update counts
-one part per name. Values that an update only stores do not count: the size of the document limits them.
+It is counted before parsing, so that a refusal comes at once. A part is a member of an object, or an element of an
+array that is an object, an array or a field path. A value is any element of an array, or anything below `$literal`. A
+pattern counts as several parts, by the size of its program, and a path of an update counts one part per name. Values
+that an update only stores do not count: the size of the document limits them. A tagged scalar is an object, but
+programs list ObjectIds as others list numbers, so in `$in` and `$nin` it counts only as a value.
 
-A tagged scalar is an object, but programs list ObjectIds as others list numbers. So the first FILTER_VALUES_MAX of them
-in `$in` and `$nin` count only as values. What apply parses for each write has no such discount (`for_apply`): one of
-them takes five to ten times as long as a number, and nodes of the first release would refuse the command.
+    LONG       a request, which a thread parses
+    SHORT      what apply or the loop parses: everything else waits meanwhile
+    PORTABLE   what apply parses for each write, also in the first release
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.errors.mongo_codes import BAD_VALUE
-from raftdoc.limits import FILTER_VALUES_MAX, QUERY_PARTS_MAX, QUERY_VALUES_MAX
+from raftdoc.limits import (
+    FILTER_VALUES_MAX,
+    QUERY_PARTS_MAX,
+    QUERY_VALUES_MAX,
+    SHORT_QUERY_PARTS_MAX,
+    SHORT_QUERY_VALUES_MAX,
+)
 from raftdoc.query.values.pattern_size import pattern_size
 from raftdoc.query.values.regex import PATTERN, PATTERN_BYTES_MAX
 
@@ -28,20 +35,54 @@ PROGRAM_OF_PART: Final = 128
 """There is one more part for this many instructions of its program."""
 PROGRAM_MAX: Final = 120_000
 """The compiler refuses longer patterns, with a pointer."""
+PROGRAMS_MAX: Final = SHORT_QUERY_PARTS_MAX * PROGRAM_OF_PART
+"""The instructions of all patterns of a specification. Each pattern has automata of its own, which grow as it runs."""
+PROGRAM_MIN: Final = 256
+"""The instructions that a pattern counts for in that, at least."""
 PATTERN_OPERATORS: Final = frozenset({"$regexMatch", "$regexFind", "$regexFindAll"})
 """Operators whose member `regex` is a pattern. It is compiled twice: for the fact of a match, and for its position."""
+_NESTED: Final = (dict, list)
+_NEVER_PARTS: Final = frozenset({int, float, bool, type(None)})
+
+
+class SizeLimits(NamedTuple):
+    part_count: int
+    value_count: int
+    listed_count: int
+    """Of one `$in` or `$nin`. The parser refuses a longer one, with its pointer."""
+    tagged_count: int
+    """The tagged scalars in such lists that count only as values."""
+    instruction_count: int = 1 << 62
+    """Of all patterns, where the parts do not limit them enough."""
+
+
+LONG: Final = SizeLimits(QUERY_PARTS_MAX, QUERY_VALUES_MAX, QUERY_VALUES_MAX, QUERY_VALUES_MAX, PROGRAMS_MAX)
+# Safety: apply refuses by these two, so they must stay as they are for the levels that have them.
+SHORT: Final = SizeLimits(SHORT_QUERY_PARTS_MAX, SHORT_QUERY_VALUES_MAX, FILTER_VALUES_MAX, FILTER_VALUES_MAX)
+PORTABLE: Final = SHORT._replace(tagged_count=0)
 
 
 class SpecSize:
     """The remaining parts and values for one specification, which is at pointer in the request."""
 
-    __slots__ = ("_left", "_literals", "_parts_left", "_pointer", "_tagged_left", "_values_left")
+    __slots__ = (
+        "_instructions_left",
+        "_left",
+        "_limits",
+        "_literals",
+        "_parts_left",
+        "_pointer",
+        "_tagged_left",
+        "_values_left",
+        "has_long_list",
+    )
 
-    def __init__(self, pointer: str, *, for_apply: bool) -> None:
+    def __init__(self, pointer: str, limits: SizeLimits) -> None:
         self._pointer = pointer
-        self._tagged_left = 0 if for_apply else FILTER_VALUES_MAX
-        self._parts_left = QUERY_PARTS_MAX
-        self._values_left = QUERY_VALUES_MAX
+        self._limits = limits
+        self._parts_left, self._values_left, _, self._tagged_left, self._instructions_left = limits
+        self.has_long_list = False
+        """Whether the parser will refuse a list."""
         self._left: list[JsonValue] = []
         self._literals: list[JsonValue] = []
 
@@ -68,18 +109,21 @@ class SpecSize:
                         self._take_schema(member)
                     if name in ("$in", "$nin") and isinstance(member, list):
                         self._take_listed(member)
-                    elif isinstance(member, dict | list):
+                    elif isinstance(member, _NESTED):
                         (self._literals if name == "$literal" else left).append(member)
             elif isinstance(node, list):
                 self._take_values(len(node))
-                nested = [each for each in node if isinstance(each, dict | list)]
+                if _NEVER_PARTS.issuperset(map(type, node)):
+                    continue
+                nested = [each for each in node if isinstance(each, _NESTED)]
                 self.take_parts(len(nested) + sum(1 for each in node if isinstance(each, str) and each[:1] == "$"))
                 left += nested
         self._take_literals()
 
     def _take_listed(self, elements: list[JsonValue]) -> None:
         """Count the tagged scalars of a list that have the discount, and leave its other elements for `take`."""
-        if self._tagged_left and len(elements) <= self._values_left:
+        self.has_long_list |= len(elements) > self._limits.listed_count
+        if self._tagged_left and len(elements) <= self._values_left and dict in map(type, elements):
             others: list[JsonValue] = []
             for each in elements:
                 if self._tagged_left and isinstance(each, dict) and tag_of(each):
@@ -95,6 +139,13 @@ class SpecSize:
         if isinstance(source, str) and len(source) <= PATTERN_BYTES_MAX:
             size = min(pattern_size(source), PROGRAM_MAX)
             self.take_parts(PATTERN_PARTS + programs * size // PROGRAM_OF_PART)
+            self._instructions_left -= max(PROGRAM_MIN, programs * size)
+            if self._instructions_left < 0:
+                detail = (
+                    f"its patterns have more than {self._limits.instruction_count} instructions together, "
+                    f"and each counts for at least {PROGRAM_MIN}"
+                )
+                raise InvalidQuery(detail, pointer=self._pointer, mongo_code=BAD_VALUE)
 
     def _take_schema(self, schema: JsonValue) -> None:
         """Count the patterns of a schema."""
@@ -114,13 +165,13 @@ class SpecSize:
         """Subtract parts and values. Raise InvalidQuery if not enough are left."""
         self._parts_left -= count
         if self._parts_left < 0:
-            detail = f"there are more than {QUERY_PARTS_MAX} members and nested elements in it"
+            detail = f"there are more than {self._limits.part_count} members and nested elements in it"
             raise InvalidQuery(detail, pointer=self._pointer, mongo_code=BAD_VALUE)
 
     def _take_values(self, count: int) -> None:
         self._values_left -= count
         if self._values_left < 0:
-            detail = f"there are more than {QUERY_VALUES_MAX} values in its arrays"
+            detail = f"there are more than {self._limits.value_count} values in its arrays"
             raise InvalidQuery(detail, pointer=self._pointer, mongo_code=BAD_VALUE)
 
     def _take_literals(self) -> None:
@@ -132,19 +183,20 @@ class SpecSize:
                 literals += node.values() if isinstance(node, dict) else node
 
 
-def check_spec_size(spec: JsonValue, pointer: str, *, for_apply: bool = False) -> None:
-    """Check that a specification can be parsed in a short time.
+def check_spec_size(spec: JsonValue, pointer: str, limits: SizeLimits = LONG) -> None:
+    """Check that a specification is within the limits.
 
     Raises:
         InvalidQuery: it is too large.
     """
-    SpecSize(pointer, for_apply=for_apply).take(spec)
+    SpecSize(pointer, limits).take(spec)
 
 
-def fits(spec: JsonValue, *, for_apply: bool = False) -> bool:
-    """Return whether `check_spec_size` accepts a specification."""
+def fits(spec: JsonValue, limits: SizeLimits) -> bool:
+    """Return whether neither `check_spec_size` nor the parser refuses a specification for its size."""
+    size = SpecSize("", limits)
     try:
-        check_spec_size(spec, "", for_apply=for_apply)
+        size.take(spec)
     except InvalidQuery:
         return False
-    return True
+    return not size.has_long_list

@@ -21,6 +21,7 @@ from raftdoc.ids import Index
 from raftdoc.limits import CHANGES_UNREAD_MS_MAX
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.named import named_id, only_names_id
+from raftdoc.query.spec_size import SHORT
 from raftdoc.statemachine.change_commands import follow
 from raftdoc.statemachine.change_log import ChangeLog, end_of
 from raftdoc.statemachine.changes import Change, decode_change
@@ -62,7 +63,7 @@ def query_of(number: int, collection: str, condition: bytes | None, entry: Index
     if condition is None:
         return Query(number, collection, b"", None, None, after)
     asked = orjson.loads(condition)
-    filter, id = parse_filter(asked, "/filter"), named_id(asked)
+    filter, id = parse_filter(asked, "/filter", limits=SHORT), named_id(asked)
     key = b"" if id is None else id_key(id)
     if only_names_id(asked):
         return Query(number, collection, key, None, None, after)

@@ -16,7 +16,7 @@ import orjson
 from raftdoc.document import JsonValue
 from raftdoc.errors import InvalidRequest
 from raftdoc.query.filters.filter import Filter, parse_filter
-from raftdoc.query.spec_size import check_spec_size
+from raftdoc.query.spec_size import SHORT, SizeLimits, check_spec_size
 from raftdoc.statemachine.collection import DOCUMENT_HEADER
 from raftdoc.statemachine.effort import BYTES_PER_US, TESTS_PER_US
 from raftdoc.statemachine.outcome import Outcome
@@ -84,19 +84,19 @@ def filter_of_grants(filter_json: bytes) -> Filter:
     """
     spec = orjson.loads(filter_json)
     check_size_with_grants(spec)
-    return parse_filter(spec, "/filter")
+    return parse_filter(spec, "/filter", limits=SHORT)
 
 
-def check_size_with_grants(whole: JsonValue, asked: JsonValue = None) -> None:
+def check_size_with_grants(whole: JsonValue, asked: JsonValue = None, limits: SizeLimits = SHORT) -> None:
     """Check the size of a filter that has those of a user's grants, and perhaps the one that he has `asked` for.
 
     Raises:
         InvalidRequest: it is too large. The error names the grants, unless his own filter is too large by itself.
     """
     try:
-        check_spec_size(whole, "/filter")
+        check_spec_size(whole, "/filter", limits)
     except InvalidRequest as error:
-        check_spec_size(asked, "/filter")
+        check_spec_size(asked, "/filter", limits)
         together = "together with this filter" if asked else "together"
         error.detail = f"the filters of the user's grants are too large {together}: {error.detail}"
         raise

@@ -28,6 +28,7 @@ import orjson
 
 from raftdoc.errors import InvalidRequest
 from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.spec_size import SHORT
 from raftdoc.statemachine.changes import REPLACE
 from raftdoc.statemachine.changes_since import concerns
 from raftdoc.statemachine.checks import CheckKind
@@ -328,7 +329,7 @@ def _concerns(target: DatabaseSlice, filter: Filter | None, old: bytes | None, n
 
 def _filter_of(staged: Staged, condition: bytes | None) -> Filter | None:
     staged.spend(effort_of_parsing(condition))
-    return None if condition is None else parse_filter(orjson.loads(condition), "/filter")
+    return None if condition is None else parse_filter(orjson.loads(condition), "/filter", limits=SHORT)
 
 
 def _met(target: DatabaseSlice, holder: bytes) -> Undecided:

@@ -13,6 +13,7 @@ import orjson
 
 from raftdoc.errors import InvalidRequest, TooLarge
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.spec_size import SHORT
 from raftdoc.statemachine.changes_since import outdated, query_of
 from raftdoc.statemachine.checks import Check, CheckKind
 from raftdoc.statemachine.collection import stored_document
@@ -101,4 +102,6 @@ def _holds(target: DatabaseSlice, name: str, check: Sequence[Any]) -> bool:
         return False
     target.staged.work_bytes += len(stored)
     target.staged.spend(effort_of_parsing(argument) + effort_of_change((0, b"", None, argument), stored))
-    return parse_filter(orjson.loads(argument), "/filter").matches(orjson.loads(stored_document(stored).body))
+    return parse_filter(orjson.loads(argument), "/filter", limits=SHORT).matches(
+        orjson.loads(stored_document(stored).body)
+    )

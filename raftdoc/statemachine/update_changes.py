@@ -18,6 +18,7 @@ from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.spec_size import PORTABLE, SHORT
 from raftdoc.query.updates.update import Update, parse_update
 from raftdoc.statemachine.update_steps import ChangeKind, EncodedChange
 
@@ -50,12 +51,14 @@ class Change:
         self._now_ms = now_ms
         self._level = level
         self._body: JsonValue = orjson.loads(body)
-        self._guard: Filter | None = None if guard is None else parse_filter(orjson.loads(guard), "/filter")
+        self._guard: Filter | None = (
+            None if guard is None else parse_filter(orjson.loads(guard), "/filter", limits=SHORT)
+        )
         self._parsed: Update | tuple[PatchOperation, ...] | None = None
         match self._kind:
             case ChangeKind.UPDATE:
                 filters = None if array_filters is None else orjson.loads(array_filters)
-                self._parsed = parse_update(self._body, filters, "/update", level)
+                self._parsed = parse_update(self._body, filters, "/update", level, limits=PORTABLE)
             case ChangeKind.JSON_PATCH:
                 self._parsed = parse_json_patch(self._body)
             case ChangeKind.MERGE_PATCH:

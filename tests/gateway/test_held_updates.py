@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from pymongo.errors import OperationFailure
 from world import DEADLINE_S, World
 
 from raftdoc.access.grants import Grant, Verb
@@ -248,13 +247,11 @@ async def test_a_pipeline_with_its_own_documents_depends_only_on_what_it_joins(s
     assert seen == [5, 2]
 
 
-async def test_a_filter_that_is_too_large_for_its_check_is_no_conflict(shop: AsyncDatabase, client: Any) -> None:
+async def test_a_filter_that_is_too_large_for_its_check_is_checked_in_part(shop: AsyncDatabase, client: Any) -> None:
     stock = client.shop.stock
     filter = {"_id": {"$regex": "ink"}} | {f"f{number}": None for number in range(1024)}
     async with client.start_session() as session:
         await session.start_transaction()
         assert (await stock.update_one(filter, TAKE, session=session)).modified_count == 1
-        with pytest.raises(OperationFailure, match=r"^the commit cannot check a filter.* more than 2048") as refused:
-            await session.commit_transaction()
-    assert not refused.value.has_error_label("TransientTransactionError")
-    assert await shop["stock"].get("ink") == {"_id": "ink", "qty": 5}
+        await session.commit_transaction()
+    assert await shop["stock"].get("ink") == {"_id": "ink", "qty": 2}

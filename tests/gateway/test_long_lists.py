@@ -12,7 +12,7 @@ from world import World
 
 from raftdoc.limits import FILTER_VALUES_MAX
 
-OTHER, *IDS = (ObjectId(f"{number:024x}") for number in range(FILTER_VALUES_MAX + 1))
+OTHER, *IDS = (ObjectId(f"{number:024x}") for number in range(FILTER_VALUES_MAX + 1000))
 STORED = [IDS[0], IDS[2000], IDS[-1]]
 LISTED = {"_id": {"$in": IDS}}
 
@@ -38,6 +38,16 @@ async def test_writes_change_only_the_listed_documents(orders: Any) -> None:
     assert await orders.find_one(IDS[0]) == {"_id": IDS[0], "refs": [OTHER, 7], "n": 1}
     assert (await orders.delete_many(LISTED)).deleted_count == 3
     assert await orders.find().to_list() == [{"_id": OTHER, "refs": [OTHER, OTHER]}]
+
+
+async def test_an_update_takes_many_branches_cases_and_paths(orders: Any) -> None:
+    cases = [{"case": {"$eq": ["$_id", id]}, "then": {"$literal": number}} for number, id in enumerate(IDS)]
+    branches = {"$or": [{"_id": id, "refs": OTHER} for id in IDS]}
+    await orders.update_many(branches, [{"$set": {"n": {"$switch": {"branches": cases, "default": None}}}}])
+    assert await orders.distinct("n") == [0, 2000, len(IDS) - 1]
+    paths = {f"counts.{number}": number for number in range(2000)}
+    after = await orders.find_one_and_update({"_id": OTHER}, {"$inc": paths}, return_document=True)
+    assert list(after["counts"].values()) == list(range(2000))
 
 
 @pytest.mark.parametrize("is_disturbed", [False, True])

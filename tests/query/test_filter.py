@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, QueryOverBudget
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.spec_size import SHORT
 from tests.document.values import json_values
 from tests.long import examples
 
@@ -229,7 +230,7 @@ def test_operators_of_a_field_count_as_levels(operator: str) -> None:
 )
 def test_filter_that_is_too_long_is_refused(filter: Any, pointer: str) -> None:
     with pytest.raises(InvalidQuery, match="4096") as caught:
-        parse_filter(filter)
+        parse_filter(filter, limits=SHORT)
     assert caught.value.pointer == pointer
 
 
@@ -271,9 +272,9 @@ MANY = range(600)
 @pytest.mark.parametrize(
     "spec",
     [
-        {"$or": [{"a": -number - 1} for number in MANY]},
+        {"$or": [{"a": {"$lt": -number - 1}} for number in MANY]},
         {"$nor": [{"a": {"$gt": 10**6 + number}} for number in MANY]},
-        {"o": {"$elemMatch": {"$or": [{"b": -number} for number in MANY]}}},
+        {"o": {"$elemMatch": {"$or": [{"b": {"$lt": -number}} for number in MANY]}}},
         {"$jsonSchema": {"properties": {"a": {"items": {"allOf": [{"minimum": -number} for number in MANY]}}}}},
     ],
 )

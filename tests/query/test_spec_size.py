@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 
 from raftdoc.errors import InvalidQuery
-from raftdoc.limits import FILTER_VALUES_MAX, QUERY_PARTS_MAX, QUERY_VALUES_MAX
+from raftdoc.limits import FILTER_VALUES_MAX, QUERY_PARTS_MAX, QUERY_VALUES_MAX, SHORT_QUERY_PARTS_MAX
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.projections.projection import parse_projection
-from raftdoc.query.spec_size import check_spec_size
+from raftdoc.query.spec_size import PORTABLE, SHORT, check_spec_size, fits
 from raftdoc.query.updates.update import parse_update
 
 PARTS = range(QUERY_PARTS_MAX + 1)
 HALF = range(QUERY_PARTS_MAX // 2 + 1)
 VALUES = list(range(QUERY_VALUES_MAX + 1))
 IDS: list[Any] = [{"$oid": f"{number:024x}"} for number in range(FILTER_VALUES_MAX)]
-MEMBERS = {f"a{number}": 1 for number in PARTS}
+MEMBERS = dict.fromkeys(map(str, PARTS), 1)
 
 
 def update(spec: Any, pointer: str) -> None:
@@ -28,44 +29,58 @@ def update(spec: Any, pointer: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("parse", "spec"),
+    ("parse", "make"),
     [
-        (parse_filter, MEMBERS),
-        (parse_filter, {"$or": [{"a": number} for number in HALF]}),
-        (parse_filter, {"a": {"$in": [[number] for number in PARTS]}}),
-        (parse_filter, {f"a{number}": {"$regex": "x"} for number in range(QUERY_PARTS_MAX // 6 + 1)}),
-        (parse_filter, {"$or": [{"a": {"$regex": rf"\pL{{80}}{number}"}} for number in range(3)]}),
-        (parse_filter, {"$or": [{"a": {"$regex": rf"\pL{{20}}{number}"}} for number in range(16)]}),
-        (parse_filter, {"$expr": {"$and": [{"$regexMatch": {"input": "$a", "regex": r"\pL{80}"}}] * 2}}),
-        (parse_pipeline, [{"$set": {a: {"$regexFindAll": {"input": "$a", "regex": r"(?:\pL{9}){9}"}} for a in "ab"}}]),
-        (parse_filter, {"$jsonSchema": {"items": [{"pattern": rf"\pL{{80}}{number}"} for number in range(3)]}}),
-        (parse_filter, {"$jsonSchema": {"not": {"patternProperties": {rf"\pL{{80}}{n}": {} for n in range(3)}}}}),
-        (parse_filter, {"a": [{"b": number} for number in HALF]}),
-        (parse_filter, {"a": VALUES}),
-        (parse_filter, {"$expr": {"$add": ["$a" for _ in PARTS]}}),
-        (parse_filter, {"$expr": {"$eq": ["$a", {"$literal": {"b": VALUES}}]}}),
-        (parse_filter, {"$jsonSchema": {"properties": {f"a{number}": {"minimum": 1} for number in HALF}}}),
-        (parse_filter, {"$and": [{"a": {"$in": [1] * FILTER_VALUES_MAX}} for _ in range(2)]}),
-        (parse_projection, MEMBERS),
-        (parse_projection, {"a": MEMBERS}),
-        (parse_pipeline, [{"$set": MEMBERS}]),
-        (parse_pipeline, [{"$match": {"a": {"$in": [1, 2]}}}, {"$facet": {f"f{n}": [{"$count": "n"}] for n in HALF}}]),
-        (parse_pipeline, [{"$documents": [{"a": number} for number in HALF]}]),
-        (parse_pipeline, [{"$bucket": {"groupBy": "$a", "boundaries": VALUES}}]),
-        (update, {"$set": MEMBERS}),
-        (update, {"$inc": {f"b{number}": 1 for number in HALF}, "$set": {f"a{number}": 1 for number in HALF}}),
-        (update, {"$set": {f"a{number}.b": 1 for number in HALF}}),
-        (update, {"$unset": {".".join(["a"] * 99) + f".{number}": "" for number in range(21)}}),
-        (update, {"$rename": {f"a{number}": f"b{number}.c.d" for number in range(QUERY_PARTS_MAX // 3 + 1)}}),
-        (update, {"$pull": {f"a{number}.b.c": 1 for number in range(QUERY_PARTS_MAX // 3 + 1)}}),
-        (update, {"$pull": {"a": {"$or": [{"b": number} for number in HALF]}}}),
-        (update, {"$pullAll": {"a": VALUES}}),
-        (update, [{"$set": MEMBERS}]),
+        (parse_filter, lambda: MEMBERS),
+        (parse_filter, lambda: {"$or": [{"a": 1}] * len(HALF)}),
+        (parse_filter, lambda: {"a": {"$in": [[1]] * len(PARTS)}}),
+        (parse_filter, lambda: {f"a{number}": {"$regex": "x"} for number in range(1025)}),
+        (parse_filter, lambda: {"$or": [{"a": {"$regex": rf"\pL{{80}}{number}"}} for number in range(3)]}),
+        (parse_filter, lambda: {"$or": [{"a": {"$regex": rf"\pL{{20}}{number}"}} for number in range(16)]}),
+        (parse_filter, lambda: {"$expr": {"$and": [{"$regexMatch": {"input": "$a", "regex": r"\pL{80}"}}] * 2}}),
+        (
+            parse_pipeline,
+            lambda: [{"$set": {a: {"$regexFindAll": {"input": "$a", "regex": r"(?:\pL{9}){9}"}} for a in "ab"}}],
+        ),
+        (parse_filter, lambda: {"$jsonSchema": {"items": [{"pattern": rf"\pL{{80}}{number}"} for number in range(3)]}}),
+        (
+            parse_filter,
+            lambda: {"$jsonSchema": {"not": {"patternProperties": {rf"\pL{{80}}{n}": {} for n in range(3)}}}},
+        ),
+        (parse_filter, lambda: {"a": [{"b": 1}] * len(HALF)}),
+        (parse_filter, lambda: {"a": VALUES}),
+        (parse_filter, lambda: {"$expr": {"$add": ["$a" for _ in PARTS]}}),
+        (parse_filter, lambda: {"$expr": {"$eq": ["$a", {"$literal": {"b": VALUES}}]}}),
+        (parse_filter, lambda: {"$jsonSchema": {"properties": {f"a{number}": {"minimum": 1} for number in HALF}}}),
+        (parse_filter, lambda: {"$and": [{"a": {"$in": [1] * (QUERY_VALUES_MAX // 2)}} for _ in range(2)]}),
+        (parse_projection, lambda: MEMBERS),
+        (parse_projection, lambda: {"a": MEMBERS}),
+        (parse_pipeline, lambda: [{"$set": MEMBERS}]),
+        (
+            parse_pipeline,
+            lambda: [{"$match": {"a": {"$in": [1, 2]}}}, {"$facet": {f"f{n}": [{"$count": "n"}] for n in HALF}}],
+        ),
+        (parse_pipeline, lambda: [{"$documents": [{"a": 1}] * len(HALF)}]),
+        (parse_pipeline, lambda: [{"$bucket": {"groupBy": "$a", "boundaries": VALUES}}]),
+        (update, lambda: {"$set": MEMBERS}),
+        (update, lambda: {"$inc": {f"b{number}": 1 for number in HALF}, "$set": {f"a{number}": 1 for number in HALF}}),
+        (update, lambda: {"$set": {f"a{number}.b": 1 for number in HALF}}),
+        (
+            update,
+            lambda: {
+                "$unset": {".".join(["a"] * 99) + f".{number}": "" for number in range(QUERY_PARTS_MAX // 100 + 1)}
+            },
+        ),
+        (update, lambda: {"$rename": {f"a{number}": f"b{number}.c.d" for number in range(QUERY_PARTS_MAX // 3 + 1)}}),
+        (update, lambda: {"$pull": {f"a{number}.b.c": 1 for number in range(QUERY_PARTS_MAX // 3 + 1)}}),
+        (update, lambda: {"$pull": {"a": {"$or": [{"b": 1}] * len(HALF)}}}),
+        (update, lambda: {"$pullAll": {"a": VALUES}}),
+        (update, lambda: [{"$set": MEMBERS}]),
     ],
 )
-def test_what_is_too_much_to_read_is_refused_as_a_whole(parse: Callable[[Any, str], Any], spec: Any) -> None:
+def test_what_is_too_much_to_read_is_refused_as_a_whole(parse: Callable[[Any, str], Any], make: Any) -> None:
     with pytest.raises(InvalidQuery, match="more than") as caught:
-        parse(spec, "/x")
+        parse(make(), "/x")
     assert (caught.value.pointer, caught.value.mongo_code) == ("/x", 2)
 
 
@@ -84,35 +99,46 @@ def test_a_pattern_that_is_too_long_is_refused_before_it_is_looked_at(source: st
     [IDS[0], {"$date": {"$numberLong": "1"}}, {"$numberDecimal": "1"}, {"$binary": {"base64": "", "subType": "04"}}],
 )
 def test_a_list_takes_as_many_tagged_scalars_as_numbers(operator: str, value: Any) -> None:
-    assert parse_filter({"a": {operator: [value] * FILTER_VALUES_MAX}}).matches({"a": value}) == (operator == "$in")
+    longest = parse_filter({"a": {operator: [value] * FILTER_VALUES_MAX}}, limits=SHORT)
+    assert longest.matches({"a": value}) == (operator == "$in")
     with pytest.raises(InvalidQuery, match="at most 4096 values, not 4097"):
-        parse_filter({"a": {operator: [value] * (FILTER_VALUES_MAX + 1)}})
+        parse_filter({"a": {operator: [value] * (FILTER_VALUES_MAX + 1)}}, limits=SHORT)
 
 
 def test_all_lists_of_a_filter_share_the_discount() -> None:
-    parse_filter({"a": {"$in": IDS}, "b": {"$in": IDS[:1022]}})
+    parse_filter({"a": {"$in": IDS}, "b": {"$in": IDS[:1022]}}, limits=SHORT)
     with pytest.raises(InvalidQuery, match="more than"):
-        parse_filter({"a": {"$in": IDS}, "b": {"$in": IDS[:1023]}})
+        parse_filter({"a": {"$in": IDS}, "b": {"$in": IDS[:1023]}}, limits=SHORT)
 
 
 def test_for_apply_an_object_id_in_a_list_counts_as_two_parts() -> None:
-    check_spec_size({"_id": {"$in": IDS[:1023]}}, "", for_apply=True)
+    check_spec_size({"_id": {"$in": IDS[:1023]}}, "", PORTABLE)
     with pytest.raises(InvalidQuery, match="more than"):
-        check_spec_size({"_id": {"$in": IDS[:1024]}}, "", for_apply=True)
+        check_spec_size({"_id": {"$in": IDS[:1024]}}, "", PORTABLE)
 
 
-def test_updates_and_partial_indexes_have_the_limit_of_the_first_release() -> None:
+def test_updates_at_apply_and_partial_indexes_have_the_limit_of_the_first_release() -> None:
     listed: Any = {"a": {"$in": IDS[:1024]}}
     with pytest.raises(InvalidQuery, match="more than"):
-        parse_update({"$pull": listed})
+        parse_update({"$pull": listed}, limits=PORTABLE)
     with pytest.raises(InvalidQuery, match="more than"):
-        parse_update({"$set": {"b.$[a]": 1}}, [listed])
+        parse_update({"$set": {"b.$[a]": 1}}, [listed], limits=PORTABLE)
     with pytest.raises(InvalidQuery, match="more than"):
         parse_index_definition({"fields": {"a": 1}, "partial": listed})
 
 
+@pytest.mark.parametrize(("extra", "is_portable"), [(0, True), (1, False)])
+def test_only_what_apply_parses_is_portable(extra: int, is_portable: bool) -> None:
+    listed: Any = {"a": {"$in": VALUES[: FILTER_VALUES_MAX + extra]}}
+    paths: Any = {f"a{number}": 1 for number in range(SHORT_QUERY_PARTS_MAX + extra)}
+    assert fits(listed, PORTABLE) == is_portable
+    assert parse_update({"$pull": listed}).is_portable == is_portable
+    assert parse_update({"$set": {"b.$[a]": 1}}, [listed]).is_portable == is_portable
+    assert parse_update({"$set": paths}).is_portable == is_portable
+
+
 def test_array_filters_count_with_the_update() -> None:
-    filters = [{f"x{number}": {"$gt": number}} for number in HALF]
+    filters = [{"x0": {"$gt": 1}}] * len(HALF)
     with pytest.raises(InvalidQuery, match="more than"):
         parse_update({"$set": {"a.$[x0]": 1}}, filters, "/update")
 
@@ -120,8 +146,8 @@ def test_array_filters_count_with_the_update() -> None:
 @pytest.mark.parametrize(
     ("parse", "spec"),
     [
-        (parse_filter, {"a": {"$in": list(range(FILTER_VALUES_MAX))}}),
-        (parse_filter, {f"a{number}": 1 for number in range(QUERY_PARTS_MAX)}),
+        (parse_filter, {"a": {"$in": VALUES[1:]}}),
+        (partial(parse_filter, limits=SHORT), {f"a{number}": 1 for number in range(SHORT_QUERY_PARTS_MAX)}),
         (parse_pipeline, [{"$project": {"a": {"$in": ["$b", VALUES[4:]]}}}]),
         (parse_pipeline, [{"$replaceWith": {"$literal": {"a": VALUES[3:]}}}]),
     ],
@@ -135,13 +161,13 @@ def test_long_lists_of_plain_values_are_no_parts(parse: Callable[[Any, str], Any
     [
         {"$set": {"a": MEMBERS, "b": VALUES}},
         {"$push": {"a": {"$each": VALUES}}},
-        {"$setOnInsert": {"a": [[number] for number in PARTS]}},
-        {"$set": {f"a{number}.b.c": {"d.e": 1} for number in range(QUERY_PARTS_MAX // 3)}},
+        {"$setOnInsert": {"a": [[1]] * len(PARTS)}},
+        {"$set": {f"a{number}.b.c": {"d.e": 1} for number in range(SHORT_QUERY_PARTS_MAX // 3)}},
         MEMBERS,
     ],
 )
 def test_what_an_update_stores_is_bounded_by_the_document_alone(spec: Any) -> None:
-    parse_update(spec, None, "/update")
+    parse_update(spec, None, "/update", limits=PORTABLE)
 
 
 def test_counting_ends_where_it_is_too_much() -> None:

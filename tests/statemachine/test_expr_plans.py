@@ -16,7 +16,7 @@ from raftdoc.query.filters.portable import portable_part
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reads.find import FindQuery, Selection, count
 from raftdoc.query.sort import parse_sort
-from raftdoc.query.spec_size import fits
+from raftdoc.query.spec_size import PORTABLE, fits
 from tests.long import examples
 from tests.query import some
 
@@ -88,7 +88,7 @@ def test_an_equality_in_an_expression_reads_only_its_documents(expression: Any, 
 def test_equalities_make_no_check_too_large(values: list[Any]) -> None:
     listed = [{"$literal": each} if isinstance(each, dict) else each for each in values]
     checked = portable_part({"b": 1, "$expr": {"$in": ["$a", listed]}})
-    assert fits(checked, for_apply=True)
+    assert fits(checked, PORTABLE)
     assert not parse_filter(checked).matches({"a": values[0], "b": 2})
 
 

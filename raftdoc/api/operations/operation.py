@@ -56,7 +56,7 @@ class Body(Enum):
 
     NONE = "none"
     OBJECT = "object"
-    """A JSON object. A missing body counts as `{}`."""
+    """A JSON object with a query or an update, of QUERY_BODY_BYTES_MAX or a document. A missing body counts as `{}`."""
     OPTIONS = "options"
     """An OBJECT of at most OPTIONS_BYTES_MAX, without documents."""
     ACCOUNT = "account"

@@ -20,7 +20,9 @@ from raftdoc.document import DocumentId, check_id, document_of, id_key, parse_js
 from raftdoc.document.document import ParsedDocument
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidRequest, RaftdocError, shown, unknown_member
 from raftdoc.limits import BODY_DEPTH_MAX
-from raftdoc.query.spec_size import check_spec_size
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.spec_size import PORTABLE
+from raftdoc.query.updates.update import parse_update
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.commands import expected_revision
 
@@ -180,7 +182,10 @@ def _item(arguments: _Arguments, wanted: Wanted, byte_count: int) -> BulkItem:
     plan = Plan(wanted, 0)
     step = plan.by_id_step()
     if step is None:
-        check_spec_size(wanted.filter, "/filter", for_apply=True)
+        # If the line is too long for apply, these say so.
+        parse_filter(wanted.filter, "/filter", limits=PORTABLE)
+        if not wanted.is_delete:
+            parse_update(wanted.update, wanted.array_filters, "/update", limits=PORTABLE)
         if wanted.upsert:
             # If the new document cannot be made, this says why.
             plan.upsert_step()

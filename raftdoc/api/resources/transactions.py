@@ -29,6 +29,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import is_portable, portable_part
+from raftdoc.query.spec_size import SHORT, fits
 from raftdoc.statemachine import checks
 from raftdoc.statemachine.commands import expected_revision
 from raftdoc.statemachine.outcome import Outcome
@@ -181,7 +182,7 @@ def _since(value: dict[str, Any]) -> TransactionCheck:
         if name in value:
             raise InvalidRequest(f"a check with since is for many documents: it cannot have {name}", pointer=f"/{name}")
     condition = value.get("filter", {})
-    is_judged = is_portable(parse_filter(condition, "/filter").checked().root)
+    is_judged = is_portable(parse_filter(condition, "/filter").checked().root) and fits(condition, SHORT)
     judged = condition if is_judged else portable_part(condition)
     # Between two looks of one read at a group, a document may have changed.
     indexes = indexes_of("since", token.encode(), min)
@@ -201,7 +202,7 @@ def _condition(kind: str, value: Any, key: bytes) -> checks.Check:
                 f"absent must be true, not {shown(value)}: use etag or filter if the document exists", pointer="/absent"
             )
         return checks.revision(key, 0)
-    if not is_portable(parse_filter(value, "/filter").checked().root):
+    if not is_portable(parse_filter(value, "/filter", limits=SHORT).checked().root):
         raise InvalidQuery(
             "the filter of a check must use comparison and logic only, not $regex, $expr or $jsonSchema: "
             "read the document, and check its etag",

@@ -31,7 +31,7 @@ from raftdoc.limits import GRANTS_BYTES_MAX, NS_PER_MS
 from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import is_portable
-from raftdoc.query.spec_size import check_spec_size
+from raftdoc.query.spec_size import PORTABLE
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.access_records import RoleRecord, TokenRecord, UserRecord
 from raftdoc.statemachine.commands import AccessKind
@@ -278,8 +278,7 @@ def check_filters(grants: Sequence[Grant]) -> None:
     for position, grant in enumerate(grants):
         for verb, filter_ in grant.verbs.items():
             place = f"/grants/{position}/verbs/{verb}/filter"
-            check_spec_size(filter_, place, for_apply=True)
-            if filter_ is not None and not is_portable(parse_filter(filter_, place).checked().root):
+            if filter_ is not None and not is_portable(parse_filter(filter_, place, limits=PORTABLE).checked().root):
                 detail = "the filter of a grant compares values: it has no $regex, $expr or $jsonSchema"
                 raise InvalidQuery(detail, pointer=place, mongo_code=BAD_VALUE)
 

@@ -23,6 +23,7 @@ from raftdoc.errors import AccessDenied, DuplicateKey, SchemaViolation
 from raftdoc.query.context import Finder
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.named import only_names_id
+from raftdoc.query.spec_size import LONG
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.guards import check_size_with_grants, filter_of_grants
 from raftdoc.statemachine.outcome import Outcome
@@ -91,7 +92,7 @@ def narrowed(request: Request, database: str, collection: str, filter: JsonValue
     if not others:
         return filter
     whole: JsonValue = {"$and": [*others, filter]}
-    check_size_with_grants(whole, filter)
+    check_size_with_grants(whole, filter, LONG)
     return whole
 
 

@@ -22,6 +22,7 @@ from raftdoc.ids import GroupId, Index
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.plans.bounds import conjunction_of
+from raftdoc.query.spec_size import SHORT
 from raftdoc.statemachine.change_log import end_of
 from raftdoc.statemachine.changes import Change
 
@@ -65,7 +66,7 @@ class Scope:
         self.collection = subject.collection
         self.filter: Filter | None = None
         if subject.filter is not None:
-            asked = parse_filter(subject.filter, "/filter").checked()
+            asked = parse_filter(subject.filter, "/filter", limits=SHORT).checked()
             if not is_portable(asked.root):
                 detail = "the filter of a feed compares values: it has no $regex, $expr or $jsonSchema"
                 raise InvalidQuery(detail, pointer="/filter", mongo_code=BAD_VALUE)

@@ -39,6 +39,7 @@ from raftdoc.errors import KeyExpired, Moved, PreconditionFailed, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.node.node import Node
 from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.spec_size import SHORT
 from raftdoc.query.spread.targets import choices_of_parts
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.checks import Check, CheckKind, placed
@@ -310,7 +311,7 @@ def _asked(
         return places
     parts = numbered(places, spread)
     # The filter of a grant stands in front here. It may name ids too, but the query has not gone by them.
-    choices = [*choices_of_parts(parse_filter(orjson.loads(condition), "/filter"), parts)]
+    choices = [*choices_of_parts(parse_filter(orjson.loads(condition), "/filter", limits=SHORT), parts)]
     asked = next((each for each in choices if all(places[part].group in token for part in each)), choices[0])
     return [places[part] for part in asked]
 

@@ -7,8 +7,8 @@ time.
     plan.upsert_step()         for none
 
 Runs at apply: what is comparison and logic. Pipelines, regular expressions and expressions run here instead, and the
-command carries the new document: apply then checks the revision only. A filter that is too large for apply also runs
-here.
+command carries the new document: apply then checks the revision only. A filter or an update that is too large for apply
+also runs here.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from raftdoc.query.filters.portable import is_portable
 from raftdoc.query.plans.brevity import is_brief
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.sort import Sort, parse_sort
-from raftdoc.query.spec_size import fits
+from raftdoc.query.spec_size import PORTABLE, fits
 from raftdoc.query.updates.update import Update, parse_update
 from raftdoc.query.updates.upsert import document_from
 from raftdoc.statemachine import update_steps
@@ -136,7 +136,7 @@ class Plan:
                 )
                 raise InvalidQuery(detail, pointer="/update", mongo_code=FAILED_TO_PARSE)
         self._change_size = 0 if wanted.is_delete else len(encode_json(wanted.update))
-        self._has_portable_filter = is_portable(self.filter.root) and fits(wanted.filter, for_apply=True)
+        self._has_portable_filter = fits(wanted.filter, PORTABLE) and is_portable(self.filter.root)
         self._upserted: bytes | None = None
 
     @cached_property

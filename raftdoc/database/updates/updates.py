@@ -35,7 +35,7 @@ from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.update_steps import Aim, Answer, ChangeKind
 
 SPEC_PARTS_MAX: Final = 500
-"""Of a filter or an update that is read on the loop: some 3 ms."""
+"""Of the filter and the update of a request that is parsed on the loop: some 3 ms."""
 
 ChangeAt: TypeAlias = Callable[[NodeId, GroupId, Request, str, str, Wanted], Awaitable[Changed | None]]
 """Has a node do a change in a group; None: it cannot be asked."""
@@ -125,5 +125,7 @@ class Updates:
             filter_ = narrowed(request, database, collection, wanted.filter, tells=wanted.tells)
             wanted = wanted.narrowed_to(filter_)
         now_ms, seed = request.now_ms or self._reads.wall_ms(), self._reads.now_ns()
-        is_long = is_long_request(wanted.filter, SPEC_PARTS_MAX) or is_long_request(wanted.update, SPEC_PARTS_MAX)
+        is_long = is_long_request(
+            [wanted.filter, wanted.update, wanted.array_filters, wanted.projection], SPEC_PARTS_MAX
+        )
         return await self._queries.aside(Plan, wanted, now_ms, seed) if is_long else Plan(wanted, now_ms, seed)

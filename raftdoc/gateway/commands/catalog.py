@@ -48,6 +48,7 @@ from raftdoc.node.replica import FULL_AND_BEHIND
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition, parse_index_definition, stored_name
 from raftdoc.query.rules.rules import REFUSE, WARN
+from raftdoc.query.spec_size import SHORT
 from raftdoc.statemachine.commands import encode_options
 from raftdoc.statemachine.outcome import Outcome
 
@@ -718,5 +719,5 @@ def _filter(wanted: JsonValue) -> Any:
         wanted = {**wanted, "name": {"$not": {"$regex": r"^system\."}}}
     if not wanted:
         return lambda _: True
-    parsed = parse_filter(wanted, "/filter").checked()
+    parsed = parse_filter(wanted, "/filter", limits=SHORT).checked()
     return lambda shown: parsed.matches(json_of(shown))

@@ -26,6 +26,7 @@ from raftdoc.gateway.statements import Result, Statements, Want, describe_failur
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of
 from raftdoc.gateway.variables import Variables, has_expression
+from raftdoc.limits import QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.updates.paths import NOT_ALLOWED
 from raftdoc.statemachine.update_steps import Answer
@@ -102,6 +103,23 @@ class Writes:
 
     async def find_and_modify(self, command: Command) -> Body:
         collection = command.collection()
+        read = partial(self._wanted_modification, command, self._database.wall_ms())
+        at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
+        asked, wanted = await self._parser.run(read, command.size, command.request.deadline_ns, at_once_bytes=at_once)
+        request = keyed_request(command, asked)
+        changed = await self._statements.change(command, collection, wanted, request, command.body.get("hint"))
+        state: Body = {"n": int(changed.matched or changed.upserted_id is not None)}
+        if not wanted.is_delete:
+            state["updatedExisting"] = bool(changed.matched)
+        if changed.upserted_id is not None:
+            state["upserted"] = bson_of(changed.upserted_id)
+        text = changed.document or b"null"
+        convert = partial(changed_document, text, is_held=command.is_in_transaction)
+        value = convert() if len(text) <= CONVERTED_AT_ONCE_BYTES_MAX else await self._parser.run_in_turn(convert)
+        return {"lastErrorObject": state, "value": value, "ok": 1.0}
+
+    def _wanted_modification(self, command: Command, now_ms: int) -> tuple[Body, Wanted]:
+        """Return a findAndModify as JSON, and what it asks for."""
         is_delete = command.flag("remove")
         if is_delete == ("update" in command.body):
             raise CommandRefused("Either an update or remove=true must be specified", FAILED_TO_PARSE)
@@ -121,18 +139,7 @@ class Writes:
             bytes_max=self._bytes_max,
         )
         _check_upsert(wanted)
-        wanted = _collated(_with_values(wanted, command.variables(self._database.wall_ms())), command.collation())
-        request = keyed_request(command, asked)
-        changed = await self._statements.change(command, collection, wanted, request, command.body.get("hint"))
-        state: Body = {"n": int(changed.matched or changed.upserted_id is not None)}
-        if not is_delete:
-            state["updatedExisting"] = bool(changed.matched)
-        if changed.upserted_id is not None:
-            state["upserted"] = bson_of(changed.upserted_id)
-        text = changed.document or b"null"
-        convert = partial(changed_document, text, is_held=command.is_in_transaction)
-        value = convert() if len(text) <= CONVERTED_AT_ONCE_BYTES_MAX else await self._parser.run_in_turn(convert)
-        return {"lastErrorObject": state, "value": value, "ok": 1.0}
+        return asked, _collated(_with_values(wanted, command.variables(now_ms)), command.collation())
 
 
 def asked_to_modify(command: Command) -> Body:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from raftdoc.document.path import MISSING
 from raftdoc.errors import escaped, shown
+from raftdoc.query.expressions.branches import candidates_of
 from raftdoc.query.expressions.charges import charged_key
 from raftdoc.query.expressions.compile import check_bindable, compile_operand
 from raftdoc.query.expressions.operands import (
@@ -77,8 +78,11 @@ def _ends_with(codes: list[Code], *, is_wanted: bool) -> bool:
 def _build_or(spec: Value, scope: Scope, pointer: str) -> Code:
     codes = compile_operands(spec, scope, pointer)
     runs = [code.run for code in codes]
+    candidates = candidates_of(spec if isinstance(spec, list) else [spec], scope, pointer)
 
     def run(frame: Frame) -> Value:
+        if candidates is not None:
+            return any(is_true(runs[position](frame)) for position in candidates(frame))
         for run_operand in runs:  # noqa: SIM110 - a generator costs more than the operands
             if is_true(run_operand(frame)):
                 return True
@@ -130,13 +134,14 @@ def _build_switch(spec: Value, scope: Scope, pointer: str) -> Code:
     if not branches:
         raise fault("$switch needs at least one branch", pointer, 40068)
     default = compile_operand(spec["default"], scope, f"{pointer}/default") if "default" in spec else None
-    return _choose(branches, default, pointer)
+    candidates = candidates_of([branch["case"] for branch in spec["branches"]], scope, pointer)
+    return _choose(branches, default, candidates, pointer)
 
 
 def _compile_branches(spec: Value, scope: Scope, pointer: str) -> list[tuple[Code, Code]]:
     if not isinstance(spec, list):
         raise fault(f"the branches of $switch must be an array, not {type_name(spec)}", pointer, 40061)
-    branches = []
+    branches, scope = [], scope.branch()
     for place, branch in enumerate(spec):
         below = f"{pointer}/{place}"
         if not isinstance(branch, dict):
@@ -148,12 +153,17 @@ def _compile_branches(spec: Value, scope: Scope, pointer: str) -> list[tuple[Cod
             raise fault("a branch of $switch needs the member case", below, 40064)
         if "then" not in branch:
             raise fault("a branch of $switch needs the member then", below, 40065)
-        case = compile_operand(branch["case"], scope.branch(), f"{below}/case")
-        branches.append((case, compile_operand(branch["then"], scope.branch(), f"{below}/then")))
+        case = compile_operand(branch["case"], scope, f"{below}/case")
+        branches.append((case, compile_operand(branch["then"], scope, f"{below}/then")))
     return branches
 
 
-def _choose(branches: list[tuple[Code, Code]], default: Code | None, pointer: str) -> Code:
+def _choose(
+    branches: list[tuple[Code, Code]],
+    default: Code | None,
+    candidates: Callable[[Frame], Sequence[int]] | None,
+    pointer: str,
+) -> Code:
     kept = [(case, then) for case, then in branches if not case.is_constant or is_true(case.constant)]
     if kept and kept[0][0].is_constant:
         return kept[0][1]
@@ -161,10 +171,10 @@ def _choose(branches: list[tuple[Code, Code]], default: Code | None, pointer: st
         return default
     if not kept:
         raise fault("no branch of $switch applies, and there is no default", pointer, 40069)
-    runs = [(case.run, then.run) for case, then in kept]
+    runs = [(case.run, then.run) for case, then in branches]
 
     def run(frame: Frame) -> Value:
-        for run_case, run_then in runs:
+        for run_case, run_then in runs if candidates is None else map(runs.__getitem__, candidates(frame)):
             if is_true(run_case(frame)):
                 return run_then(frame)
         if default is None:

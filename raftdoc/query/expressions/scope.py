@@ -117,7 +117,7 @@ class Scope:
 
     def branch(self) -> Scope:
         """Return the scope of an operand that may never be evaluated."""
-        return replace(self, folds=False)
+        return replace(self, folds=False) if self.folds else self
 
     def deeper(self, pointer: str) -> Scope:
         """Return the scope of operands.
@@ -127,7 +127,18 @@ class Scope:
         """
         if self.depth >= EXPRESSION_DEPTH_MAX:
             raise fault(f"an expression can have at most {EXPRESSION_DEPTH_MAX} levels", pointer, OVERFLOW)
-        return replace(self, depth=self.depth + 1)
+        # This runs for each operator, and `replace` takes three times as long.
+        return Scope(
+            self.operators,
+            self.slots,
+            self.outer,
+            self.constants,
+            self.size,
+            self.reading,
+            self.depth + 1,
+            self.folds,
+            self.is_group,
+        )
 
 
 def fault(detail: str, pointer: str, mongo_code: int) -> InvalidQuery:

@@ -35,9 +35,11 @@ SMALL_BYTES: Final = 256
 class Allowance:
     """The remaining tests for the current document, and cached facts about its values."""
 
-    __slots__ = ("_bits", "_keys", "_total", "document", "is_used", "left", "pointer")
+    __slots__ = ("_bits", "_keys", "_total", "document", "is_at_apply", "is_used", "left", "pointer")
 
-    def __init__(self, document: JsonValue = None, pointer: str = "/filter") -> None:
+    def __init__(self, document: JsonValue = None, pointer: str = "/filter", *, is_at_apply: bool = False) -> None:
+        self.is_at_apply = is_at_apply
+        """Whether the count must be that of every release. Then no branch of an `$or` is passed over."""
         self.document = document
         self.pointer = pointer
         self.left = FILTER_TESTS_MAX

@@ -6,18 +6,25 @@ A path is a tuple of names. The empty path is the value itself, inside `$elemMat
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Literal, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raftdoc.document.path import Path
-from raftdoc.document.value import JsonValue, sort_key
+from raftdoc.document.value import RANK_ARRAY, RANK_BINARY, RANK_OBJECT, JsonValue, rank_of, sort_key
 from raftdoc.query.expressions.parsed import Expression
 from raftdoc.query.filters.schema import Schema
+from raftdoc.query.values.branch_index import BRANCHES_MIN, BranchIndex
+from raftdoc.query.values.order import member_key
 from raftdoc.query.values.regex import Pattern
 
 CompareOp = Literal["$eq", "$gt", "$gte", "$lt", "$lte"]
 BitsOp = Literal["$bitsAllSet", "$bitsAllClear", "$bitsAnySet", "$bitsAnyClear"]
+
+LARGE_RANKS: Final = frozenset({RANK_ARRAY, RANK_BINARY, RANK_OBJECT})
+"""Of values that may be large. The work to compare them is counted."""
+_OWN_KEYS: Final = frozenset({int, float, str})
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,14 +39,24 @@ class And:
     children: tuple[Node, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Or:
     children: tuple[Node, ...]
 
+    @cached_property
+    def index(self) -> BranchIndex[Path] | None:
+        """The children by the equalities that they require. None: they are few, or require none."""
+        return _index_of(self.children)
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(frozen=True)
 class Nor:
     children: tuple[Node, ...]
+
+    @cached_property
+    def index(self) -> BranchIndex[Path] | None:
+        """As of Or."""
+        return _index_of(self.children)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,20 +71,38 @@ class Compare:
     value: JsonValue
 
 
+class KeySets(NamedTuple):
+    """The values of an In, for look-ups."""
+
+    small: frozenset[Hashable]
+    """Each by its `member_key`, so texts and plain numbers as they are."""
+    large: frozenset[tuple[Any, ...]]
+    """The sort keys of arrays, objects and binaries."""
+    ranks: frozenset[int]
+    """Of all values."""
+
+
 @dataclass(frozen=True)
 class In:
     path: Path
     values: tuple[JsonValue, ...]
 
     @cached_property
-    def sets(self) -> tuple[frozenset[str], frozenset[tuple[Any, ...]], frozenset[int]]:
-        """The strings, the sort keys of the other values, and the ranks of these keys.
-
-        They are kept, because the positional `$` and a filter with `$expr` make their tests anew for each document.
-        """
-        strings = frozenset(value for value in self.values if isinstance(value, str))
-        others = frozenset(sort_key(value) for value in self.values if not isinstance(value, str))
-        return strings, others, frozenset(key[0] for key in others)
+    def sets(self) -> KeySets:
+        """Kept, because the positional `$` and a filter with `$expr` make their tests anew for each document."""
+        values = self.values
+        kinds = set(map(type, values))
+        if kinds <= _OWN_KEYS:
+            # Each of these types gives a value of its rank when it is called.
+            return KeySets(frozenset(values), frozenset(), frozenset([rank_of(kind()) for kind in kinds]))
+        small, large, ranks = set[Hashable](), set[tuple[Any, ...]](), set[int]()
+        for value in values:
+            ranks.add(rank := rank_of(value))
+            if rank in LARGE_RANKS:
+                large.add(sort_key(value))
+            else:
+                small.add(member_key(value))
+        return KeySets(frozenset(small), frozenset(large), frozenset(ranks))
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,3 +196,28 @@ Node: TypeAlias = (
     | ExprMatch
     | SchemaMatch
 )
+
+
+def _index_of(branches: tuple[Node, ...]) -> BranchIndex[Path] | None:
+    if len(branches) < BRANCHES_MIN:
+        return None
+    index = BranchIndex([_required(branch) for branch in branches])
+    return None if index.is_empty else index
+
+
+def _required(node: Node) -> dict[Path, set[Hashable]]:
+    """Return paths with keys: in a document that matches, each path reaches a value with one of its keys.
+
+    No key is that of an array, so nobody has to make the key of a document's array.
+    """
+    if isinstance(node, In) or (isinstance(node, Compare) and node.op == "$eq"):
+        values = node.values if isinstance(node, In) else (node.value,)
+        return {node.path: set(map(member_key, values))} if node.path and list not in map(type, values) else {}
+    required: dict[Path, set[Hashable]] = {}
+    if isinstance(node, And):
+        for child in node.children:
+            if isinstance(child, ExprMatch):
+                # It may raise an error before the later conditions are tested.
+                break
+            required |= _required(child)
+    return required

@@ -18,34 +18,43 @@ from raftdoc.query.filters.ast import Always, And, ExprMatch, Node, Nor, Not, Or
 from raftdoc.query.filters.matcher import Predicate, compile_filter
 from raftdoc.query.filters.parser import FilterParser
 from raftdoc.query.filters.position import Count, Places, find_positions, place_at
-from raftdoc.query.spec_size import check_spec_size
+from raftdoc.query.spec_size import LONG, SizeLimits, check_spec_size
 
 
 def parse_filter(
-    spec: JsonValue, pointer: str = "", *, variables: frozenset[str] = frozenset(), reading: Reading | None = None
+    spec: JsonValue,
+    pointer: str = "",
+    *,
+    variables: frozenset[str] = frozenset(),
+    reading: Reading | None = None,
+    limits: SizeLimits = LONG,
 ) -> Filter:
     """Return the filter of a specification. `variables` are the names that `$expr` may use as `$$name`.
 
-    `reading` belongs to the pipeline that contains the filter.
+    `reading` belongs to the pipeline that contains the filter. Apply and the loop must name lower `limits`. The tests
+    of such a filter are counted as in every release.
 
     Raises:
         InvalidQuery: it is not a valid filter. The pointer is below `pointer`.
     """
-    check_spec_size(spec, pointer)
-    parser = FilterParser(variables, reading)
-    return Filter(parser.parse(spec, pointer), parser.fault)
+    check_spec_size(spec, pointer, limits)
+    parser = FilterParser(variables, reading, limits.listed_count)
+    return Filter(parser.parse(spec, pointer), parser.fault, is_at_apply=limits is not LONG)
 
 
 class Filter:
     """A parsed filter. `root` is its AST. Several threads may use it at the same time."""
 
-    __slots__ = ("_fault", "_idle", "_placing", "condition_count", "root", "uses_expressions")
+    __slots__ = ("_fault", "_idle", "_is_at_apply", "_placing", "condition_count", "root", "uses_expressions")
 
-    def __init__(self, root: Node, fault: InvalidQuery | None = None, *, placing: Node | None = None) -> None:
+    def __init__(
+        self, root: Node, fault: InvalidQuery | None = None, *, placing: Node | None = None, is_at_apply: bool = False
+    ) -> None:
         """`placing` is the part that gives the positional `$` its element; None: the whole filter does."""
         self.root = root
         self._placing = placing or root
         self._fault = fault
+        self._is_at_apply = is_at_apply
         self.condition_count = condition_count(root)
         self.uses_expressions = _uses_expressions(root)
         self._idle: list[tuple[Predicate, Allowance]] = []
@@ -63,7 +72,7 @@ class Filter:
 
     def bind(self, context: Context | None) -> Predicate:
         """Return the function to call for every document of one run."""
-        return compile_filter(self.root, context, Allowance())
+        return compile_filter(self.root, context, Allowance(is_at_apply=self._is_at_apply))
 
     def matches(self, document: dict[str, JsonValue], context: Context | None = None) -> bool:
         """Return whether the document matches.
@@ -80,7 +89,7 @@ class Filter:
         try:
             compiled = self._idle.pop()
         except IndexError:
-            allowance = Allowance()
+            allowance = Allowance(is_at_apply=self._is_at_apply)
             compiled = compile_filter(self.root, None, allowance), allowance
         predicate, allowance = compiled
         if allowance.is_used:

@@ -6,7 +6,7 @@ With the empty path, it tests the subject itself.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Final, TypeAlias
 
 from raftdoc.document.path import MISSING, Path, Reached, is_object, values_at
@@ -14,7 +14,14 @@ from raftdoc.document.value import JsonValue
 from raftdoc.limits import FILTER_TESTS_MAX
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.parsed import Expression
-from raftdoc.query.filters.allowance import REACHED_TESTS, Allowance, condition_count, value_count
+from raftdoc.query.filters.allowance import (
+    KEY_BYTES_PER_TEST,
+    REACHED_TESTS,
+    Allowance,
+    condition_count,
+    json_size,
+    value_count,
+)
 from raftdoc.query.filters.ast import (
     All,
     Always,
@@ -48,6 +55,7 @@ from raftdoc.query.filters.predicates import (
 )
 from raftdoc.query.filters.schema import Schema
 from raftdoc.query.filters.schema_match import schema_test
+from raftdoc.query.values.order import member_key
 
 Predicate: TypeAlias = Callable[[JsonValue], bool]
 
@@ -113,10 +121,10 @@ def compile_node(node: Node, context: Context | None, allowance: Allowance) -> P
             return lambda _subject: result
         case And(children):
             return _all_of([compile_node(child, context, allowance) for child in children])
-        case Or(children):
-            return _any_of([compile_node(child, context, allowance) for child in children])
-        case Nor(children):
-            return _negated(_any_of([compile_node(child, context, allowance) for child in children]))
+        case Or():
+            return _any_branch(node, context, allowance)
+        case Nor():
+            return _negated(_any_branch(node, context, allowance))
         case Not(child):
             return _negated(compile_node(child, context, allowance))
         case All(_, children):
@@ -146,6 +154,35 @@ def _any_of(predicates: list[Predicate]) -> Predicate:
         first, second = predicates
         return lambda subject: first(subject) or second(subject)
     return lambda subject: any(predicate(subject) for predicate in predicates)
+
+
+def _any_branch(node: Or | Nor, context: Context | None, allowance: Allowance) -> Predicate:
+    """Return whether a child matches. Of many children, only those are compiled and tested whose equalities hold."""
+    children, index = node.children, None if allowance.is_at_apply else node.index
+    if index is None:
+        return _any_of([compile_node(child, context, allowance) for child in children])
+    compiled: dict[int, Predicate] = {}
+
+    def predicate(subject: JsonValue) -> bool:
+        for position in index.candidates(lambda path: _keys_at(subject, path, allowance)):
+            if position not in compiled:
+                compiled[position] = compile_node(children[position], context, allowance)
+            if compiled[position](subject):
+                return True
+        return False
+
+    return predicate
+
+
+def _keys_at(subject: JsonValue, path: Path, allowance: Allowance) -> set[Hashable]:
+    """Return the keys of the values at a path, other than arrays. A missing value equals null."""
+    keys = set()
+    for reached in values_at(subject, path, spend=allowance.spend):  # type: ignore[arg-type]
+        if isinstance(reached, dict):
+            allowance.spend(json_size(reached) // KEY_BYTES_PER_TEST)
+        if not isinstance(reached, list):
+            keys.add(member_key(None if reached is MISSING else reached))
+    return keys
 
 
 def _negated(predicate: Predicate) -> Predicate:

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Final, NoReturn, cast
 
 from raftdoc.document.path import Path
-from raftdoc.document.tagged import binary_of, tag_of
+from raftdoc.document.tagged import binary_of, check_tagged, tag_of
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidQuery, shown
+from raftdoc.errors import InvalidDocument, InvalidQuery, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.limits import FILTER_DEPTH_MAX, FILTER_VALUES_MAX, INTEGER_MAX
 from raftdoc.query.filters.ast import (
@@ -74,7 +74,8 @@ def _not_equal(path: Path, value: JsonValue, pointer: str) -> Node:
 def _in(path: Path, value: JsonValue, pointer: str) -> Node:
     if not isinstance(value, list):
         fail(f"$in and $nin need an array, not {type_name(value)}", pointer)
-    _check_count(value, pointer)
+    if _are_scalars(value):
+        return In(path, tuple(value))
     patterns: dict[int, Node] = {}
     for place, member in enumerate(value):
         if isinstance(member, dict):
@@ -91,9 +92,25 @@ def _in(path: Path, value: JsonValue, pointer: str) -> Node:
     return Or((In(path, tuple(values)), *patterns.values()) if values else tuple(patterns.values()))
 
 
-def _check_count(values: list[JsonValue], pointer: str) -> None:
-    if len(values) > FILTER_VALUES_MAX:
-        fail(f"a list in a filter can have at most {FILTER_VALUES_MAX} values, not {len(values)}", pointer)
+def _are_scalars(values: list[JsonValue]) -> bool:
+    """Return whether all values are valid scalars, as in most long lists. This makes no pointers for errors."""
+    kinds = set(map(type, values))
+    if list in kinds:
+        return False
+    try:
+        for value in values if dict in kinds else ():
+            if isinstance(value, dict):
+                if tag_of(value) is None:
+                    return False
+                check_tagged(value)
+    except InvalidDocument:
+        return False
+    return True
+
+
+def _check_count(values: list[JsonValue], count_max: int, pointer: str) -> None:
+    if len(values) > count_max:
+        fail(f"a list in a filter can have at most {count_max} values, not {len(values)}", pointer)
 
 
 def _not_in(path: Path, value: JsonValue, pointer: str) -> Node:
@@ -234,7 +251,7 @@ def _why_incomparable(name: str, value: JsonValue) -> str | None:
 def _spelling_within(value: JsonValue) -> str | None:
     """Return the first name of `_SPELLINGS` at any depth. The `$numberLong` of a `$date` is part of that tag."""
     if isinstance(value, list):
-        members = value
+        members = value if {list, dict} & set(map(type, value)) else []
     elif isinstance(value, dict) and tag_of(value) is None:
         if (first := next(iter(value), "")) in _SPELLINGS:
             return first
@@ -242,7 +259,7 @@ def _spelling_within(value: JsonValue) -> str | None:
     else:
         return None
     for member in members:
-        if isinstance(member, list | dict) and (tag := _spelling_within(member)) is not None:
+        if isinstance(member, (list, dict)) and (tag := _spelling_within(member)) is not None:
             return tag
     return None
 
@@ -273,7 +290,8 @@ ParseObject = Callable[[dict[str, JsonValue], str, int], Node]
 class FieldReader:
     """Parses the operators of a field. `parse_object` is the parser of whole filters, for `$elemMatch`."""
 
-    def __init__(self, parse_object: ParseObject) -> None:
+    def __init__(self, parse_object: ParseObject, listed_max: int) -> None:
+        self._listed_max = listed_max
         self._parse_object = parse_object
         self.fault: InvalidQuery | None = None
         """What requests cannot ask any more, but older logs may have: see `Filter.checked`."""
@@ -308,6 +326,8 @@ class FieldReader:
     def _operator(self, path: Path, name: str, spec: dict[str, JsonValue], pointer: str, depth: int) -> Node:
         value = spec[name]
         if (reader := READERS.get(name)) is not None:
+            if name in ("$in", "$nin") and isinstance(value, list):
+                _check_count(value, self._listed_max, pointer)
             self._note_incomparable(name, value, pointer)
             return reader(path, value, pointer)
         if name == "$regex":
@@ -339,7 +359,7 @@ class FieldReader:
             fail(f"$all needs an array, not {type_name(value)}", pointer)
         if not value:
             return Always(False)
-        _check_count(value, pointer)
+        _check_count(value, FILTER_VALUES_MAX, pointer)
         is_elements = isinstance(value[0], dict) and next(iter(value[0]), "") == "$elemMatch"
         children = [
             self._all_member(path, member, child_pointer(pointer, str(place)), depth, is_elements=is_elements)

@@ -27,10 +27,12 @@ _SERVER_CODE: Final = frozenset({"$where", "$function", "$accumulator"})
 class FilterParser:
     """One parse. `variables` are the names that `$expr` may use as `$$name`."""
 
-    def __init__(self, variables: frozenset[str], reading: Reading | None) -> None:
+    def __init__(self, variables: frozenset[str], reading: Reading | None, listed_max: int) -> None:
         self._variables = variables
         self._reading = reading
-        self._field = FieldReader(lambda spec, pointer, depth: self.parse(spec, pointer, depth, is_root=False))
+        self._field = FieldReader(
+            lambda spec, pointer, depth: self.parse(spec, pointer, depth, is_root=False), listed_max
+        )
 
     @property
     def fault(self) -> InvalidQuery | None:
@@ -99,7 +101,7 @@ class FilterParser:
             fail("this operator needs an array of at least one filter", pointer)
         children = []
         for place, spec in enumerate(value):
-            at = child_pointer(pointer, str(place))
+            at = f"{pointer}/{place}"
             if not isinstance(spec, dict):
                 fail(f"a filter must be an object, not {type_name(spec)}", at)
             children.append(self.parse(spec, at, depth + 1, is_root=is_root))

@@ -7,8 +7,10 @@ or an update that has one is evaluated on the node that received the request, an
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any, Final, assert_never
 
+from raftdoc.document.json_writer import encode_json
 from raftdoc.document.value import JsonValue
 from raftdoc.limits import FILTER_VALUES_MAX
 from raftdoc.query.filters.ast import (
@@ -33,10 +35,12 @@ from raftdoc.query.filters.ast import (
 )
 from raftdoc.query.filters.equalities import equalities
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.spec_size import fits
+from raftdoc.query.spec_size import PORTABLE, SHORT, fits
 from raftdoc.query.values.regex import is_pattern
 
 _NAMING: Final = frozenset({"$eq", "$in", "$all"})
+TRIED_CONDITIONS_MAX: Final = 16
+"""Of a filter that is too long for apply. The others are left out without a look at their size."""
 
 
 def is_portable(node: Node) -> bool:
@@ -54,10 +58,10 @@ def is_portable(node: Node) -> bool:
 
 def portable_part(filter: JsonValue) -> JsonValue:
     """Return the conditions of a filter that every replica evaluates alike: a document that matches the filter matches
-    them too. None: it has no such conditions."""
-    if filter and is_portable(parse_filter(filter).root):
+    them too. None: it has no such conditions. Conditions that would make the result too long for apply are left out."""
+    if filter and fits(filter, SHORT) and is_portable(parse_filter(filter).root):
         return filter
-    conditions = list(_conditions(filter))
+    conditions = _short(list(islice(_conditions(filter), SHORT.part_count)))
     judged: list[JsonValue] = [condition for condition in conditions if is_portable(parse_filter(condition).root)]
     implied: list[JsonValue] = [
         {path: {"$in": values}}
@@ -65,9 +69,34 @@ def portable_part(filter: JsonValue) -> JsonValue:
         for path, values in equalities(condition.get("$expr")).items()
         if len(values) <= FILTER_VALUES_MAX
     ]
-    if implied and fits({"$and": judged + implied}, for_apply=True):
+    if implied and fits({"$and": judged + implied}, PORTABLE):
         judged += implied
     return {"$and": judged} if judged else None
+
+
+def _short(conditions: list[dict[str, Any]]) -> list[dict[str, JsonValue]]:
+    """Return as many conditions as apply takes together. Those of the id come first: see `_conditions`."""
+    if fits({"$and": [*conditions]}, SHORT):
+        return conditions
+    by_id = [_without_repeats(each) for each in conditions if "_id" in each]
+    kept: list[dict[str, JsonValue]] = []
+    for condition in [*by_id, *[each for each in conditions if "_id" not in each]][:TRIED_CONDITIONS_MAX]:
+        if fits({"$and": [*kept, condition]}, SHORT):
+            kept.append(condition)
+    return kept
+
+
+def _without_repeats(condition: dict[str, Any]) -> dict[str, JsonValue]:
+    """Return a condition on the id. If its list is still too long, it names every part, and so may be left out."""
+    match condition:
+        case {"_id": {"$in": [*ids]}}:
+            distinct: dict[bytes, JsonValue] = {}
+            for id in ids:
+                distinct[encode_json(id)] = id
+                if len(distinct) > FILTER_VALUES_MAX:
+                    return condition
+            return {"_id": {"$in": [*distinct.values()]}}
+    return condition
 
 
 def _conditions(filter: Any) -> Iterator[dict[str, JsonValue]]:

@@ -18,8 +18,6 @@ from raftdoc.document.value import (
     RANK_ARRAY,
     RANK_BINARY,
     RANK_NULL,
-    RANK_NUMBER,
-    RANK_OBJECT,
     TAG_RANKS,
     JsonValue,
     rank_of,
@@ -28,7 +26,8 @@ from raftdoc.document.value import (
 )
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 from raftdoc.query.filters.allowance import COMPARED_BYTES_PER_TEST, TAGGED_TESTS, Allowance
-from raftdoc.query.filters.ast import Bits, Compare, CompareOp, In, Mod, Regex, TypeIs
+from raftdoc.query.filters.ast import LARGE_RANKS, Bits, Compare, CompareOp, In, Mod, Regex, TypeIs
+from raftdoc.query.values.order import member_key
 from raftdoc.query.values.type_names import NUMBER_TYPES, type_name
 
 Test: TypeAlias = Callable[[Reached], bool]
@@ -40,9 +39,6 @@ _ORDER: Final[dict[CompareOp, Callable[[Any, Any], bool]]] = {
     "$lt": operator.lt,
     "$lte": operator.le,
 }
-
-
-_LARGE_RANKS: Final = frozenset({RANK_ARRAY, RANK_BINARY, RANK_OBJECT})
 
 
 def compare_test(node: Compare, allowance: Allowance) -> Test:
@@ -58,7 +54,7 @@ def compare_test(node: Compare, allowance: Allowance) -> Test:
     if isinstance(value, int | float):
         return _number_test(node.op, value, allowance)
     wanted = sort_key(value)
-    if wanted[0] in _LARGE_RANKS:
+    if wanted[0] in LARGE_RANKS:
         return _large_test(wanted, node.op, allowance)
     return _tagged_test(wanted, compare, allowance)
 
@@ -122,21 +118,18 @@ def _large_test(wanted: tuple[Any, ...], op: CompareOp, allowance: Allowance) ->
 
 def in_test(node: In, allowance: Allowance) -> Test:
     """Return the test of membership: a hash look-up, whatever the number of values."""
-    strings, others, ranks = node.sets
-    has_null = (RANK_NULL,) in others
+    small, large, ranks = node.sets
+    has_null = RANK_NULL in ranks
     key = allowance.key
 
     def test(reached: Reached) -> bool:
-        if type(reached) is str:
-            return reached in strings
+        kind = type(reached)
+        if kind is str or kind is int or kind is float:
+            return reached in small
         if reached is MISSING:
             return has_null
-        if type(reached) is int:
-            return (RANK_NUMBER, reached) in others
-        if isinstance(reached, list | dict):
-            rank = rank_of(reached)
-            return rank in ranks and (key(reached) if rank in _LARGE_RANKS else sort_key(reached)) in others
-        return sort_key(reached) in others
+        rank = rank_of(reached)
+        return rank in ranks and (key(reached) in large if rank in LARGE_RANKS else member_key(reached) in small)
 
     return test
 

@@ -22,7 +22,7 @@ from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
 from raftdoc.limits import INDEX_DEFINITION_BYTES_MAX, INDEX_FIELDS_MAX, TTL_S_MAX
 from raftdoc.query.filters.ast import And, Compare, Exists, In, Node, Or, TypeIs
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.spec_size import check_spec_size
+from raftdoc.query.spec_size import PORTABLE
 
 ID_INDEX_NAME: Final = "_id_"
 """The dialect's name for the order of the documents themselves."""
@@ -178,8 +178,7 @@ def _partial_root(value: JsonValue, pointer: str) -> Node | None:
         return None
     if not isinstance(value, dict):
         raise _fault(f"partial must be a filter (an object), not {shown(value)}", pointer)
-    check_spec_size(value, pointer, for_apply=True)
-    root = parse_filter(value, pointer).root
+    root = parse_filter(value, pointer, limits=PORTABLE).root
     _check_partial(root, pointer)
     return root
 

@@ -32,6 +32,7 @@ from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.work import TESTS_PER_STEP, DocumentWork
+from raftdoc.query.spec_size import SHORT
 
 KEY_TOO_LONG: Final = 17280
 PARALLEL_ARRAYS: Final = 171
@@ -73,7 +74,9 @@ class IndexKeyMaker:
         self._parent = _common_parent(self._paths)
         self._descending = tuple([direction < 0 for _, direction in definition.fields])
         self._sparse = definition.sparse
-        self._filter: Filter | None = None if definition.partial is None else parse_filter(definition.partial)
+        self._filter: Filter | None = (
+            None if definition.partial is None else parse_filter(definition.partial, limits=SHORT)
+        )
         self._plain = (False,) * len(definition.fields)
         self._array = (True,)
         self._none = IndexEntries({}, self._plain)

@@ -19,7 +19,7 @@ from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Reading
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.query.spec_size import fits
+from raftdoc.query.spec_size import SHORT, fits
 from raftdoc.query.spread.rows import check_memory, merged, rows_of
 from raftdoc.query.spread.share import Needed, ShareAnswer
 from raftdoc.query.stages.facet import Facet
@@ -138,7 +138,7 @@ def _valid(filter: JsonValue) -> JsonValue:
 
 def _fits(filter: JsonValue) -> bool:
     """Return whether a filter is small enough for the pipeline of `split.share_of_join`."""
-    return fits([{"$match": filter}])
+    return fits([{"$match": filter}], SHORT)
 
 
 def _held(documents: Items, pointer: str) -> Generator[None, None, list[Document]]:

@@ -13,6 +13,7 @@ from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.query.filters.allowance import value_count
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.sort import SORT_FIELDS_MAX
+from raftdoc.query.spec_size import SizeLimits
 from raftdoc.query.updates.moment import Moment
 from raftdoc.query.updates.numbers import is_identical
 from raftdoc.query.updates.tree import Act
@@ -226,7 +227,7 @@ def parse_pull_all(argument: JsonValue, pointer: str) -> Act:
     return _cull("$pullAll", pointer, lambda element, _: member_key(element) in unwanted)
 
 
-def parse_pull(argument: JsonValue, pointer: str) -> tuple[Act, Filter | None]:
+def parse_pull(argument: JsonValue, pointer: str, limits: SizeLimits) -> tuple[Act, Filter | None]:
     """Return the change for `$pull`, and its filter: for conditions on a value, or on the members of an object.
 
     Raises:
@@ -236,9 +237,9 @@ def parse_pull(argument: JsonValue, pointer: str) -> tuple[Act, Filter | None]:
         key = sort_key(argument)
         return _cull("$pull", pointer, lambda element, _: sort_key(element) == key), None
     if next(iter(argument), "").startswith("$") and not _is_logic(argument):
-        condition = parse_filter({"element": argument}, pointer)
+        condition = parse_filter({"element": argument}, pointer, limits=limits)
         return _cull("$pull", pointer, _meets_as_value(condition, pointer), condition), condition
-    condition = parse_filter(argument, pointer)
+    condition = parse_filter(argument, pointer, limits=limits)
 
     def is_unwanted(element: JsonValue, moment: Moment) -> bool:
         return isinstance(element, dict) and is_object(element) and moment.meets(element, condition, pointer)

@@ -17,6 +17,7 @@ from raftdoc.errors import InvalidQuery, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, OVERFLOW, TYPE_MISMATCH
 from raftdoc.limits import DOCUMENT_DEPTH_MAX
 from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.spec_size import SizeLimits
 from raftdoc.query.updates.tree import DOLLAR_NAME, EMPTY_NAME, EVERY, POSITIONAL, is_array_step
 
 NOT_ALLOWED: Final = 224
@@ -59,7 +60,7 @@ def is_dynamic(path: Path) -> bool:
     return any(name == POSITIONAL or is_array_step(name) for name in path)
 
 
-def parse_array_filters(value: JsonValue, pointer: str) -> dict[str, Filter]:
+def parse_array_filters(value: JsonValue, pointer: str, limits: SizeLimits) -> dict[str, Filter]:
     """Return the array filters by their identifiers.
 
     Raises:
@@ -79,7 +80,7 @@ def parse_array_filters(value: JsonValue, pointer: str) -> dict[str, Filter]:
                 f"an array filter must be an object, not {shown(spec)}", pointer=place, mongo_code=TYPE_MISMATCH
             )
         # Errors of the filter itself are reported before errors of the array filter.
-        filter = parse_filter(spec, place)
+        filter = parse_filter(spec, place, limits=limits)
         if filter.uses_expressions:
             raise InvalidQuery("an array filter cannot use $expr", pointer=place, mongo_code=NOT_ALLOWED)
         identifier = _identifier(spec, place)

@@ -26,7 +26,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.filters.allowance import value_count
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.portable import is_portable
-from raftdoc.query.spec_size import SpecSize
+from raftdoc.query.spec_size import LONG, PORTABLE, SizeLimits, SpecSize
 from raftdoc.query.updates.arrays import parse_add_to_set, parse_pop, parse_pull, parse_pull_all, parse_push
 from raftdoc.query.updates.moment import Moment
 from raftdoc.query.updates.numbers import (
@@ -112,8 +112,15 @@ class Update:
         return _with_same_id(document, changed)
 
 
-def parse_update(spec: JsonValue, array_filters: JsonValue = None, pointer: str = "", level: int = LEVEL_MAX) -> Update:
-    """Return the update of a request, for a level of the cluster.
+def parse_update(
+    spec: JsonValue,
+    array_filters: JsonValue = None,
+    pointer: str = "",
+    level: int = LEVEL_MAX,
+    *,
+    limits: SizeLimits = LONG,
+) -> Update:
+    """Return the update of a request, for a level of the cluster. One that is too long for apply is not portable.
 
     Raises:
         InvalidQuery: the update is not valid; the pointer leads to the fault. `array_filters` is next to the update.
@@ -129,17 +136,27 @@ def parse_update(spec: JsonValue, array_filters: JsonValue = None, pointer: str 
         _check_no_array_filters(array_filters, beside, "a replacement")
         check_storable(spec, pointer)
         return Update(spec, portable=True)
-    _check_spec_size(spec, array_filters, pointer)
-    return _parse_operators(spec, parse_array_filters(array_filters, beside), pointer, beside, level)
+    if _fits_apply(spec, array_filters):
+        limits = PORTABLE
+    else:
+        _size_of(spec, array_filters, pointer, limits)
+    return _parse_operators(spec, parse_array_filters(array_filters, beside, limits), pointer, beside, level, limits)
 
 
-def _check_spec_size(spec: dict[str, JsonValue], array_filters: JsonValue, pointer: str) -> None:
-    """Check the number of paths and conditions. Each name of a path counts, but values that are only stored do not.
+def _fits_apply(spec: dict[str, JsonValue], array_filters: JsonValue) -> bool:
+    try:
+        return not _size_of(spec, array_filters, "", PORTABLE).has_long_list
+    except InvalidQuery:
+        return False
+
+
+def _size_of(spec: dict[str, JsonValue], array_filters: JsonValue, pointer: str, limits: SizeLimits) -> SpecSize:
+    """Count the paths and conditions. Each name of a path counts, but values that are only stored do not.
 
     Raises:
         InvalidQuery: there are too many.
     """
-    count = SpecSize(pointer, for_apply=True)
+    count = SpecSize(pointer, limits)
     count.take(array_filters)
     for operator, arguments in spec.items():
         if isinstance(arguments, dict):
@@ -149,6 +166,7 @@ def _check_spec_size(spec: dict[str, JsonValue], array_filters: JsonValue, point
             count.take(arguments)
         else:
             count.take_parts(len(arguments) if isinstance(arguments, dict) else 1)
+    return count
 
 
 def _targets(arguments: dict[str, JsonValue]) -> list[str]:
@@ -161,9 +179,14 @@ def _check_no_array_filters(array_filters: JsonValue, pointer: str, what: str) -
 
 
 def _parse_operators(
-    spec: dict[str, JsonValue], filters: dict[str, Filter], pointer: str, filters_pointer: str, level: int
+    spec: dict[str, JsonValue],
+    filters: dict[str, Filter],
+    pointer: str,
+    filters_pointer: str,
+    level: int,
+    limits: SizeLimits,
 ) -> Update:
-    parser = _Parser(filters)
+    parser = _Parser(filters, limits)
     for operator, arguments in spec.items():
         place = f"{pointer}/{escaped(operator)}"
         if operator not in OPERATORS:
@@ -183,13 +206,15 @@ def _parse_operators(
     if level >= CHECKED_LEVEL:
         for condition in conditions:
             condition.checked()
-    return Update(parser.root, portable=all(is_portable(condition.root) for condition in conditions), level=level)
+    portable = limits is PORTABLE and all(is_portable(condition.root) for condition in conditions)
+    return Update(parser.root, portable=portable, level=level)
 
 
 class _Parser:
     """Builds the tree of one update."""
 
-    def __init__(self, filters: dict[str, Filter]) -> None:
+    def __init__(self, filters: dict[str, Filter], limits: SizeLimits) -> None:
+        self._limits = limits
         self.root = ObjectNode()
         self.used: set[str] = set()
         """The identifiers of array filters."""
@@ -234,7 +259,7 @@ class _Parser:
             case "$currentDate":
                 return parse_current_date(argument, pointer)
         assert operator == "$pull", operator
-        act, condition = parse_pull(argument, pointer)
+        act, condition = parse_pull(argument, pointer, self._limits)
         if condition is not None:
             self.conditions.append(condition)
         return act

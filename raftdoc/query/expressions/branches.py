@@ -1,0 +1,87 @@
+"""Long lists of conditions, as of `$switch` and `$or`: only those are evaluated whose equalities hold.
+
+{"$and": [{"$eq": ["$_id", 7]}, {"$gt": ["$qty", 0]}]}        is false, without an error, unless `$_id` is 7
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from typing import TypeAlias
+
+from raftdoc.document.path import MISSING
+from raftdoc.document.tagged import tag_of
+from raftdoc.errors import InvalidDocument
+from raftdoc.query.expressions.compile import compile_operand
+from raftdoc.query.expressions.scope import Frame, Scope, Value
+from raftdoc.query.values.branch_index import BRANCHES_MIN, BranchIndex
+from raftdoc.query.values.order import member_key
+
+Required: TypeAlias = dict[str, set[Hashable]]
+"""Field paths and variables, each with the keys of the values that it may have."""
+
+
+def candidates_of(conditions: Sequence[Value], scope: Scope, pointer: str) -> Callable[[Frame], Sequence[int]] | None:
+    """Return a function that gives the positions of the valid conditions that may be true. None: all may be."""
+    if len(conditions) < BRANCHES_MIN:
+        return None
+    required = [_required(condition) for condition in conditions]
+    index = BranchIndex(required)
+    if index.is_empty:
+        return None
+    runs = {name: compile_operand(name, scope, pointer).run for name in set[str]().union(*required)}
+
+    def candidates(frame: Frame) -> Sequence[int]:
+        return index.candidates(lambda name: _keys(runs[name](frame)) or ())
+
+    return candidates
+
+
+def _required(condition: Value) -> Required:
+    match condition:
+        case {"$eq": [left, right]}:
+            return _one_of(left, [right]) or _one_of(right, [left])
+        case {"$in": [reference, [*operands]]}:
+            return _one_of(reference, operands)
+        case {"$and": [*operands]}:
+            return _leading(operands)
+        case {"$or": [operand]}:
+            return _required(operand)
+    return {}
+
+
+def _leading(operands: Sequence[Value]) -> Required:
+    """Return the equalities at the beginning of an `$and`. An operand of another kind may raise an error."""
+    required: Required = {}
+    for operand in operands:
+        own = _required(operand)
+        required |= own
+        if not own or not operand.keys() & {"$eq", "$in"}:
+            break
+    return required
+
+
+def _one_of(reference: Value, operands: Sequence[Value]) -> Required:
+    if not _is_reference(reference):
+        return {}
+    keys: set[Hashable] = set()
+    for operand in operands:
+        value = operand.get("$literal", operand) if isinstance(operand, dict) else operand
+        if _is_reference(operand) or (own := _keys(value)) is None:
+            return {}
+        keys.update(own)
+    return {reference: keys}
+
+
+def _keys(value: Value) -> tuple[Hashable] | None:
+    """Return the key of a scalar. None: it is another value."""
+    if value is MISSING or isinstance(value, list) or (isinstance(value, dict) and tag_of(value) is None):
+        return None
+    try:
+        return (member_key(value),)
+    except InvalidDocument:
+        # `$literal` takes a tag with any content.
+        return None
+
+
+def _is_reference(operand: Value) -> bool:
+    return isinstance(operand, str) and operand.startswith("$")

@@ -1,0 +1,74 @@
+"""A long `$or`, `$nor` or `$switch` looks its branches up, and answers as if it had tried them one by one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftdoc.errors import InvalidQuery
+from raftdoc.query.expressions.expression import Context, evaluate, parse_expression
+from raftdoc.query.filters.filter import parse_filter
+from raftdoc.query.filters.portable import portable_part
+from raftdoc.query.spec_size import SHORT
+from raftdoc.query.values.branch_index import BRANCHES_MIN, BranchIndex
+from tests.query import some
+
+lists = st.builds(lambda values: {"$in": values}, st.lists(some.values, max_size=3))
+branches = st.dictionaries(some.paths, some.values | lists, min_size=1, max_size=3) | some.filters
+
+fields = st.sampled_from(["$a", "$b", "$a.b", "$$ROOT.c"])
+constants = some.scalars | some.dates | st.builds(lambda value: {"$literal": value}, some.values)
+comparisons = st.one_of(
+    st.builds(lambda field, value: {"$eq": [field, value]}, fields, constants),
+    st.builds(lambda field, value: {"$eq": [value, field]}, fields, constants | fields),
+    st.builds(lambda field, values: {"$in": [field, values]}, fields, st.lists(constants, max_size=2)),
+    st.sampled_from([{"$gt": [{"$abs": "$d"}, 1]}, False]),
+)
+cases = comparisons | st.builds(lambda operands: {"$and": operands}, st.lists(comparisons, min_size=1, max_size=3))
+
+
+@given(st.lists(branches, min_size=BRANCHES_MIN, max_size=12), st.lists(some.documents, max_size=6))
+def test_a_filter_matches_if_a_branch_does(branches: list[Any], documents: list[Any]) -> None:
+    any_of, none_of = parse_filter({"$or": branches}), parse_filter({"$nor": branches})
+    for document in documents:
+        expected = any(parse_filter(branch).matches(document) for branch in branches)
+        assert (any_of.matches(document), none_of.matches(document)) == (expected, not expected)
+
+
+def outcome(spec: Any, document: Any) -> Any:
+    try:
+        return evaluate(parse_expression(spec, ""), document, Context())
+    except InvalidQuery as error:
+        return error.detail
+
+
+@given(st.lists(cases, min_size=BRANCHES_MIN, max_size=12), st.lists(some.documents, max_size=4))
+def test_a_switch_takes_the_first_case_that_is_true_or_fails(cases: list[Any], documents: list[Any]) -> None:
+    switch = {"branches": [{"case": case, "then": number} for number, case in enumerate(cases)], "default": None}
+    for document in documents:
+        outcomes = [(number, outcome(case, document)) for number, case in enumerate(cases)]
+        number, first = next((each for each in outcomes if each[1] is not False), (None, False))
+        assert outcome({"$switch": switch}, document) == (first if isinstance(first, str) else number)
+        assert outcome({"$or": cases}, document) == first
+
+
+def test_composite_keys_leave_one_candidate() -> None:
+    index = BranchIndex([{"row": {number // 50}, "column": {number % 50}} for number in range(2500)])
+    assert index.candidates({"row": [7], "column": [9]}.__getitem__) == [359]
+    assert index.candidates({"row": [7], "column": [50]}.__getitem__) == []
+
+
+def test_apply_counts_the_tests_of_every_branch() -> None:
+    spec: Any = {"$or": [{"a": number} for number in range(100)]}
+    document: Any = {"a": [-1] * 10}
+    assert parse_filter(spec, limits=SHORT).judge(document) == (False, 1000)
+    assert parse_filter(spec).judge(document) == (False, 10)
+
+
+def test_the_check_of_a_long_filter_keeps_what_is_short() -> None:
+    long: Any = {"$in": list(range(5000))}
+    assert portable_part({"a": long, "b": 1}) == {"$and": [{"b": 1}]}
+    assert portable_part({"_id": long}) is None
+    assert portable_part({"_id": {"$in": [1, 2] * 5000}}) == {"$and": [{"_id": {"$in": [1, 2]}}]}
