@@ -94,7 +94,7 @@ class In:
         kinds = set(map(type, values))
         if kinds <= _OWN_KEYS:
             # Each of these types gives a value of its rank when it is called.
-            return KeySets(frozenset(values), frozenset(), frozenset([rank_of(kind()) for kind in kinds]))
+            return KeySets(frozenset[Any](values), frozenset(), frozenset([rank_of(kind()) for kind in kinds]))
         small, large, ranks = set[Hashable](), set[tuple[Any, ...]](), set[int]()
         for value in values:
             ranks.add(rank := rank_of(value))

@@ -10,6 +10,7 @@ from raftdoc.query.plans.bounds import conjunction_of
 from raftdoc.query.spread.share import Parts
 
 ID_PATH = ("_id",)
+IDS_PER_PIECE = 128
 
 
 def parts_for(filter: Filter, parts: Parts) -> list[int]:
@@ -20,9 +21,23 @@ def parts_for(filter: Filter, parts: Parts) -> list[int]:
 def choices_of_parts(filter: Filter, parts: Parts) -> Iterator[list[int]]:
     """Yield the parts of each condition that fixes ids, and then all. Each choice has every document that matches."""
     for node in _naming_ids(filter.root):
-        (condition,) = conjunction_of(node).conditions
-        yield sorted({parts.part_of(interval.low.key) for interval in condition.intervals}) or [0]
+        found: set[int] = set()
+        for piece in _pieces(node):
+            (condition,) = conjunction_of(piece).conditions
+            found.update([parts.part_of(interval.low.key) for interval in condition.intervals])
+            if len(found) == parts.count:
+                break
+        yield sorted(found) or [0]
     yield list(range(parts.count))
+
+
+def _pieces(node: Node) -> Iterator[Node]:
+    """Yield a long list in pieces: this runs on the loop, and the first ones nearly always name every part."""
+    if isinstance(node, In):
+        for start in range(0, len(node.values), IDS_PER_PIECE):
+            yield In(node.path, node.values[start : start + IDS_PER_PIECE])
+    else:
+        yield node
 
 
 def _naming_ids(node: Node) -> Iterator[Node]:
