@@ -44,6 +44,8 @@ _ID_BYTES: Final = 12
 def is_as_sent(documents: bytes, decoded: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether the codec would write the documents again as they came: then it has lost nothing."""
     # In another object, `_id` stays where it is.
+    if len(decoded) == 1:
+        return bson.encode({"": decoded[0]})[_BEFORE:-1] == documents
     return b"".join([bson.encode({"": document})[_BEFORE:-1] for document in decoded]) == documents
 
 

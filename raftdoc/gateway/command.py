@@ -18,13 +18,13 @@ from raftdoc.access.grants import Verb
 from raftdoc.access.scram import Exchange
 from raftdoc.database.requests import Request
 from raftdoc.document import JsonValue, parse_name
-from raftdoc.errors import InvalidName, shown
+from raftdoc.errors import InvalidName, InvalidRequest, shown
 from raftdoc.errors.mongo_codes import BAD_VALUE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.absent import reason_for
 from raftdoc.gateway.collations import AS_STORED, Collation
 from raftdoc.gateway.drivers import Driver
 from raftdoc.gateway.failures import UNKNOWN_FIELD, UNKNOWN_WRITE_CONCERN, CommandRefused
-from raftdoc.gateway.framing import Body
+from raftdoc.gateway.framing import Body, Converted
 from raftdoc.gateway.values import json_of
 from raftdoc.gateway.variables import Variables
 from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
@@ -48,6 +48,9 @@ EVERYWHERE: Final = frozenset(
 )
 """Fields that every command may have, and that are read here, or by what looks for its session."""
 
+
+LONG_MEMBERS: Final = ("filter", "query", "pipeline", "update", "arrayFilters", "projection", "fields", "let")
+"""Those that commands read by `Command.json`."""
 
 WITH_COLLATION: Final = frozenset({"find", "aggregate", "count", "distinct", "findAndModify", "findandmodify"})
 """Commands that can compare texts without letter case; updates and deletions say it in each statement."""
@@ -101,6 +104,7 @@ class Session:
 class Command:
     __slots__ = (
         "body",
+        "converted",
         "database",
         "has_denied_write",
         "is_feed",
@@ -126,6 +130,8 @@ class Command:
         self.session = session
         self.request = Request(now_ns + REQUEST_TIMEOUT_MS_MAX * NS_PER_MS, caller=session.caller)
         self.size = size
+        self.converted: Converted | None = None
+        """See `convert_ahead`."""
         self.nodes_wanted = 0
         """How many are to acknowledge its writes."""
         self.started_ns = now_ns
@@ -247,7 +253,13 @@ class Command:
             InvalidDocument: it has a type that JSON cannot hold.
         """
         value = self.body.get(name)
-        return None if value is None else json_of(value)
+        if self.converted is None or id(value) not in self.converted:
+            return None if value is None else json_of(value)
+        # Only one caller gets it, because the caller may change it.
+        made: JsonValue | InvalidRequest = self.converted.pop(id(value))[1]
+        if isinstance(made, InvalidRequest):
+            raise made
+        return made
 
     def variables(self, now_ms: int) -> Variables:
         """Return the variables that the command defines for its expressions."""
@@ -281,11 +293,27 @@ class Command:
         return value
 
 
+def convert_ahead(body: Body) -> Converted:
+    """Return what `Command.json` makes of the members that can be long.
+
+    The thread that parses a large message does this: 100,000 ObjectIds would hold the loop for a tenth of a second.
+    """
+    explained = body.get("explain")
+    converted: Converted = {}
+    for value in map((explained if isinstance(explained, dict) else body).get, LONG_MEMBERS):
+        if isinstance(value, dict | list):
+            try:
+                converted[id(value)] = value, json_of(value)
+            except InvalidRequest as error:
+                converted[id(value)] = value, error
+    return converted
+
+
 def flag_of(body: Body, name: str, default: bool = False) -> bool:
     value = body.get(name, default)
     if value is None:
         return default
-    if not isinstance(value, bool | int | float):
+    if not isinstance(value, (int, float)):
         raise CommandRefused(f"{name} must be true or false, not {shown_bson(value)}", TYPE_MISMATCH)
     return bool(value)
 
@@ -294,6 +322,8 @@ def integer_of(body: Body, name: str, default: int) -> int:
     value = body.get(name)
     if value is None:
         return default
+    if type(value) is int and value >= 0:
+        return value
     if isinstance(value, bool) or not isinstance(value, int | float) or not float(value).is_integer():
         raise CommandRefused(f"{name} must be a whole number, not {shown_bson(value)}", TYPE_MISMATCH)
     if value < 0:
@@ -339,11 +369,12 @@ def checked_namespace(database: str, collection: str | None = None) -> str:
     Raises:
         CommandRefused: one cannot.
     """
-    for name in (database,) if collection is None else (database, collection):
-        try:
-            parse_name(name)
-        except InvalidName as error:
-            raise CommandRefused(f"Invalid namespace: {error.detail}", INVALID_NAMESPACE) from None
+    try:
+        parse_name(database)
+        if collection is not None:
+            parse_name(collection)
+    except InvalidName as error:
+        raise CommandRefused(f"Invalid namespace: {error.detail}", INVALID_NAMESPACE) from None
     return collection or ""
 
 

@@ -20,6 +20,8 @@ from raftdoc.transport.entrance import is_local
 
 AHEAD_BYTES_MAX: Final = 64 * KIB
 """What a client may send ahead while it is answered; more is left in the socket."""
+STRANGER_BYTES_MAX: Final = 64 * KIB
+"""Of a message of somebody who has not logged in, in a cluster with users: a login takes less than 4 KiB."""
 TAKEN_AT_ONCE: Final = 32
 """Messages that a client has sent ahead, and that are answered without a wait."""
 SPEAKS_PLAIN: Final = "this port speaks MongoDB's protocol without TLS: the URI must not have tls=true"
@@ -41,7 +43,7 @@ class Host(Protocol):
         """Forget a connection. This may be called more than once."""
 
     def bytes_max(self, session: Session) -> int:
-        """Return how long a message of a client may be."""
+        """Return how long a message of a client may be: at least STRANGER_BYTES_MAX."""
 
     def refused(self, address: str, reason: str) -> None:
         """Take note of a caller who was refused without an answer, or is not understood."""
@@ -111,7 +113,7 @@ class Connection(asyncio.Protocol):
         self._is_taking_up = True
         taken = 0
         try:
-            while not (self.is_busy or self._is_full or self.is_closing) and self._take_next():
+            while self._data and not (self.is_busy or self._is_full or self.is_closing) and self._take_next():
                 taken += 1
                 if taken == TAKEN_AT_ONCE:
                     # Other connections want their turn as well.
@@ -122,8 +124,10 @@ class Connection(asyncio.Protocol):
             self.abort()
             raise
         self._is_taking_up = False
-        self._adjust_reading()
-        self._leave_if_done()
+        if self._data or not self._is_reading:
+            self._adjust_reading()
+        if self.session.is_gone:
+            self._leave_if_done()
 
     def _adjust_reading(self) -> None:
         """Read as long as little is here, or the next message needs more."""
@@ -147,9 +151,8 @@ class Connection(asyncio.Protocol):
         if len(data) < self._wanted:
             return False
         try:
-            length = parse_header(data).length
-            most = self._host.bytes_max(self.session)
-            if length > most:
+            length = parse_header(data)[0]
+            if length > STRANGER_BYTES_MAX and length > (most := self._host.bytes_max(self.session)):
                 raise BadFrame(f"a message of {length} bytes: before the login it must have at most {most}")
         except BadFrame as error:
             self._refuse_frame(error)

@@ -108,11 +108,12 @@ class Dispatcher:
             name: replace(row, fields=row.fields | harmless_for(name) | EVERYWHERE | {name})
             for name, row in rows.items()
         }
+        self._reads = frozenset([name for name, row in rows.items() if CHANGES.isdisjoint(_verbs(row, {}))])
 
     def is_read(self, message: Message) -> bool:
         """Return whether a command changes nothing: it can be given up when its client is gone."""
-        row = self._rows.get(next(iter(message.body), ""))
-        return row is not None and not CHANGES & {*_verbs(row, message.body)}
+        body = message.body
+        return next(iter(body), "") in self._reads and not ("pipeline" in body and is_writing(body["pipeline"]))
 
     def check_open(self, message: Message, session: Session) -> None:
         """Refuse the answer to a read without a login, if this node has learned meanwhile that the cluster is locked.
@@ -133,6 +134,7 @@ class Dispatcher:
         if message.fault is not None:
             raise CommandRefused(message.fault)
         command = Command(message.body, session, self._database.now_ns(), size)
+        command.converted = message.converted
         row = self._rows.get(command.name)
         if row is None:
             instead = INSTEAD.get(command.name)
@@ -144,7 +146,8 @@ class Dispatcher:
             if command.name in ENDS:
                 self.transactions.drop_intents(command)
             raise
-        check_key(command)
+        if "txnNumber" in message.body:
+            check_key(command)
         if command.nodes_wanted > 1 and command.nodes_wanted > len(self._database.nodes()):
             return self._do_in_doubt(command, row)
         return self._do_any(command, row)
@@ -152,10 +155,11 @@ class Dispatcher:
     def _do_any(self, command: Command, row: Row) -> Answer:
         if row.is_for_anybody:
             return row.handle(command)
-        verbs = _verbs(row, command.body)
-        if self._audit is None or not self._audit.has(verbs, is_change=not ALWAYS_NOTED.isdisjoint(verbs)):
-            return self._do(command, row)
-        return self._do_audited(self._audit, command, row)
+        if self._audit is not None:
+            verbs = _verbs(row, command.body)
+            if self._audit.has(verbs, is_change=not ALWAYS_NOTED.isdisjoint(verbs)):
+                return self._do_audited(self._audit, command, row)
+        return self._do(command, row)
 
     async def _do_in_doubt(self, command: Command, row: Row) -> Body:
         """Do a command that is to be acknowledged by more nodes than there are: it is done, and its client told."""

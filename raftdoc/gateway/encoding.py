@@ -36,7 +36,7 @@ _ELEMENT_HEADS: Final = tuple([b"\x03%d\0" % place for place in range(10_000)])
 """The type and the name of each document in an array."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class DocumentArray:
     """The documents of a cursor's batch as an array of BSON. `framing` copies it into the answer."""
 
@@ -50,6 +50,8 @@ class DocumentArray:
 def array_of(documents: Sequence[bytes]) -> DocumentArray:
     """Return the array of documents that are BSON already."""
     count = len(documents)
+    if count == 1:
+        return DocumentArray(b"%b\x030\0%b\0" % (_INT32.pack(len(documents[0]) + 8), documents[0]), 1)
     parts = [b""] * (2 * count)
     parts[::2] = _ELEMENT_HEADS[:count] if count <= len(_ELEMENT_HEADS) else [b"\x03%d\0" % n for n in range(count)]
     parts[1::2] = documents

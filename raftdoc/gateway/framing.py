@@ -10,7 +10,8 @@ Source: the specification of OP_MSG.
 from __future__ import annotations
 
 import struct
-from typing import Any, Final, NamedTuple, TypeAlias
+from dataclasses import dataclass, replace
+from typing import Any, Final, TypeAlias
 
 import bson
 from bson.codec_options import CodecOptions, DatetimeConversion
@@ -25,6 +26,8 @@ from raftdoc.limits import MONGO_MESSAGE_BYTES_MAX
 
 Body: TypeAlias = "dict[str, Any]"
 """A command or an answer: values of Python and of `bson`."""
+Converted: TypeAlias = "dict[int, tuple[Any, Any]]"
+"""By the `id` of a value: the value, so that no other gets that `id`, and its JSON or the error that refuses it."""
 
 HEADER: Final = struct.Struct("<iiii")
 OP_REPLY: Final = 1
@@ -49,8 +52,9 @@ _INT32: Final = struct.Struct("<i")
 _UINT32: Final = struct.Struct("<I")
 _REPLY: Final = struct.Struct("<iqii")
 _REPLY_BYTES: Final = HEADER.size + _REPLY.size
-_CURSOR_START: Final = struct.Struct("<i8si")
-"""Of an answer with a cursor: its length, type and name of the first member, and the length of that."""
+_ID_AND_NAMESPACE: Final = struct.Struct("<4sq4si")
+"""The members of a cursor behind its batch, up to the text of the namespace."""
+_OK: Final = b"\x01ok\0" + struct.pack("<d", 1.0)
 _MORE_FLAGS: Final = _UINT32.pack(MORE_TO_COME)
 _COMPRESSED_OPCODE: Final = _INT32.pack(OP_COMPRESSED)
 _COMPRESSED_BYTES_MIN: Final = HEADER.size + compression.HEAD_BYTES
@@ -63,14 +67,8 @@ class BadFrame(RaftdocError):
     title = "This is not a message of the protocol"
 
 
-class Header(NamedTuple):
-    length: int
-    """Of the whole message."""
-    id: int
-    opcode: int
-
-
-class Message(NamedTuple):
+@dataclass(slots=True)
+class Message:
     id: int
     body: Body
     """The command, with the documents of all sequences in their places."""
@@ -83,10 +81,12 @@ class Message(NamedTuple):
     """What the answer is to be compressed with."""
     is_streamed: bool = False
     """A hello that gets one answer after the other, until one is an error."""
+    converted: Converted | None = None
+    """Of a large message: see `command.convert_ahead`."""
 
 
-def parse_header(data: bytes | bytearray) -> Header:
-    """Return the header at the beginning of the data.
+def parse_header(data: bytes | bytearray) -> tuple[int, int, int]:
+    """Return what the header at the beginning of the data says: the length of the whole message, id and opcode.
 
     Raises:
         BadFrame: no message begins so.
@@ -96,7 +96,7 @@ def parse_header(data: bytes | bytearray) -> Header:
         raise BadFrame(f"unknown opcode {opcode}")
     if not HEADER.size + DOCUMENT_BYTES_MIN <= length <= MONGO_MESSAGE_BYTES_MAX:
         raise BadFrame(f"a message of {length} bytes: it must have at most {MONGO_MESSAGE_BYTES_MAX}")
-    return Header(length, id, opcode)
+    return length, id, opcode
 
 
 def is_compressed(data: bytes) -> bool:
@@ -123,25 +123,25 @@ def parse_message(data: bytes) -> Message:
     Raises:
         BadFrame: its parts do not fit together.
     """
-    header = parse_header(data)
-    assert header.length == len(data), (header, len(data))
+    length, id, opcode = parse_header(data)
+    assert length == len(data), (length, len(data))
     try:
-        if header.opcode == OP_COMPRESSED:
+        if opcode == OP_COMPRESSED:
             content = compression.unpack(data[HEADER.size :])
-            plain = HEADER.pack(HEADER.size + len(content.data), header.id, 0, content.opcode) + content.data
+            plain = HEADER.pack(HEADER.size + len(content.data), id, 0, content.opcode) + content.data
             if content.opcode == OP_COMPRESSED:
                 raise BadFrame("it is compressed twice")
             message = parse_message(plain)
             if message.is_streamed and len(data) <= STREAMED_BYTES_MAX:
                 # Its answers stay plain, for `promises_more`. Clients take either.
                 return message
-            return message._replace(compressor=content.compressor, is_streamed=False)
-        return _parse_query(header, data) if header.opcode == OP_QUERY else _parse_msg(header, data)
+            return replace(message, compressor=content.compressor, is_streamed=False)
+        return _parse_query(id, data) if opcode == OP_QUERY else _parse_msg(id, data)
     except (BSONError, struct.error, ValueError, IndexError) as error:
         raise BadFrame(f"the content is damaged: {str(error)[:200]}") from None
 
 
-def _parse_msg(header: Header, data: bytes) -> Message:
+def _parse_msg(id: int, data: bytes) -> Message:
     (flags,) = _UINT32.unpack_from(data, HEADER.size)
     unknown = flags & _FLAGS_THAT_MUST_BE_KNOWN & ~(CHECKSUM_PRESENT | MORE_TO_COME)
     if unknown:
@@ -160,8 +160,8 @@ def _parse_msg(header: Header, data: bytes) -> Message:
         at += size
         if kind == 0 and body is None:
             # Its own length was that of the section, so it is one document.
-            (body, *_), found = _decoded(section)
-            fault = fault or found
+            documents, found = _decoded(section)
+            body, fault = documents[0], fault or found
         elif kind == 1:
             name_end = section.index(0, _INT32.size)
             name = section[_INT32.size : name_end].decode()
@@ -174,9 +174,12 @@ def _parse_msg(header: Header, data: bytes) -> Message:
             raise BadFrame("two commands in one message" if kind == 0 else f"unknown kind of section {kind}")
     if body is None:
         raise BadFrame("no command in the message")
-    both = body.keys() & sequences.keys()
-    if both:
-        raise BadFrame(f"{min(both)!r} is there twice")
+    if sequences:
+        if both := body.keys() & sequences.keys():
+            raise BadFrame(f"{min(both)!r} is there twice")
+        body |= sequences
+    if not flags:
+        return Message(id, body, fault=fault)
     is_streamed = (
         bool(flags & EXHAUST_ALLOWED)
         and "maxAwaitTimeMS" in body
@@ -184,7 +187,7 @@ def _parse_msg(header: Header, data: bytes) -> Message:
         and len(data) <= STREAMED_BYTES_MAX
     )
     is_answered = not flags & MORE_TO_COME
-    return Message(header.id, body | sequences, is_answered=is_answered, fault=fault, is_streamed=is_streamed)
+    return Message(id, body, is_answered=is_answered, fault=fault, is_streamed=is_streamed)
 
 
 def _decoded(content: bytes) -> tuple[list[Body], str | None]:
@@ -199,7 +202,7 @@ def _decoded(content: bytes) -> tuple[list[Body], str | None]:
         return [{}], f"the BSON is damaged: {str(error)[:200]}"
 
 
-def _parse_query(header: Header, data: bytes) -> Message:
+def _parse_query(id: int, data: bytes) -> Message:
     """Return the command of an OP_QUERY: flags, name of the collection, how many to skip and to return, command."""
     at = HEADER.size + _INT32.size
     name_end = data.index(0, at)
@@ -211,12 +214,15 @@ def _parse_query(header: Header, data: bytes) -> Message:
     (size,) = _INT32.unpack_from(data, at)
     # A second document may follow, which names the fields of the answer: no client sends one with a command.
     (body, *_), fault = _decoded(data[at : at + max(size, 0)])
-    return Message(header.id, {**body, "$db": database}, is_old=True, fault=fault)
+    return Message(id, {**body, "$db": database}, is_old=True, fault=fault)
 
 
-def encode_answer(request: Message, body: Body) -> bytes:
-    """Return the answer to a message."""
-    content = _encode_body(body)
+def encode_answer(request: Message, body: Body, last: bytes = b"") -> bytes:
+    """Return the answer to a message. `last`: members behind those of the body, as `encode_members` returns them."""
+    members = _encode_cursor(body) if "cursor" in body else None
+    if members is None:
+        members = encode_members(body)
+    content = b"".join((_INT32.pack(DOCUMENT_BYTES_MIN + len(members) + len(last)), members, last, b"\0"))
     if request.is_old:
         head = HEADER.pack(_REPLY_BYTES + len(content), 0, request.id, OP_REPLY) + _REPLY.pack(0, 0, 0, 1)
         return head + content
@@ -227,19 +233,29 @@ def encode_answer(request: Message, body: Body) -> bytes:
     return HEADER.pack(size, 0, request.id, OP_MSG) + b"\0\0\0\0\0" + content
 
 
-def _encode_body(body: Body) -> bytes:
-    """Return the BSON of an answer. The batch of a cursor, which is the first member of the first, may be bytes."""
-    cursor = body.get("cursor")
-    name, batch = next(iter(cursor.items())) if type(cursor) is dict and cursor else ("", None)
+def encode_members(body: Body) -> bytes:
+    """Return the BSON of an object without its length and its end."""
+    return bson.encode(body)[_INT32.size : -1]
+
+
+def _encode_cursor(body: Body) -> bytes | None:
+    """Return the members of an answer whose batch is bytes already; None: the codec has to write it."""
+    cursor = body["cursor"]
+    name = "firstBatch" if "firstBatch" in cursor else "nextBatch"
+    batch = cursor.get(name)
     if type(batch) is not DocumentArray:
-        return bson.encode(body)
-    empty = bson.encode(body | {"cursor": body["cursor"] | {name: ()}})
-    size, head, cursor_size = _CURSOR_START.unpack_from(empty)
-    assert head == b"\x03cursor\0", head
-    more = len(batch.data) - DOCUMENT_BYTES_MIN
-    at = _CURSOR_START.size + len(name) + 2
-    start = _CURSOR_START.pack(size + more, head, cursor_size + more)
-    return b"".join((start, empty[_CURSOR_START.size : at], batch.data, empty[at + DOCUMENT_BYTES_MIN :]))
+        return None
+    if len(cursor) == 3:
+        namespace = cursor["ns"].encode()
+        rest = _ID_AND_NAMESPACE.pack(b"\x12id", cursor["id"], b"\x02ns", len(namespace) + 1) + namespace + b"\0"
+    else:
+        rest = encode_members({other: value for other, value in cursor.items() if other != name})
+    if len(body) == 2 and body.get("ok") == 1:
+        others = _OK
+    else:
+        others = encode_members({other: value for other, value in body.items() if other != "cursor"})
+    size = _INT32.pack(DOCUMENT_BYTES_MIN + len(name) + 2 + len(batch.data) + len(rest))
+    return b"".join((b"\x03cursor\0", size, b"\x04", name.encode(), b"\0", batch.data, rest, b"\0", others))
 
 
 def promises_more(answer: bytes) -> bool:

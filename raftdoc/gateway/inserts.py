@@ -77,6 +77,8 @@ class Inserts:
             create = self._create_one if len(items) == 1 else partial(self._create_many, command, is_ordered=is_ordered)
             place = _Place(request, command.database, collection)
             refused = await in_database(self._database, command, partial(create, place, items))
+        if not refused:
+            return refused
         async for position, error in paced(refused.items()):
             if isinstance(error, DuplicateKey) and error.index is None and error.key is None:
                 error.key = encode_json({"_id": items[position].id}).decode()

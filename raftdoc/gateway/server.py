@@ -17,9 +17,9 @@ from bson.timestamp import Timestamp
 from raftdoc.database.access.audit import Audit
 from raftdoc.database.database import Database
 from raftdoc.errors import DeadlineExceeded, Fatal, InvalidRequest, OverBudget, RaftdocError, TooLarge, Unavailable
-from raftdoc.gateway.command import Answer, Session
+from raftdoc.gateway.command import Answer, Session, convert_ahead
 from raftdoc.gateway.compression import Compressor
-from raftdoc.gateway.connection import Connection
+from raftdoc.gateway.connection import STRANGER_BYTES_MAX, Connection
 from raftdoc.gateway.dispatcher import Dispatcher
 from raftdoc.gateway.failures import CommandRefused, describe
 from raftdoc.gateway.framing import (
@@ -28,13 +28,14 @@ from raftdoc.gateway.framing import (
     Message,
     compress_answer,
     encode_answer,
+    encode_members,
     is_compressed,
     parse_message,
     size_of,
 )
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.underway import Underway
-from raftdoc.limits import KIB, MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_S, PARSED_AT_ONCE_BYTES_MAX
+from raftdoc.limits import MIB, MONGO_MESSAGE_BYTES_MAX, NS_PER_MS, NS_PER_S, PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.telemetry.metrics import Registry
 from raftdoc.transport.entrance import ClientTls, Entrance
@@ -48,8 +49,6 @@ LARGE_BYTES_MIN: Final = 1 * MIB
 """Of a message that waits for its turn. The parser has room for smaller ones from a driver's pool of 100."""
 WAITING_BYTES_MAX: Final = 512 * MIB
 """Of all large messages that are not parsed yet."""
-STRANGER_BYTES_MAX: Final = 64 * KIB
-"""Of a message of somebody who has not logged in, in a cluster with users: a login takes less than 4 KiB."""
 NEEDS_TLS: Final = "this port speaks MongoDB's protocol with TLS only: the URI must have tls=true"
 
 
@@ -73,7 +72,7 @@ class GatewayServer:
         self._now_ns = database.now_ns
         self._standstills = Standstills(database.now_ns, self._drop_waiting)
         self._wall_ms = database.wall_ms
-        self._last_time = Timestamp(0, 0)
+        self._time_s, self._time_member, self._time_until_ns = 0, b"", database.now_ns()
         self._dispatcher = Dispatcher(database, settings, self._parser, random, audit)
         self._ids = count(1)
         self._work: dict[asyncio.Future[bytes | None], Connection] = {}
@@ -166,8 +165,11 @@ class GatewayServer:
         A task for it would take as long as the read.
         """
         try:
-            size = self._check_size(connection, data)
-            message = None if size > PARSED_AT_ONCE_BYTES_MAX or is_compressed(data) else parse_message(data)
+            if is_compressed(data):
+                size, message = self._check_size(connection, data), None
+            else:
+                size = len(data)
+                message = None if size > PARSED_AT_ONCE_BYTES_MAX else parse_message(data)
         except BadFrame as error:
             connection.refuse(error)
             return
@@ -188,13 +190,11 @@ class GatewayServer:
             connection.work = work
 
     def _check_size(self, connection: Connection, data: bytes) -> int:
-        """Return how long a message is when nothing of it is compressed.
+        """Return how long a compressed message is when it is unpacked.
 
         Raises:
             BadFrame: longer than messages of this client may be.
         """
-        if not is_compressed(data):
-            return len(data)
         size, most = size_of(data), self.bytes_max(connection.session)
         if size > most:
             raise BadFrame(f"a message of {size} bytes: before the login it must have at most {most}")
@@ -203,7 +203,7 @@ class GatewayServer:
     def _work_on(
         self, connection: Connection, answer: Coroutine[None, None, bytes | None]
     ) -> asyncio.Future[bytes | None]:
-        work = asyncio.ensure_future(answer)
+        work = asyncio.get_running_loop().create_task(answer)
         self._work[work] = connection
         work.add_done_callback(partial(self._answered, connection))
         return work
@@ -243,7 +243,7 @@ class GatewayServer:
         Raises:
             RaftdocError: the message is damaged, or too many others wait.
         """
-        parse = partial(parse_message, data)
+        parse = partial(_parse_large, data)
         if size < LARGE_BYTES_MIN:
             return await self._parser.run(parse, size, self._now_ns() + PARSE_S_MAX * NS_PER_S)
         if self._waiting_bytes + size > WAITING_BYTES_MAX:
@@ -281,15 +281,15 @@ class GatewayServer:
 
     def _encoded(self, connection: Connection, message: Message, body: Body) -> bytes | None:
         self._commands.value += 1
-        self._underway.end(connection.session, message.id, body, self._now_ns())
+        now_ns = self._now_ns()
+        self._underway.end(connection.session, message.id, body, now_ns)
         if not message.is_answered:
             return None
-        # Drivers ask later reads of a session to be as new: all of them are. A $clusterTime, which they would send with
-        # every command from then on, says nothing more, and costs them a twentieth of a read.
-        body["operationTime"] = self._operation_time()
+        if now_ns >= self._time_until_ns:
+            self._advance_time(now_ns)
         refusal: RaftdocError
         try:
-            answer = encode_answer(message, body)
+            answer = encode_answer(message, body, self._time_member)
             if len(answer) <= MONGO_MESSAGE_BYTES_MAX:
                 return answer
             # A driver would end the connection, and say nothing of the reason.
@@ -304,12 +304,16 @@ class GatewayServer:
         self._dispatcher.cursors.close_unsent(body)
         return encode_answer(message, describe(refusal, message.body))
 
-    def _operation_time(self) -> Timestamp:
-        """Return a time that never goes back."""
-        seconds = self._wall_ms() // 1000
-        if seconds > self._last_time.time:
-            self._last_time = Timestamp(seconds, 1)
-        return self._last_time
+    def _advance_time(self, now_ns: int) -> None:
+        """Make the `operationTime` of all answers in this second. It never goes back.
+
+        Drivers ask later reads of a session to be as new: all of them are. A $clusterTime, which they would send with
+        every command from then on, says nothing more, and costs them a twentieth of a read.
+        """
+        seconds, ms = divmod(self._wall_ms(), 1000)
+        self._time_s = max(self._time_s, seconds)
+        self._time_member = encode_members({"operationTime": Timestamp(self._time_s, 1)})
+        self._time_until_ns = now_ns + (1000 - ms) * NS_PER_MS
 
     def _answered(self, connection: Connection, work: asyncio.Future[bytes | None]) -> None:
         del self._work[work]
@@ -328,3 +332,9 @@ class GatewayServer:
             connection.abort()
             if isinstance(error, Fatal):
                 self._on_fatal(error)
+
+
+def _parse_large(data: bytes) -> Message:
+    message = parse_message(data)
+    message.converted = convert_ahead(message.body)
+    return message

@@ -10,7 +10,7 @@ from raftdoc.database.cancellation import told_if_cancelled
 from raftdoc.database.diagnostics.activity import WHOLE, Doing
 from raftdoc.database.diagnostics.slow import QUERY_BYTES_MAX, SlowLog
 from raftdoc.errors import Conflict, InvalidRequest
-from raftdoc.gateway.command import Answer, Command, Session, settled
+from raftdoc.gateway.command import Answer, Command, Session
 from raftdoc.gateway.connection import Connection
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.hints import in_order
@@ -41,11 +41,11 @@ class Underway:
         Raises:
             Cancelled: somebody has cancelled it.
         """
-
-        def is_cancelled() -> bool:
-            return session.command is not None and session.command.request.is_cancelled
-
-        return await told_if_cancelled(settled(answer), is_cancelled)
+        if isinstance(answer, dict):
+            return answer
+        return await told_if_cancelled(
+            answer, lambda: session.command is not None and session.command.request.is_cancelled
+        )
 
     def doing(self) -> Iterator[tuple[Doing, bool]]:
         for connection in self._connections:

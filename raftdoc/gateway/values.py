@@ -42,6 +42,8 @@ DEPTH_MAX: Final = 200
 _ALIKE: Final = frozenset({str, int, bool, type(None)})
 """Types of values that are the same in both."""
 
+_SHORT_LIST_MAX: Final = 16
+
 _EPOCH: Final = datetime(1970, 1, 1)
 _USUAL_MS: Final = range(-(1 << 45), 1 << 47)
 """Dates from the year 855 to 6429, which Python's own calendar has."""
@@ -84,6 +86,8 @@ def _json_of(value: Any, levels_left: int) -> Any:
             made[name] = member if type(member) in _ALIKE else _member_of(name, member, levels_left)
         return made
     if kind is list:
+        if len(value) > _SHORT_LIST_MAX and (made_at_once := _list_of_one_type(value)) is not None:
+            return made_at_once
         return [
             element if type(element) in _ALIKE else _member_of(place, element, levels_left)
             for place, element in enumerate(value)
@@ -92,6 +96,18 @@ def _json_of(value: Any, levels_left: int) -> Any:
     if write is None:
         raise InvalidDocument(f"{_REFUSED.get(kind, kind.__name__)} cannot be stored", pointer="")
     return write(value)
+
+
+def _list_of_one_type(values: list[Any]) -> list[Any] | None:
+    """Return a list as JSON if that needs no decision for each element, as with the ids of `$in`; else None."""
+    kinds = set(map(type, values))
+    if kinds <= _ALIKE:
+        return values.copy()
+    if len(kinds) == 1 and (write := WRITERS.get(kinds.pop())) is not None:
+        # The caller finds the error again, with its place.
+        with suppress(InvalidDocument):
+            return [*map(write, values)]
+    return None
 
 
 def _member_of(step: str | int, member: Any, levels_left: int) -> Any:

@@ -10,8 +10,9 @@ from pymongo import AsyncMongoClient
 from world import World
 
 from raftdoc.gateway.compression import COMPRESSORS, Content, pack
+from raftdoc.gateway.connection import STRANGER_BYTES_MAX
 from raftdoc.gateway.framing import OP_COMPRESSED, BadFrame, Message, parse_message, size_of
-from raftdoc.gateway.server import STRANGER_BYTES_MAX, GatewayServer
+from raftdoc.gateway.server import GatewayServer
 from raftdoc.limits import MONGO_MESSAGE_BYTES_MAX
 
 from .users import add_user

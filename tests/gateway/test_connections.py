@@ -14,9 +14,9 @@ from pymongo.errors import BulkWriteError, OperationFailure, WriteError
 from world import World
 
 from raftdoc.gateway.command import Session
-from raftdoc.gateway.connection import AHEAD_BYTES_MAX, Connection
+from raftdoc.gateway.connection import AHEAD_BYTES_MAX, STRANGER_BYTES_MAX, Connection
 from raftdoc.gateway.framing import BadFrame
-from raftdoc.gateway.server import NEEDS_TLS, STRANGER_BYTES_MAX, GatewayServer
+from raftdoc.gateway.server import NEEDS_TLS, GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import DOCUMENT_BYTES_MAX, MONGO_MESSAGE_BYTES_MAX
 from raftdoc.telemetry.metrics import Registry

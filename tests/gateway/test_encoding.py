@@ -15,7 +15,7 @@ from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.bson_cache import ENTRY_BYTES, BsonCache
 from raftdoc.gateway.converter import LOOKED_UP_MAX, Converter
 from raftdoc.gateway.encoding import PIECE_BYTES, array_of, encode_documents
-from raftdoc.gateway.framing import Message, encode_answer
+from raftdoc.gateway.framing import Message, encode_answer, encode_members
 from raftdoc.gateway.values import bson_document
 from raftdoc.node.parser import Parser
 from tests.document.values import scalars
@@ -38,11 +38,22 @@ documents = st.dictionaries(names.filter(lambda name: name != "$date"), values, 
 
 
 def answer(batch: Any, name: str = "firstBatch") -> bytes:
-    return encode_answer(Message(7, {}), {"cursor": {name: batch, "id": Int64(5), "ns": "a.b"}, "ok": 1.0})
+    return encode_answer(Message(7, {}), {"cursor": {name: batch, "id": Int64(5), "ns": "a.é"}, "ok": 1.0})
+
+
+@pytest.mark.parametrize(("in_cursor", "beside"), [({}, {}), ({"a": 1}, {}), ({}, {"b": 2})])
+def test_members_beside_a_batch_keep_their_order(in_cursor: dict[str, int], beside: dict[str, int]) -> None:
+    def body(batch: Any) -> dict[str, Any]:
+        return {"cursor": {"nextBatch": batch, "id": Int64(0), "ns": "a.b", **in_cursor}, "ok": 1.0, **beside}
+
+    made = encode_answer(Message(7, {}), body(array_of([bson.encode({"x": 1})])), encode_members({"last": 3}))
+    assert made[21:] == bson.encode(body([{"x": 1}]) | {"last": 3})
 
 
 @given(st.lists(documents, max_size=3), st.sampled_from(["firstBatch", "nextBatch"]))
-@example([{"a": 1, "_id": {"$date": "0001-01-01T00:00:00.001Z"}, "b": [{"$date": "1969-12-31T23:59:59.999Z"}]}], "a")
+@example(
+    [{"a": 1, "_id": {"$date": "0001-01-01T00:00:00.001Z"}, "b": [{"$date": "1969-12-31T23:59:59.999Z"}]}], "nextBatch"
+)
 def test_an_answer_has_the_bytes_of_the_plain_conversion(found: list[Any], name: str) -> None:
     texts = [*map(encode_json, found)]
     try:

@@ -15,7 +15,7 @@ from world import World
 
 from raftdoc.database import pacing
 from raftdoc.database.transactions import over_groups
-from raftdoc.gateway import change_streams, converter, documents, inserts, statements
+from raftdoc.gateway import change_streams, command, converter, documents, inserts, statements
 from raftdoc.gateway.collations import Collation
 from raftdoc.gateway.commands import bulk_writes
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX
@@ -78,6 +78,19 @@ async def test_the_loop_converts_only_a_small_document(
     await orders.insert_one(document)
     places = places_of(monkeypatch, "encode_documents", documents, converter)
     assert await getattr(orders, method)({"_id": 1}) == document
+    assert places == {place}
+
+
+@pytest.mark.parametrize(("count", "place"), [(2, "loop"), (3000, "thread")], ids=["few", "many"])
+async def test_the_loop_converts_only_a_short_filter(
+    orders: Any, monkeypatch: pytest.MonkeyPatch, count: int, place: str
+) -> None:
+    ids = [ObjectId() for _ in range(count)]
+    await orders.insert_one({"_id": ids[-1]})
+    places = places_of(monkeypatch, "json_of", command)
+    assert await orders.find({"_id": {"$in": ids}}).to_list() == [{"_id": ids[-1]}]
+    with pytest.raises(OperationFailure, match=f"nan cannot be stored.*/n/\\$in/{count * 2}"):
+        await orders.find_one({"n": {"$in": [0.5] * count * 2 + [float("nan")]}})
     assert places == {place}
 
 

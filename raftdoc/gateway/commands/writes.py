@@ -229,6 +229,8 @@ def check_members(place: str, asked: Body, known: Collection[str], needed: Seque
 async def _errors_of(command: Command, results: Sequence[Result | None]) -> list[Body]:
     namespace = command.namespace(command.body[command.name])
     found = [(position, each) for position, each in enumerate(results) if each is not None]
+    if not found:
+        return []
     told = [describe_failure(each, position, namespace) async for position, each in paced(found)]
     return [each for each in told if each is not None]
 
