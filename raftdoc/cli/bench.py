@@ -190,7 +190,8 @@ def describe(report: LoadReport) -> str:
     from raftdoc.telemetry.interpreter import REMEDY, is_unoptimised
 
     latency = "  ".join(f"{name} {value:.2f}" for name, value in report.latency_ms.items())
-    errors = ", ".join(f"{how}: {count}" for how, count in sorted(report.errors.items())) or "none"
+    errors = ", ".join(f"{how}: {count}" for how, count in sorted(report.errors.items()))
+    errors = errors or ("none" if report.requests else "no request has ended in this time: try more --seconds")
     lines = [
         f"{report.workload}, {report.connections} {report.callers} {report.target}, {report.seconds:.1f} s, documents "
         f"of {report.document_bytes} bytes" + (f" in {report.parts} parts" if report.parts > 1 else ""),

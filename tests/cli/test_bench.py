@@ -60,3 +60,7 @@ def test_scans_are_told_with_what_reads_took_without_them() -> None:
     assert "without    p50 1.00  p90 2.00  p99 4.62  p99.9 6.00  max 9.00 ms (20,000 requests/s)" in text
     assert "8 at a time, 12 finished, 120,000 documents/s scanned; p99 of reads with / without: 2.00" in text
     assert json.loads(_as_json(report))["scans"]["latency_ms_without"]["p99"] == 4.625
+
+
+def test_a_run_in_which_no_request_has_ended_says_so() -> None:
+    assert "errors     no request has ended" in describe(replace(REPORT, requests=0, errors={}))
