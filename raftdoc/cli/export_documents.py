@@ -48,6 +48,9 @@ own. Lists are written as JSON, and so are dates and decimals: {"$date": "2024-0
 text for other programs: 2024-03-05T10:00:00Z. `raftdoc import` can read these files: NDJSON and JSON give the same
 documents; a table needs --infer or --type, and an empty cell may have been null or missing.
 
+In a table, a text that begins like a formula (= + - @) gets an apostrophe in front, so that no spreadsheet runs it.
+`raftdoc import` takes it away again. For other programs, --verbatim writes texts as they are.
+
 In --fields, a number after a list is a position: items.0.price. Only CSV and TSV pick that value. The other formats
 have the whole list, so that each element keeps its position.
 
@@ -72,6 +75,7 @@ def add_parser(commands: Subparsers) -> None:
     parser.add_argument("--filter", action=Once, metavar="JSON", help="only documents that match this filter (JSON)")
     parser.add_argument("--fields", action=Once, metavar="NAME,NAME", help="only these fields (default: all)")
     parser.add_argument("--plain", action="store_true", help="dates, decimals and ObjectIds in a table are plain text")
+    parser.add_argument("--verbatim", action="store_true", help="write no apostrophe before texts like =1+1 in a table")
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -121,15 +125,18 @@ def _to_file(arguments: argparse.Namespace, kind: str, fields: list[str] | None)
         # To count the matching documents may cost as much as to export them.
         total = None if arguments.filter else docs.estimated_document_count()
         documents = _counted(found, shown, total)
+        forms = {"plain": arguments.plain, "verbatim": arguments.verbatim}
         if kind in SEPARATORS and not fields:
-            return _with_all_fields(file, documents, SEPARATORS[kind], plain=arguments.plain)
+            return _with_all_fields(file, documents, SEPARATORS[kind], **forms)
         missing = set(fields or ())
-        count = write_documents(file, kind, looked_for(missing, documents), fields, plain=arguments.plain)
+        count = write_documents(file, kind, looked_for(missing, documents), fields, **forms)
     tell_missing(missing, count)
     return count
 
 
-def _with_all_fields(file: IO[bytes], documents: Iterable[dict[str, Any]], separator: str, *, plain: bool) -> int:
+def _with_all_fields(
+    file: IO[bytes], documents: Iterable[dict[str, Any]], separator: str, *, plain: bool, verbatim: bool
+) -> int:
     """Write a table with a column for each field of any document: they are known when all documents were read.
 
     Raises:
@@ -140,7 +147,7 @@ def _with_all_fields(file: IO[bytes], documents: Iterable[dict[str, Any]], separ
 
     with temporarily_stored(documents) as (stored, _, kind):
         columns = columns_of(kind)
-        count = write_table(file, stored_documents(stored), columns, separator, plain=plain)
+        count = write_table(file, stored_documents(stored), columns, separator, plain=plain, verbatim=verbatim)
     complain(f"the columns are all fields of the documents{fields_advice(columns)}")
     return count
 
@@ -180,8 +187,8 @@ def _fault(arguments: argparse.Namespace, kind: str | None, fields: list[str] | 
         return f"the format cannot be seen from the name {arguments.file}: use --format"
     if kind not in FORMATS:
         return f"{arguments.file} cannot be written as {kind}: use --format {', '.join(FORMATS[:-1])} or {FORMATS[-1]}"
-    if arguments.plain and kind not in SEPARATORS:
-        return f"--plain is for tables of text (CSV, TSV), not for {kind}"
+    if (arguments.plain or arguments.verbatim) and kind not in SEPARATORS:
+        return f"{'--plain' if arguments.plain else '--verbatim'} is for tables of text (CSV, TSV), not for {kind}"
     if fields is not None and not all(fields):
         return f"--fields must be names with commas between them, not {shown(arguments.fields)}"
     try:

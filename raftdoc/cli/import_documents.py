@@ -123,6 +123,7 @@ def add_parser(commands: Subparsers) -> None:
         "--columns", type=_names, metavar="NAME,...", help="the names of the columns, if no line has them"
     )
     tables.add_argument("--ignore-blanks", action="store_true", help="leave out the field of an empty cell")
+    tables.add_argument("--verbatim", action="store_true", help="keep the apostrophe of cells such as '=1+1")
     tables.add_argument("--sheet", metavar="NAME", help="name of the sheet, if a spreadsheet has several")
 
 
@@ -157,7 +158,7 @@ def run(arguments: argparse.Namespace) -> int:
         complain(*notes.guesses)
         # Only tables are looked over: other files tell of their guesses while they are read.
         told = len(notes.guesses)
-        stack.callback(lambda: complain(*notes.guesses[told:]))
+        stack.callback(lambda: complain(*notes.guesses[told:], *notes.substituted()))
         return _show(source, notes, arguments.skip) if arguments.dry_run else _create(arguments, source, notes)
 
 
@@ -311,6 +312,7 @@ def _read_options(arguments: argparse.Namespace) -> ReadOptions:
         header=arguments.header,
         columns=arguments.columns,
         ignore_blanks=arguments.ignore_blanks,
+        verbatim=arguments.verbatim,
     )
     return ReadOptions(
         kind=arguments.format,

@@ -135,7 +135,7 @@ def test_a_secret_in_the_place_of_its_file_is_not_repeated(value: str, tmp_path:
         with pytest.raises(InvalidSettings, match="must be the path of a file") as caught:
             read(Path(value))
         assert SECRET not in str(caught.value)
-        with pytest.raises(InvalidSettings, match="missing .*: No such file"):
+        with pytest.raises(InvalidSettings, match=r"missing .*: No such file"):
             read(tmp_path / "missing")
 
 

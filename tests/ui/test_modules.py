@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import shlex
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftdoc import errors
+from raftdoc.cli.files.outputs import write_documents
 from raftdoc.client.exchange import is_undecided
 from raftdoc.client.values import OperationResult
 from raftdoc.document import check_id, id_key
@@ -264,6 +266,19 @@ def test_a_table_of_text_becomes_documents(run: Any) -> None:
         '{"_id":1,"name":"Ink; \\"blue\\"\\nnew","qty":9007199254740993,"zip":"007"}',
         '{"_id":2,"qty":true,"zip":"10115"}',
     ]
+
+
+def test_the_page_reads_the_texts_that_an_export_has_guarded(run: Any) -> None:
+    texts = ["=1+1", "'=1", "''-2", " @a", "\t+", "\uff1d1", "'a", "a=1"]
+    file = io.BytesIO()
+    write_documents(file, "csv", [{"=n": 1, "f": text} for text in texts], ["=n", "f"])
+    rows = run("core/tables.js", "(m, text) => m.readRows(text).map((row) => row.fields)", file.getvalue().decode())
+    assert rows == [["=n", "f"], *[["1", text] for text in texts]]
+
+
+@pytest.mark.parametrize(("last", "line"), [("Total,3", 4), ("Totally,3", None), ("Total,x", None)])
+def test_the_page_finds_a_row_of_totals(run: Any, last: str, line: int | None) -> None:
+    assert run("core/tables.js", "(m, text) => m.totalsLineOf(m.readRows(text))", f"a,n\nx,1\ny,2\n{last}\n") == line
 
 
 def test_the_ids_1_1_and_1_10_stay_two_ids(run: Any) -> None:

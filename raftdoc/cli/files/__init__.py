@@ -6,10 +6,13 @@
     encodings       the encoding of a text that does not tell it
     json_documents  NDJSON, JSON arrays, objects one after the other
     extended_json   the tags of mongoexport that the server does not know
+    substitutes     what takes the place of NaN, and of names with `$`
     text_tables     CSV and its kin cut into rows; `dialects` finds what separates their columns
     spreadsheets    Excel and OpenDocument, with the extra `excel`; `formulas`, `open_document` and `binary_workbook`
                     fill its gaps
     tables          rows with names made into documents; `headers` finds the names, `paths` makes objects of them
+    odd_rows        rows of units and of totals
+    formula_guard   the apostrophe before a text that a spreadsheet would run
     shapes          what a cell looks like; `written_numbers` and `written_dates` know how people write these
     columns         how a column is written, as all its cells tell
     column_readers  what makes values of its cells; `cells` makes one

@@ -169,7 +169,7 @@ def read_parquet(file: io.BufferedReader, notes: Notes, *, ignore_blanks: bool) 
                 row = dict(zip(names, values, strict=True))
                 row.update({name: each[number] for name, each in ranges.items()})
                 number += 1
-                yield record_of(_encoded(row, number, ignore_blanks=ignore_blanks), number)
+                yield record_of(_encoded(row, number, ignore_blanks=ignore_blanks), number, notes)
     except BadFile:
         raise
     except (pyarrow.ArrowException, OSError, ValueError, OverflowError) as error:

@@ -256,6 +256,23 @@ class Styles:
         return None
 
 
+def ask_about_lists(columns: Collection[Column], notes: Notes) -> None:
+    """Ask whether `2,2` among whole numbers is a number, in a file whose columns are separated by commas.
+
+    Such files mostly have decimal points, and lists in quotes. But a column with nothing but decimal commas tells.
+    """
+    with_commas = [column for column in columns if column.is_number and COMMA in column.shapes]
+    if not with_commas or any(PLAIN not in column.shapes for column in with_commas):
+        return
+    column = with_commas[0]
+    line, text = column.seen[COMMA]
+    notes.ask(
+        f"line {line}, column {column.name}: {text} may be a list (--type {column.name}:text) or "
+        f"{number_of(as_typed(text), ',')} (--decimal ,)",
+        *("--type", ",".join(f"{each.name}:text" for each in with_commas)),
+    )
+
+
 def _proposed(seen: Collection[str], usual: str) -> str:
     """Return the answer on which the cells of a file agree, or else the usual one."""
     return next(iter(seen)) if len(seen) == 1 else usual

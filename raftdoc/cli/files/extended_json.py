@@ -18,6 +18,7 @@ import orjson
 
 from raftdoc.client.typed import with_tagged_uuids
 from raftdoc.document import parse_json
+from raftdoc.document.tagged import TAGS
 from raftdoc.errors import InvalidDocument, shown
 from raftdoc.limits import INTEGER_MAX, INTEGER_MIN
 
@@ -99,3 +100,5 @@ _READERS: Final[dict[str, Callable[[dict[str, Any]], Any]]] = {
     "$symbol": lambda value: value["$symbol"],
     "$undefined": lambda _: None,
 }
+TYPE_NAMES: Final = TAGS | WITHOUT_COUNTERPART | frozenset(_READERS)
+"""An object with one of these names is a value of that type, or a fault."""

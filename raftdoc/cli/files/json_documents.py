@@ -15,9 +15,10 @@ import orjson
 from raftdoc.cli.files.bad_file import BadFile, Question, Record, Unclear
 from raftdoc.cli.files.extended_json import plain
 from raftdoc.cli.files.notes import Notes
+from raftdoc.cli.files.substitutes import NULL_FOR_NAN, RENAMED, without_dollars, without_nan
 from raftdoc.document import parse_document
-from raftdoc.document.document import text_room
-from raftdoc.errors import InvalidRequest
+from raftdoc.document.document import ParsedDocument, text_room
+from raftdoc.errors import InvalidName, InvalidRequest
 from raftdoc.limits import DOCUMENT_BYTES_CEILING
 
 READ_BYTES: Final = 1024 * 1024
@@ -25,7 +26,6 @@ TEXT_BYTES_MAX: Final = DOCUMENT_BYTES_CEILING + text_room(DOCUMENT_BYTES_CEILIN
 SPACE: Final = " \t\r\n\x1e"
 """Between documents. The last character begins each one in a sequence of RFC 7464."""
 _PLACE: Final = re.compile(r"line (\d+), column (\d+): ")
-_STRING_OR_NAN: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"|\bNaN\b', re.DOTALL)
 _COMMENT: Final = re.compile(r"(?://|#)[^\r\n\x1e]*(?=[\r\n\x1e])|/\*.*?\*/", re.DOTALL)
 _LAST_COMMA: Final = re.compile(r",(?=\s*[\]}])")
 _CUT_NUMBER: Final = re.compile(r"(?:\.|[eE][+-]?)?\Z")
@@ -51,16 +51,15 @@ ONE_OBJECT: Final = (
 )
 
 
-def record_of(text: bytes, line: int) -> Record:
-    """Return the document of a JSON text that begins in this line. Where Python wrote NaN, it gets a null.
+def record_of(text: bytes, line: int, notes: Notes) -> Record:
+    """Return the document of a JSON text that begins in this line. `notes` gets what is not as in the text.
 
     Raises:
         BadFile: the server would refuse it.
     """
-    if b"NaN" in text:
-        text = _STRING_OR_NAN.sub(lambda found: b"null" if found[0] == b"NaN" else found[0], text)
+    finite = without_nan(text)
     try:
-        parsed = parse_document(plain(text), bytes_max=DOCUMENT_BYTES_CEILING)
+        parsed = _parse(plain(finite), line, notes)
     except InvalidRequest as error:
         if place := _PLACE.match(error.detail):
             # Of the document, which may begin far down in the file.
@@ -70,7 +69,18 @@ def record_of(text: bytes, line: int) -> Record:
             raise BadFile(f"line {line + int(place[1]) - 1}, column {place[2]}: {detail}") from None
         where = f" (at {error.pointer})" if error.pointer else ""
         raise BadFile(f"line {line}: {error.detail}{where}") from None
+    if finite != text:
+        notes.substitute(NULL_FOR_NAN, line)
     return Record(parsed.normal, parsed.id, line)
+
+
+def _parse(text: bytes, line: int, notes: Notes) -> ParsedDocument:
+    try:
+        return parse_document(text, bytes_max=DOCUMENT_BYTES_CEILING)
+    except InvalidName:
+        parsed = parse_document(without_dollars(text), bytes_max=DOCUMENT_BYTES_CEILING)
+    notes.substitute(RENAMED, line)
+    return parsed
 
 
 def read_json(
@@ -85,13 +95,13 @@ def read_json(
         BadFile: names the line.
     """
     if member is not None:
-        return _Values(b"", file, 1).read_member(member)
+        return _Values(b"", file, 1, notes).read_member(member)
     start, line = _first_line(file)
     # A line that is whole tells that the others are: then each is cut out and checked for itself, which is quick.
     if _is_object(start):
-        records, is_array = _records_of_lines(start, file, line), False
+        records, is_array = _records_of_lines(start, file, line, notes), False
     else:
-        values = _Values(start, file, line)
+        values = _Values(start, file, line, notes)
         records, is_array = values.read(), values.is_array()
     if _COUCHBACKUP_HEADER.match(start):
         notes.guess(COUCHBACKUP_NOTE)
@@ -144,15 +154,15 @@ def _first_line(file: io.BufferedReader) -> tuple[bytes, int]:
     return start, line
 
 
-def _records_of_lines(start: bytes, file: io.BufferedReader, line: int) -> Iterator[Record]:
+def _records_of_lines(start: bytes, file: io.BufferedReader, line: int, notes: Notes) -> Iterator[Record]:
     for number, text in enumerate(chain((start,), file), line):
         if _has_nothing(text):
             continue
         try:
-            yield record_of(text.strip(), number)
+            yield record_of(text.strip(), number, notes)
         except BadFile:
             # Comments, and commas behind the last member, are read with more patience.
-            yield from _Values(text.strip(), io.BufferedReader(io.BytesIO()), number).read()
+            yield from _Values(text.strip(), io.BufferedReader(io.BytesIO()), number, notes).read()
 
 
 def _has_nothing(line: bytes) -> bool:
@@ -171,8 +181,9 @@ def _is_object(text: bytes) -> bool:
 class _Values:
     """Cuts objects out of a text with or without an array around them, and keeps their very characters."""
 
-    def __init__(self, start: bytes, file: io.BufferedReader, line: int) -> None:
+    def __init__(self, start: bytes, file: io.BufferedReader, line: int, notes: Notes) -> None:
         self._file = file
+        self._notes = notes
         self._decode = codecs.getincrementaldecoder("utf-8")().decode
         self._text = self._decode(start)
         self._at = 0
@@ -264,7 +275,7 @@ class _Values:
             raise BadFile(f"line {self._here()}: a document must be a JSON object, not {self._shown()}")
         text, line = self._value()
         try:
-            return record_of(text, line)
+            return record_of(text, line, self._notes)
         except BadFile as error:
             if len(text) <= DOCUMENT_BYTES_CEILING:
                 raise

@@ -41,6 +41,9 @@ class Notes:
     blank_rows: int = 0
     """Left out."""
 
+    substitutes: dict[str, tuple[str, int]] = field(default_factory=dict)
+    """What was read in another form than the file has: the first place, and the number of documents."""
+
     file: str = ""
     """Of a folder: the one that is being looked over."""
 
@@ -53,6 +56,18 @@ class Notes:
         """Take note of a guess; many files of a folder may need the same."""
         if text not in self.guesses:
             self.guesses.append(text)
+
+    def substitute(self, text: str, line: int) -> None:
+        """Take note of a document that differs from the file in the way that the text says."""
+        place, count = self.substitutes.get(text, (f"line {line} of {self.file}" if self.file else f"line {line}", 0))
+        self.substitutes[text] = place, count + 1
+
+    def substituted(self) -> list[str]:
+        """Return a sentence for each way in which documents differ from the file."""
+        return [
+            f"{text}: in {place}" if count == 1 else f"{text}: in {count} documents, from {place} on"
+            for text, (place, count) in self.substitutes.items()
+        ]
 
     def ask(self, text: str, *answer: str) -> None:
         """Take note of a question, with the options of the more likely answer; one is enough for each option."""

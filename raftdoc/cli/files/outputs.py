@@ -224,9 +224,10 @@ def write_documents(
     fields: Sequence[str] | None,
     *,
     plain: bool = False,
+    verbatim: bool = False,
 ) -> int:
-    """Write documents; return how many. A table has the columns `fields`, which it needs; for `plain`, see
-    `write_table`."""
+    """Write documents; return how many. A table has the columns `fields`, which it needs; for `plain` and
+    `verbatim`, see `write_table`."""
     match kind:
         case "ndjson":
             return _write_ndjson(file, documents)
@@ -237,7 +238,7 @@ def write_documents(
         case _:
             assert fields, "a table needs its columns"
             columns = [name.split(".") for name in fields]
-            return write_table(file, documents, columns, SEPARATORS[kind], plain=plain)
+            return write_table(file, documents, columns, SEPARATORS[kind], plain=plain, verbatim=verbatim)
 
 
 def _write_ndjson(file: IO[bytes], documents: Iterable[dict[str, Any]]) -> int:

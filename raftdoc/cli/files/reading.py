@@ -34,18 +34,18 @@ from raftdoc.cli.files.sources import (
 )
 from raftdoc.cli.files.spreadsheets import read_sheet
 from raftdoc.cli.files.tables import ID, Layout, TableOptions, TableSurvey
-from raftdoc.cli.files.text_tables import dialect_of, text_rows
+from raftdoc.cli.files.text_tables import dialect_of, text_rows, unguarded_rows
 
 Look = Callable[[int, float | None], None]
 """Is called now and then while a table is looked over: with the number of rows so far, and the share of the file."""
 CHECKED_PER_LOOK: Final = 1000
 EMPTY: Final = "empty"
-_OF_TEXT: Final = frozenset({"--type", "--columns", "--header", "--decimal", "--dates", "--delimiter"})
+_OF_TEXT: Final = frozenset({"--type", "--columns", "--header", "--decimal", "--dates", "--delimiter", "--verbatim"})
 MEANINGLESS: Final[Mapping[str, frozenset[str]]] = {
     "json": _OF_TEXT | {"--sheet", "--ignore-blanks"},
     "ndjson": _OF_TEXT | {"--sheet", "--ignore-blanks"},
     "parquet": _OF_TEXT | {"--sheet", "--member"},
-    "excel": frozenset({"--delimiter", "--member"}),
+    "excel": frozenset({"--delimiter", "--member", "--verbatim"}),
     **dict.fromkeys(SEPARATORS, frozenset({"--sheet", "--member"})),
 }
 """By the format of a file: options that could change nothing, though who gives them expects it."""
@@ -168,7 +168,7 @@ def _with_id_of(record: Record, name: str, notes: Notes) -> Record:
     id = orjson.dumps(value).decode() if isinstance(value, int | float) else value
     if document.get("_id") not in (None, id, value):
         notes.guess(f"left out the _id that the file has, because --id {name} takes its place")
-    return record_of(orjson.dumps(document | {"_id": id}), record.line)._replace(file=record.file)
+    return record_of(orjson.dumps(document | {"_id": id}), record.line, notes)._replace(file=record.file)
 
 
 class _Plan(NamedTuple):
@@ -239,6 +239,7 @@ class _Files:
                 if count % CHECKED_PER_LOOK == 0:
                     look(count, self.share())
         self._done = self._notes.blank_rows = 0
+        self._notes.substitutes.clear()
         return largest
 
     def records(self) -> Generator[Record, None, None]:
@@ -284,8 +285,10 @@ class _Files:
                 text, options.table.delimiter, header=options.table.header, is_tabs=kind == "tsv", notes=self._notes
             )
         with open_input(name) as self._source:
-            rows = text_rows(text_of(self._source.file, encoding), dialect, self._notes)
-            layout = self._survey.look_over(rows, look, is_comma_likely=dialect.delimiter == ";")
+            rows = self._texts(text_rows(text_of(self._source.file, encoding), dialect, self._notes), self._notes)
+            layout = self._survey.look_over(
+                rows, look, is_comma_likely=dialect.delimiter == ";", is_comma_separated=dialect.delimiter == ","
+            )
         return _Plan(kind, encoding, dialect, layout=layout)
 
     def _read(self, source: Input, plan: _Plan) -> Iterator[Record]:
@@ -297,8 +300,11 @@ class _Files:
 
     def _rows(self, source: Input, plan: _Plan) -> Iterator[Row]:
         if plan.dialect is not None:
-            return text_rows(text_of(source.file, plan.encoding), plan.dialect)
+            return self._texts(text_rows(text_of(source.file, plan.encoding), plan.dialect))
         return iter(plan.rows or read_sheet(source.file, plan.sheet, self._notes)[1])
+
+    def _texts(self, rows: Iterator[Row], notes: Notes | None = None) -> Iterator[Row]:
+        return rows if self._options.table.verbatim else unguarded_rows(rows, notes)
 
 
 def _check_options(kind: str, options: ReadOptions) -> None:
@@ -317,6 +323,7 @@ def _check_options(kind: str, options: ReadOptions) -> None:
         "--decimal": table.decimal,
         "--dates": table.dates,
         "--delimiter": table.delimiter,
+        "--verbatim": table.verbatim,
         "--ignore-blanks": table.ignore_blanks,
     }
     for name in MEANINGLESS.get(kind, ()):

@@ -10,6 +10,7 @@ from typing import IO, Any, Final
 
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.column_types import JSON, NAMES_MAX, Kind
+from raftdoc.cli.files.formula_guard import guarded, needs_quotes
 from raftdoc.document.path import is_index
 
 PLAIN_TAGS: Final = ("$date", "$numberDecimal", "$oid")
@@ -25,16 +26,20 @@ def write_table(
     separator: str,
     *,
     plain: bool = False,
+    verbatim: bool = False,
 ) -> int:
     """Write documents under a line of names; return how many. A column is the path to its values.
 
     `plain`: dates, decimals and ObjectIds are text. Otherwise they are JSON, which keeps their types.
+    `verbatim`: a text that a spreadsheet would run as a formula gets no apostrophe.
     """
     as_cell = _plain_cell if plain else _cell
+    as_text = str if verbatim else guarded
     count = 0
-    file.write(_line([".".join(path) for path in columns], separator))
+    file.write(_line([as_text(".".join(path)) for path in columns], separator))
     for document in documents:
-        file.write(_line([as_cell(value_at(document, path)) for path in columns], separator))
+        values = [value_at(document, path) for path in columns]
+        file.write(_line([as_text(value) if isinstance(value, str) else as_cell(value) for value in values], separator))
         count += 1
     return count
 
@@ -47,7 +52,7 @@ def _line(cells: Sequence[str | None], separator: str) -> bytes:
 
 
 def _quoted(text: str, separator: str) -> str:
-    if text in MARKERS or separator in text or '"' in text or "\n" in text or "\r" in text:
+    if text in MARKERS or separator in text or '"' in text or "\n" in text or "\r" in text or needs_quotes(text):
         return '"' + text.replace('"', '""') + '"'
     return text
 
@@ -107,9 +112,7 @@ def value_at(value: Any, path: Sequence[str]) -> Any:
 
 
 def _cell(value: Any) -> str | None:
-    if value is None:
-        return None
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    return None if value is None else json.dumps(value, ensure_ascii=False)
 
 
 def _plain_cell(value: Any) -> str | None:

@@ -16,11 +16,12 @@ import orjson
 from raftdoc.cli.files.bad_file import BadFile, Record
 from raftdoc.cli.files.cells import BadCell, Reader, Style, reader_of
 from raftdoc.cli.files.column_readers import readers_of
-from raftdoc.cli.files.columns import Column, Styles
+from raftdoc.cli.files.columns import Column, Styles, ask_about_lists
 from raftdoc.cli.files.dialects import Row, cell_text, is_blank
 from raftdoc.cli.files.headers import Header, check_names, find_header, first_rows, is_comment
 from raftdoc.cli.files.json_documents import record_of
 from raftdoc.cli.files.notes import Notes
+from raftdoc.cli.files.odd_rows import tell_of_odd_rows
 from raftdoc.cli.files.paths import check_paths, lists_of, make_list, path_of
 
 ROWS_BETWEEN_LOOKS: Final = 10_000
@@ -49,6 +50,8 @@ class TableOptions:
     """The names, where the file has none; the data begins below `header` then."""
     ignore_blanks: bool = False
     """An empty cell makes no member."""
+    verbatim: bool = False
+    """An apostrophe before what looks like a formula belongs to the text."""
 
 
 class Layout(NamedTuple):
@@ -76,10 +79,14 @@ class TableSurvey:
         self._columns: dict[str, Column] = {}
         self._readers: dict[str, Reader | None] = {}
         self._is_comma_likely = False
+        self._is_comma_separated = False
 
-    def look_over(self, rows: Iterator[Row], look: Look, *, is_comma_likely: bool) -> Layout | None:
+    def look_over(
+        self, rows: Iterator[Row], look: Look, *, is_comma_likely: bool, is_comma_separated: bool = False
+    ) -> Layout | None:
         """Take note of all rows of a file; return where its table is, or None if it has none."""
         self._is_comma_likely |= is_comma_likely
+        self._is_comma_separated |= is_comma_separated
         top = self._options.header or 1
         rows = dropwhile(lambda row: row.line < top or all(map(is_blank, row.cells)), rows)
         first = first_rows(rows)
@@ -94,7 +101,7 @@ class TableSurvey:
         id_at = names.index(ID) if ID in names else None
         last, is_after_gap = header.line, False
         strays: list[_Stray] = []
-        misfit_count = 0
+        misfit_count, last_row = 0, None
         for count, row in enumerate(chain(first, rows)):
             cells = row.cells
             if row.line <= header.line:
@@ -112,7 +119,7 @@ class TableSurvey:
                         last = row.line
                         break
                     continue
-            last, is_after_gap = row.line, False
+            last, last_row, is_after_gap = row.line, row, False
             for column, cell in zip(columns, cells, strict=True):
                 if cell and not column.is_text:
                     column.add(cell, row.line)
@@ -121,7 +128,11 @@ class TableSurvey:
                 self._notes.fault(f"line {row.line} has no {ID}, but {shown!r}: write one there, or delete the line")
             if count % ROWS_BETWEEN_LOOKS == 0:
                 look(count)
-        return Layout(header, self._aside(strays, names, last))
+        aside = self._aside(strays, names, last)
+        tell_of_odd_rows(
+            [row for row in first if header.line < row.line <= last and row.line not in aside], last_row, self._notes
+        )
+        return Layout(header, aside)
 
     def _id_marks(self, name: str) -> str:
         """Return the decimal marks that a column may have, if it has the ids or a member of them, and no named type."""
@@ -165,6 +176,8 @@ class TableSurvey:
             order=options.dates,
             is_comma_likely=self._is_comma_likely,
         )
+        if options.infer and options.decimal is None and self._is_comma_separated:
+            ask_about_lists([column for column in columns if column.name not in options.types], self._notes)
         readers = readers_of(columns, styles, options.types, self._notes, is_inferring=options.infer)
         self._notes.check()
         self._readers = dict(zip(self._columns, readers, strict=True))
@@ -193,7 +206,7 @@ class TableSurvey:
                     continue
                 if len(cells) != len(names):
                     raise BadFile(_misfit(row, names))
-            record = record_of(orjson.dumps(table.document(cells, row.line)), row.line)
+            record = record_of(orjson.dumps(table.document(cells, row.line)), row.line, self._notes)
             if texts := [cell_text(cells[column]) for column in id_columns]:
                 record = record._replace(id_cell=id_table.document(texts, row.line)[ID])
             yield record

@@ -6,6 +6,7 @@ import csv
 import io
 from collections.abc import Callable, Iterator
 from itertools import dropwhile, islice
+from typing import cast
 
 from raftdoc.cli.files.bad_file import BadFile
 from raftdoc.cli.files.dialects import (
@@ -17,6 +18,7 @@ from raftdoc.cli.files.dialects import (
     detect,
     sample_of,
 )
+from raftdoc.cli.files.formula_guard import GUARD, unguarded
 from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.files.sources import FENCE_LINE
 
@@ -67,6 +69,24 @@ def text_rows(file: io.BufferedReader, dialect: Dialect, notes: Notes | None = N
             line = skipped + reader.line_num + 1
     except csv.Error as error:
         raise BadFile(f"line {line}: {error}") from None
+
+
+def unguarded_rows(rows: Iterator[Row], notes: Notes | None) -> Iterator[Row]:
+    """Yield rows of text without the apostrophes that an export writes before formulas. `notes` gets the first."""
+    for row in rows:
+        cells = cast("list[str]", row.cells)
+        if GUARD not in "".join(cells):
+            yield row
+            continue
+        texts = [unguarded(cell) for cell in cells]
+        if notes is not None and texts != cells:
+            cell = next(cell for cell, text in zip(cells, texts, strict=True) if cell != text)
+            notes.guess(
+                f"read cells such as {cell[:40]!r} without the apostrophe, which keeps spreadsheets from running them: "
+                "--verbatim keeps it"
+            )
+            notes = None
+        yield Row(row.line, texts)
 
 
 def _may_be_rows(cells: list[str], delimiter: str) -> bool:

@@ -76,3 +76,28 @@ def test_a_bar_that_cuts_only_what_looks_like_a_comment_is_no_separator(tmp_path
 def test_the_import_tells_once_of_quotes_that_may_join_rows(tmp_path: Path, mark: str, rows: str, count: int) -> None:
     path = written(tmp_path, "a.csv", f"n~text\n{rows * 2}".replace("~", mark))
     assert ["line 2 " in guess and "one cell" in guess for guess in noted(path).guesses] == [True] * count
+
+
+def test_a_comma_among_whole_numbers_may_make_a_list_where_commas_separate(tmp_path: Path) -> None:
+    path = written(tmp_path, "a.csv", 'country,digits\nA,2\nB,0\nC,"2,2"\n')
+    with pytest.raises(BadFile, match=r"line 4, column digits: 2,2 may be a list .*: --type digits:text"):
+        read(path, infer=True)
+    assert read(path, infer=True, types={"digits": "text"})[-1]["digits"] == "2,2"
+    assert read(path, infer=True, decimal=",")[-1]["digits"] == 2.2
+    for text in ("a;digits\nA;2\nC;2,2\n", 'a,digits\n"1,5",2\n"0,5","2,2"\n'):
+        assert read(written(tmp_path, "b.csv", text), infer=True)[-1]["digits"] == 2.2
+
+
+@pytest.mark.parametrize(
+    ("rows", "told"),
+    [
+        ("a,1,2\nb,2,3\nTotal,3,5\n", "line 4 ('Total, 3, 5') looks like a row of totals"),
+        ("a,1,2\nb,2,3\n\n,Grand total:,5\n\n", "line 5 ('Grand total:, 5') looks like a row of totals"),
+        (",kg,°C\na,1,2\nb,2.5,3\n", "line 2 ('kg, °C') looks like a row of units"),
+        ("a,kg,7\nb,2,3\nTotally,3,5\n", None),
+        ("Total,1,2\nb,2,3\n", None),
+    ],
+)
+def test_rows_of_totals_and_of_units_are_named(tmp_path: Path, rows: str, told: str | None) -> None:
+    guesses = noted(written(tmp_path, "a.csv", f"name,weight,heat\n{rows}"), infer=True).guesses
+    assert [guess.partition(", but")[0] for guess in guesses] == ([told] if told else [])

@@ -213,7 +213,7 @@ def test_what_mongoexport_writes_becomes_what_it_stands_for(tmp_path: Path, expo
 @pytest.mark.parametrize(
     "value",
     [
-        '{"$numberDouble":"NaN"}',
+        '{"$numberDouble":"Infinity"}',
         '{"$numberLong":"9223372036854775808"}',
         '{"$timestamp":{"t":1,"i":1}}',
         '{"$uuid":"7"}',

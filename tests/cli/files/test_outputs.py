@@ -269,10 +269,10 @@ def test_a_bit_that_has_changed_in_an_export_is_noticed(tmp_path: Path, name: st
 def test_a_table_quotes_the_texts_that_postgresql_would_take_for_null_or_for_the_end() -> None:
     documents: list[dict[str, Any]] = [{"a": "", "b": None}, {"a": "\\.", "b": 'x,"y"'}, {"b": "\r"}]
     one, two = io.BytesIO(), io.BytesIO()
-    write_documents(two, "csv", documents, ["a", "b"])
+    write_documents(two, "csv", documents, ["a", "b"], verbatim=True)
     assert two.getvalue() == b'a,b\r\n"",\r\n"\\.","x,""y"""\r\n,"\r"\r\n'
     # Most readers skip an empty line.
-    write_documents(one, "csv", documents, ["a"])
+    write_documents(one, "csv", documents, ["a"], verbatim=True)
     assert one.getvalue() == b'a\r\n""\r\n"\\."\r\n""\r\n'
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from raftdoc.cli.files.column_types import kind_of, merged
 from raftdoc.cli.files.json_documents import record_of
+from raftdoc.cli.files.notes import Notes
 from raftdoc.cli.import_ids import _remedy
 from tests.cli.files.reading_files import read, written
 
@@ -38,12 +39,12 @@ def test_a_last_zero_keeps_the_members_of_ids_as_text_too(tmp_path: Path) -> Non
 
 
 def test_the_advice_names_no_column_id_if_the_table_has_only_its_members() -> None:
-    record = record_of(b'{"_id":{"a":7}}', 2)._replace(id_cell={"a": "7"})
+    record = record_of(b'{"_id":{"a":7}}', 2, Notes())._replace(id_cell={"a": "7"})
     assert _remedy(record, {"a": "7"}) == ""
 
 
 def test_the_advice_for_an_id_that_is_stored_as_a_number_also_helps_if_infer_keeps_it_as_text() -> None:
-    record = record_of(b'{"_id":"1.50"}', 2)._replace(id_cell="1.50")
+    record = record_of(b'{"_id":"1.50"}', 2, Notes())._replace(id_cell="1.50")
     assert "--type _id:number" in _remedy(record, 1.5)
 
 

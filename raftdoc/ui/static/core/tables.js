@@ -30,8 +30,11 @@ const YEAR = /^(?:19|20)\d\d$/;
 const MONTH = /^(?:0[1-9]|1[0-2])$/;
 const MONTH_COUNT = 12;
 const PADDED_DIGIT = /^0\d$/;
+/** `raftdoc export` writes an apostrophe before a text that a spreadsheet would run as a formula. */
+const FORMULA_GUARD = /^'(?='*(?:[\t\r\n]|[ \t\r\n]*[-=+@\uff0d\uff1d\uff0b\uff20]))/;
+const TOTAL = /^(?:grand |sub-?)?(?:totals?|sum|summe|gesamt(?:summe|ergebnis)?|insgesamt|totale|totaal|totalt|suma|somme|razem|итого|всего|合計|合计|总计)(?!\p{L})/iu;
 
-/** @typedef {{fields: string[], line: number, separator: string}} Row */
+/** @typedef {{fields: string[], line: number, separator: string, isGuarded: boolean}} Row */
 
 /**
  * Split a text into rows of fields: quotes, line breaks in quotes, and the separator that the first lines show,
@@ -79,7 +82,7 @@ export function readRows(given, fileName = "") {
       continue;
     }
     if (text[at] === separator) fields.push("");
-    rows.push({ fields, line: first, separator });
+    rows.push({ fields: fields.map((each) => each.replace(FORMULA_GUARD, "")), line: first, separator, isGuarded: fields.some((each) => FORMULA_GUARD.test(each)) });
     fields = [];
     first = ++line;
     at += LINE_END.exec(text.slice(at, at + LINE_END_MAX))?.[0].length ?? 1;
@@ -219,6 +222,17 @@ function isOfValues(rows, index) {
  */
 export function joinedLineOf(rows) {
   return rows.find(({ fields, separator }) => "\t|".includes(separator) && fields.some((field) => field.includes(separator) && LINE_END.test(field)))?.line;
+}
+
+/**
+ * Return the last line, if it looks like a row of totals.
+ *
+ * @param {Row[]} rows
+ */
+export function totalsLineOf(rows) {
+  const last = rows.length > 2 ? rows.at(-1) : undefined;
+  const [label = "", ...others] = last?.fields.map((field) => field.trim()).filter(Boolean) ?? [];
+  return TOTAL.test(label) && others.some((field) => DATA_FORMS[0].test(field)) ? last?.line : undefined;
 }
 
 /**

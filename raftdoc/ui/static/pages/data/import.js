@@ -6,7 +6,7 @@ import { freshId, h } from "../../core/dom.js";
 import { checkEncoding, ENCODINGS, tellingWord, textIn, unicodeText } from "../../core/file-text.js";
 import { bytes, count, things } from "../../core/format.js";
 import { idText, parse, plain, write } from "../../core/json.js";
-import { documentsOf, idCellsOf, joinedLineOf, readRows, textsAmongNumbers } from "../../core/tables.js";
+import { documentsOf, idCellsOf, joinedLineOf, readRows, textsAmongNumbers, totalsLineOf } from "../../core/tables.js";
 import { closeOnLeave, inPageWords, note, noteProblem, openDialog, problemBox } from "../../widgets/dialog.js";
 import { jsonView } from "../../widgets/json-text.js";
 import { checkIdTypes, idKeyOf } from "./import-ids.js";
@@ -296,7 +296,11 @@ function problemText(error, begin) {
 function warningOf(rows, isTyped) {
   const joined = joinedLineOf(rows);
   const mixed = isTyped ? textsAmongNumbers(rows) : [];
+  const guarded = rows.find((row) => row.isGuarded)?.line;
+  const totals = totalsLineOf(rows);
   const warnings = [];
+  if (guarded) warnings.push(`Line ${guarded} has an apostrophe before what looks like a formula. Such apostrophes are left out: raftdoc import --verbatim keeps them.`);
+  if (totals) warnings.push(`Line ${totals} looks like a row of totals, but is read as a document. If it is none, delete it.`);
   if (joined) warnings.push(`Line ${joined} has a quoted cell with line breaks and separators. If those are rows of their own, export the table as CSV or JSON.`);
   if (mixed.length) warnings.push(`These columns stay texts, with all their numbers: ${mixed.join(", ")}. If you need numbers, correct such cells, or use raftdoc import with --infer.`);
   return warnings.join(" ");
