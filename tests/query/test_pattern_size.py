@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.values.pattern_size import pattern_size
-from raftdoc.query.values.regex import PATTERN_MEMORY_BYTES_MAX, _Refused, _Translation, compile_pattern
+from raftdoc.query.values.regex import PATTERN_MEMORY_BYTES_MAX, _Refused, _Translation, compile_pattern, plain_prefix
 from tests.long import examples
 
 ATOMS = (
@@ -66,7 +66,7 @@ def patterns() -> st.SearchStrategy[str]:
 def size_of(source: str) -> int | None:
     """Return how many instructions the program has; None: it is refused."""
     try:
-        pattern = compile_pattern(source, "", "", finds_spans=False)
+        pattern = compile_pattern(source, "", "", finds_spans=plain_prefix(source, "") is not None)
     except InvalidQuery:
         return None
     size: int = pattern._matcher.programsize

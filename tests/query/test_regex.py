@@ -5,9 +5,11 @@ from __future__ import annotations
 import gc
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from raftdoc.errors import InvalidQuery
-from raftdoc.query.values.regex import compile_pattern
+from raftdoc.query.values.regex import compile_pattern, plain_prefix
 
 
 @pytest.mark.parametrize(
@@ -166,3 +168,25 @@ def test_no_line_begins_after_the_last_newline(pattern: str) -> None:
     texts = ["é", "é\n", "é\né\n", "", "\n", "é\n\n", "é\n\né"]
     assert list(filter(compile_pattern(pattern, "m", "", finds_spans=False).matches, texts)) == texts[3:]
     assert compile_pattern(pattern + r"|\z", "m", "").matches("é\n")
+
+
+@given(
+    st.lists(st.sampled_from([*"aé #-.$\n\t\\", "\U0010ffff", r"\.", r"\ ", r"\\", r"\_", r"\d", r"\<"]), max_size=4),
+    st.sampled_from(["", "u", "i", "m", "x"]),
+    st.sampled_from(["", "a", "\n"]),
+    st.sampled_from(["", "a", "\n"]),
+)
+def test_a_plain_prefix_matches_what_the_automaton_does(parts: list[str], options: str, head: str, tail: str) -> None:
+    source = "^" + "".join(parts)
+    if plain_prefix(source, options) is not None:
+        quick, compiled = (compile_pattern(source, options, "", finds_spans=spans) for spans in (False, True))
+        for text in (head + "".join([part[-1] for part in parts]) + tail, source[1:], tail):
+            assert quick.matches(text) == compiled.matches(text)
+
+
+def test_each_character_of_a_plain_prefix_stands_for_itself() -> None:
+    for char in map(chr, range(0x100)):
+        for source in (f"^{char}", f"^\\{char}"):
+            if plain_prefix(source, "") is not None:
+                assert plain_prefix(source, "") == char
+                assert [*filter(compile_pattern(source, "", "").matches, {char, "a", "\\", ""})] == [char]

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from raftdoc.query.values.regex import PATTERN, plain_prefix
+
 SPEC_PARTS_MAX: Final = 48
 """The maximal number of members and elements in the whole request."""
 TEXT_LENGTH_MAX: Final = 1000
@@ -54,7 +56,15 @@ def is_brief(asked: Any) -> bool:
                 parts += node
                 continue
             for name in node:
-                if name[:1] == "$" and name not in BRIEF_OPERATORS:
+                if name[:1] == "$" and name not in BRIEF_OPERATORS and not _is_prefix(node, name):
                     return False
             parts += node.values()
     return True
+
+
+def _is_prefix(condition: dict[str, Any], name: str) -> bool:
+    """Return whether an operator belongs to a pattern that only compares the beginning of a text."""
+    if name in ("$regex", "$options"):
+        return plain_prefix(condition.get("$regex"), condition.get("$options", "")) is not None
+    pattern = condition[name] if name == PATTERN else None
+    return isinstance(pattern, dict) and plain_prefix(pattern.get("pattern"), pattern.get("options")) is not None

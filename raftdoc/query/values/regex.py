@@ -46,6 +46,9 @@ MATCHING: Final = 3
 CAPTURING: Final = 12
 """The cost of a place if captures are needed."""
 _UNBOUNDED: Final = re.compile(r"[*+]|\{\d*,\}")
+_PLAIN_PREFIX: Final = re.compile(r"\^((?:[^\0\\^$.|?*+()\[\]{}\ud800-\udfff]|\\[ -/:-@\[-`{-~]){1,200})")
+"""`^` and ordinary characters, or ASCII punctuation behind a backslash."""
+_ESCAPED: Final = re.compile(r"\\(.)")
 _CHOICE: Final = re.compile(r"[|?*{]")
 
 OPTIONS: Final = frozenset("imsxu")
@@ -104,6 +107,8 @@ class Pattern:
     """The same if spans and captures are wanted."""
     reads_far: bool = field(default=False, compare=False)
     """Whether a search may read much further than the end of its match."""
+    prefix: str | None = field(default=None, compare=False)
+    """What a text has to begin with, if the pattern asks for nothing else. It has no matcher then."""
 
     def reach(self, length: int) -> int:
         """Return the approximate number of the last characters that a search for one more match may read."""
@@ -111,6 +116,8 @@ class Pattern:
 
     def matches(self, text: str) -> bool:
         """Return whether the pattern is found anywhere in the text."""
+        if self.prefix is not None:
+            return text.startswith(self.prefix)
         data = text.encode()
         found = self._matcher.search(data)
         return found is not None and (self._may_begin_at_end(text) or found.start() < len(data))
@@ -167,6 +174,12 @@ def pattern_of(value: dict[str, JsonValue], pointer: str) -> tuple[str, str]:
     )
 
 
+def plain_prefix(source: object, options: object) -> str | None:
+    """Return the text that a pattern such as `^abc` wants at the beginning; None: it asks for something else."""
+    found = _PLAIN_PREFIX.fullmatch(source) if type(source) is str and options in ("", "u") else None
+    return None if found is None else _ESCAPED.sub(r"\1", found[1])
+
+
 def compile_pattern(
     source: str, options: str, pointer: str, *, mongo_code: int = 51091, finds_spans: bool = True
 ) -> Pattern:
@@ -189,6 +202,20 @@ def compile_pattern(
         )
     if "\0" in source:
         raise InvalidQuery("a pattern cannot contain a NUL character", pointer=pointer, mongo_code=BAD_VALUE)
+    # To compile a pattern takes longer than a page of an index.
+    prefix = None if finds_spans else plain_prefix(source, options)
+    matcher, finder = (
+        (None, None) if prefix else _compile(source, options, pointer, mongo_code, finds_spans=finds_spans)
+    )
+    reads_far = _UNBOUNDED.search(source) is not None and _CHOICE.search(source) is not None
+    positions = position_count(source)
+    many = max(0, positions - FEW_POSITIONS)
+    costs = positions, positions + MATCHING * many, READING + CAPTURING * many
+    return Pattern(source, options, matcher, finder, *costs, reads_far, prefix)
+
+
+def _compile(source: str, options: str, pointer: str, mongo_code: int, *, finds_spans: bool) -> tuple[Any, Any]:
+    """Return the programs of RE2 that match and that find. Raises as `compile_pattern` does."""
     flags = "".join(sorted(set(options) & set("ims")))
     prefix = f"(?{flags})" if flags else ""
     settings = re2.Options()
@@ -207,11 +234,7 @@ def compile_pattern(
     finally:
         # The module keeps the last 128 patterns, with their grown automata.
         re2.purge()
-    reads_far = _UNBOUNDED.search(source) is not None and _CHOICE.search(source) is not None
-    positions = position_count(source)
-    many = max(0, positions - FEW_POSITIONS)
-    costs = positions, positions + MATCHING * many, READING + CAPTURING * many
-    return Pattern(source, options, matcher, finder, *costs, reads_far)
+    return matcher, finder
 
 
 class _Translation:
