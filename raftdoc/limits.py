@@ -63,7 +63,13 @@ UPDATE_TESTS_MAX: Final = 1_000_000
 """Of elements of arrays, by the conditions and the operators of one update, in one document: some 200 ms."""
 SKIP_MAX: Final = 10_000_000
 SORT_BYTES_MAX: Final = 64 * MIB
-"""What one query may hold to sort in memory."""
+"""What one query may hold to sort in memory, if it cannot spill."""
+SPILL_AFTER_BYTES: Final = 32 * MIB
+"""What a sort or a group holds in memory before it spills to a temporary file."""
+SPILL_MEMORY_BYTES: Final = 128 * MIB
+"""Of the temporary files of a node that stay in memory."""
+SPILL_BYTES_MAX: Final = 16 * 1024 * MIB
+"""Of those on disk, unless a setting says otherwise."""
 DISTINCT_BYTES_MAX: Final = 16 * MIB
 SCAN_SLICE_BYTES: Final = 64 * KIB
 """A scan looks at the clock after this many bytes of documents, or 16 documents."""

@@ -57,6 +57,7 @@ from raftdoc.node.replica import Replica, StateMachine
 from raftdoc.node.snapshot_metrics import SnapshotMetrics
 from raftdoc.node.snapshots import Snapshots
 from raftdoc.node.ticker import Ticker
+from raftdoc.query.spill import MemorySpillStore, SpillStore
 from raftdoc.raft import Configuration
 from raftdoc.statemachine.catalog_machine import NodeRecord
 from raftdoc.statemachine.database_machine import DatabaseMachine
@@ -85,6 +86,7 @@ class Platform:
     on_bug: Callable[[Exception], None] = lambda _error: None
     """Called with a bug in background work, which the node logs and survives. Tests and the simulation fail on it."""
     registry: Registry = field(default_factory=Registry)
+    spill: SpillStore = field(default_factory=MemorySpillStore)
     reaches: Callable[[str], Awaitable[bool]] = reaches
     """Returns whether something accepts connections at `host:port`."""
     resident_bytes: Callable[[], int] = lambda: 0
@@ -245,6 +247,7 @@ class Assembly:
             keeper,
             Intents(node, road, leaders),
             MemoryBreaker(platform.resident_bytes, platform.object_count, settings.memory_bytes_max),
+            platform.spill,
             random,
         )
         readiness = Readiness(directory, node.clock.now_ns, road.own_request, self.database.list_indexes)

@@ -85,6 +85,7 @@ from raftdoc.node.node import Node
 from raftdoc.query.reads.answers import Work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.rules.rules import check_options, new_options
+from raftdoc.query.spill import SpillStore
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import DatabaseRecord, NodeRecord
 from raftdoc.statemachine.catalog_records import RESTORING_SUFFIX
@@ -114,6 +115,7 @@ class Database:
         keeper: TransactionKeeper,
         intents: Intents,
         breaker: MemoryBreaker,
+        spill: SpillStore,
         random: Random,
     ) -> None:
         self._node = node
@@ -137,7 +139,7 @@ class Database:
         self._fates = RequestFates(directory, self._reads, router, node.passed_time_ms)
         self._operations = self._all_operations()
         self._changes = ChangeSettings(directory, places, road, self._reads, self._writes, home)
-        self._queries = Queries(node, self._reads, diagnostics.indexes.uses, breaker)
+        self._queries = Queries(node, self._reads, diagnostics.indexes.uses, breaker, spill)
         self.finish_steps, self.aside_if_large = self._queries.finish, self._queries.aside_if_large
         self._updates = Updates(self._writes, self._reads, self._queries, places, self._change_at)
         self.patch_document = places.newest(self._updates.patch)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from traceback import clear_frames
 from typing import Any, Final, TypeVar, TypeVarTuple
 
@@ -33,6 +33,7 @@ from raftdoc.query.context import Budget, Context
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES, is_brief
 from raftdoc.query.reads.answers import Work
 from raftdoc.query.reads.asked import Asked
+from raftdoc.query.spill import Spill, SpillFile, SpillStore
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
@@ -52,7 +53,10 @@ TRIAL: Final = b'"trial"'
 
 
 class Queries:
-    def __init__(self, node: Node, reads: Reads, index_uses: IndexUses, breaker: MemoryBreaker) -> None:
+    def __init__(
+        self, node: Node, reads: Reads, index_uses: IndexUses, breaker: MemoryBreaker, spill: SpillStore
+    ) -> None:
+        self.spill = spill
         self._breaker = breaker
         self._reads = reads
         self.index_uses = index_uses
@@ -99,6 +103,7 @@ class Queries:
         now: JsonValue = {"$date": {"$numberLong": str(request.now_ms or self._wall_ms())}}
         # The moment is as good a seed as any: what is drawn has to be even, not secret.
         context = Context(now=now, seed=started_ns, held=[])
+        spill = context.budget.spill = Spill(self.spill)
         try:
             context.reader = reader if caller is None else PermittedDocuments(reader, request, database)
             request.work = context.budget
@@ -125,6 +130,27 @@ class Queries:
             reader.close()
             if context.held:
                 self._let_go(context.held)
+            if spill.files:
+                self.close_files(spill.files)
+
+    @contextmanager
+    def spilling(self) -> Iterator[Spill]:
+        """Yield the temporary files of one request, which end with the block."""
+        spill = Spill(self.spill)
+        try:
+            yield spill
+        finally:
+            self.close_files(spill.files)
+
+    def close_files(self, files: list[SpillFile]) -> None:
+        """Close temporary files, and empty the list. A thread closes those on disk: the system frees every page."""
+        while files:
+            file = files.pop()
+            if not file.is_on_disk:
+                file.close()
+                continue
+            with suppress(RuntimeError):  # The node stops.
+                self._beside.query(file.close)
 
     def _let_go(self, held: list[Any]) -> None:
         """Free what a query has held, in a thread that others can interrupt. Nobody waits for that."""

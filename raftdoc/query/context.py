@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from raftdoc.document import JsonValue
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import EXCEEDED_MEMORY_LIMIT
+from raftdoc.query.spill import Spill
 
 if TYPE_CHECKING:
     from raftdoc.query.filters.filter import Filter
@@ -109,6 +110,9 @@ class Budget:
     """The least memory that the process has taken while the request ran; 0: it was not measured."""
     object_count_min: int = 0
     """The same for the number of its objects."""
+
+    spill: Spill | None = None
+    """Its temporary files. None: what does not fit into memory is refused."""
 
     costs: Costs | None = None
     """Of the first run of a plan: what the request itself selects. None: nothing was read yet."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterator
-from itertools import chain, islice
+from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
@@ -21,9 +21,6 @@ RUN_ROWS: Final = 256
 EXCESS_SHARE: Final = 8
 """If memory gets short, the excess is one part in this many of the wanted rows. A merge for each row takes too long."""
 
-_HELP_OF_FIND: Final = "use an index for the order, or ask for fewer rows"
-_HELP_OF_PIPELINE: Final = "a pipeline uses no index for its order, so use $match or $project before this stage"
-
 _Entry: TypeAlias = tuple[bytes, Any, int]
 """A key, its row, and the bytes of both."""
 _KEY = itemgetter(0)
@@ -32,8 +29,9 @@ _KEY = itemgetter(0)
 class Sorter:
     """Call `add` for each row, `settle` now and then, and `rows` at the end."""
 
-    def __init__(self, row_count: int | None, pointer: str = "/sort") -> None:
-        """Keep the first row_count rows. None: all."""
+    def __init__(self, row_count: int | None, pointer: str = "/sort", *, is_bounded: bool = True) -> None:
+        """Keep the first row_count rows. None: all. Unless it `is_bounded`, the caller watches `byte_count`."""
+        self._is_bounded = is_bounded
         self._row_count = row_count
         self._pointer = pointer
         self._open: list[_Entry] = []
@@ -41,7 +39,7 @@ class Sorter:
         self._held = 0
         self._worst: bytes | None = None
         """The key of the last kept row, when there are as many as wanted."""
-        self._bytes = 0
+        self.byte_count = 0
 
     def takes(self, key: bytes) -> bool:
         """Return whether a row with this key can still be in the answer. Most rows of a long scan cannot."""
@@ -56,11 +54,10 @@ class Sorter:
         size += len(key)
         self._open.append((key, row, size))
         self._held += 1
-        self._bytes += size
-        if self._bytes > SORT_BYTES_MAX:
-            help = _HELP_OF_PIPELINE if self._pointer.startswith("/pipeline") else _HELP_OF_FIND
+        self.byte_count += size
+        if self.byte_count > SORT_BYTES_MAX and self._is_bounded:
             raise QueryOverBudget(
-                f"the sort needs more than {SORT_BYTES_MAX} bytes of memory: {help}",
+                f"the sort needs more than {SORT_BYTES_MAX} bytes of memory: select fewer documents or fields",
                 pointer=self._pointer,
                 mongo_code=NO_DISK_USE_ALLOWED,
             )
@@ -71,7 +68,7 @@ class Sorter:
         """Drop rows that cannot be in the answer, in steps."""
         if self._row_count is None:
             return
-        is_short = self._bytes > SORT_BYTES_MAX // 2
+        is_short = self.byte_count > SORT_BYTES_MAX // (2 if self._is_bounded else 4)
         excess = self._row_count // EXCESS_SHARE + 1 if is_short else self._row_count + RUN_ROWS
         if self._held < self._row_count + excess:
             return
@@ -85,32 +82,48 @@ class Sorter:
         earlier = self._runs
         self._runs, self._open, self._held = [kept], [], len(kept)
         self._worst = kept[-1][0]
-        self._bytes = byte_count
+        self.byte_count = byte_count
         if self.is_large:
-            for run in earlier:
-                while run:
-                    del run[-RUN_ROWS:]
-                    yield
+            yield from _freed(earlier)
+
+    def clear(self) -> Iterator[None]:
+        """Forget all rows, in steps. `takes` still refuses what it did."""
+        runs = self.runs
+        self._runs, self._held, self.byte_count = [], 0, 0
+        return _freed(runs)
 
     @property
     def is_large(self) -> bool:
         """Whether it has too many rows to free them in one step."""
         return self._held > RUN_ROWS
 
-    def held(self) -> Iterator[Any]:
-        """Yield all rows in memory, in any order."""
-        return map(itemgetter(1), chain(self._open, *self._runs))
+    @property
+    def runs(self) -> list[list[_Entry]]:
+        """All that it has in memory."""
+        self._close_run()
+        return self._runs
+
+    def entries(self) -> Iterator[_Entry]:
+        """Yield the rows in order, no more than wanted, each between its key and the size of both."""
+        return islice(self._merged(), self._row_count)
 
     def rows(self) -> Iterator[tuple[bytes, Any]]:
         """Yield the rows in order, no more than wanted."""
-        return map(itemgetter(0, 1), islice(self._merged(), self._row_count))
+        return map(itemgetter(0, 1), self.entries())
 
     def _merged(self) -> Iterator[_Entry]:
-        self._close_run()
-        return heapq.merge(*self._runs, key=_KEY)
+        runs = self.runs
+        return iter(runs[0]) if len(runs) == 1 else heapq.merge(*runs, key=_KEY)
 
     def _close_run(self) -> None:
         if self._open:
             self._open.sort(key=_KEY)
             self._runs.append(self._open)
             self._open = []
+
+
+def _freed(runs: list[list[_Entry]]) -> Iterator[None]:
+    for run in runs:
+        while run:
+            del run[-RUN_ROWS:]
+            yield

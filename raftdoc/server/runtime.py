@@ -52,7 +52,9 @@ from raftdoc.storage.data_directory import START_RANDOM_BITS, DataDirectory, fil
 from raftdoc.storage.keyspace import GroupKeys
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.storage.rocksdb import RocksEngine, has_tables
+from raftdoc.storage.spill import DiskSpillStore
 from raftdoc.telemetry.metrics import Registry
+from raftdoc.transport.descriptors import is_reserved
 from raftdoc.transport.handshake import (
     DUPLICATE_NODE,
     NOT_ADMITTED,
@@ -128,6 +130,7 @@ class Runtime:
             make_persister=self._make_writer,
             on_fatal=on_fatal,
             registry=self._registry,
+            spill=_open_spill(settings, data, self._registry),
             resident_bytes=resident_bytes,
             object_count=sys.getallocatedblocks,
         )
@@ -446,6 +449,16 @@ def _open_log(settings: Settings, data: DataDirectory) -> SharedLog:
     )
     opened.watch_segments(note_segment)
     return opened
+
+
+def _open_spill(settings: Settings, data: DataDirectory, registry: Registry) -> DiskSpillStore:
+    # A disk counts as full until it has twice its reserve, and room for a spare segment: see `storage.log.space`.
+    reserve_bytes = 2 * settings.disk_reserve_bytes + settings.log_segment_bytes
+    store = DiskSpillStore(
+        data.path, bytes_max=settings.spill_bytes_max, reserve_bytes=reserve_bytes, is_reserved=is_reserved
+    )
+    registry.gauge("raftdoc_spill_bytes", "Temporary files of queries on disk.", lambda: store.disk_bytes)
+    return store
 
 
 def _open_engine(settings: Settings, data: DataDirectory, shared: SharedLog) -> RocksEngine:

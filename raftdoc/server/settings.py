@@ -71,6 +71,7 @@ class Settings:
     log_bytes_max: int
     log_cache_bytes: int
     disk_reserve_bytes: int
+    spill_bytes_max: int
     block_cache_bytes: int
     memory_bytes_max: int | None
     """None: it follows from the machine."""
@@ -432,6 +433,13 @@ SETTINGS: tuple[Setting, ...] = (
         limits.DISK_RESERVE_BYTES,
         BYTES,
         "if the disk has less free space than this, the node refuses writes (507) and hands its leaderships over",
+    ),
+    Setting(
+        "spill_bytes_max",
+        values.byte_count(0, 1024 * 1024 * limits.MIB),
+        limits.SPILL_BYTES_MAX,
+        BYTES,
+        "disk space for the temporary files of long sorts, groups and results; above it, a query is refused",
     ),
     Setting(
         "block_cache_bytes",

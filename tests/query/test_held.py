@@ -13,7 +13,8 @@ import pytest
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.sorter import RUN_ROWS
-from raftdoc.query.stages.group import Group
+from raftdoc.query.stages.folder import Group
+from raftdoc.query.stages.stage import paced
 
 COUNT = 50
 
@@ -56,9 +57,7 @@ def test_groups_are_freed_one_by_one_as_well_and_before_the_documents_in_them() 
 @pytest.mark.parametrize(
     "stage",
     [
-        {"$sort": {"n": -1}},
         {"$group": {"_id": None, "all": {"$push": "$$ROOT"}}},
-        {"$bucketAuto": {"groupBy": "$n", "buckets": 2}},
         {"$facet": {"all": [{"$match": {}}]}},
         {"$lookup": {"from": "others", "localField": "n", "foreignField": "n", "as": "same"}},
     ],
@@ -91,6 +90,6 @@ def test_a_sort_for_a_late_page_frees_few_documents_in_one_step(skip: int) -> No
 
     context = Context(held=[])
     pipeline = parse_pipeline([{"$sort": {"n": -1}}, {"$skip": skip}, {"$limit": 5}], "/pipeline")
-    for _ in pipeline.run(({"n": n, "in": Counted()} for n in range(5000)), context):
+    for _ in pipeline.run(paced(({"n": n, "in": Counted()} for n in range(5000)), context), context):
         freed += [0]
     assert max(freed) <= 2 * RUN_ROWS

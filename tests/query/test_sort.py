@@ -131,12 +131,6 @@ def test_sorter_refuses_to_hold_more_than_its_bytes() -> None:
     assert (caught.value.pointer, caught.value.mongo_code) == ("/sort", 292)
 
 
-@pytest.mark.parametrize(("pointer", "advice"), [("/sort", "use an index"), ("/pipeline/0/$sort", "uses no index")])
-def test_only_a_find_gets_the_advice_to_sort_by_an_index(pointer: str, advice: str) -> None:
-    with pytest.raises(QueryOverBudget, match=advice):
-        Sorter(None, pointer).add(b"a", None, SORT_BYTES_MAX)
-
-
 def test_position_in_a_path_sorts_by_that_element_alone() -> None:
     values = [{"a": [{"b": 9}, {"b": 1}]}, {"a": [{"b": 3}]}, {"a": [{"b": 5}, {"b": 7}]}, {"a": []}]
     assert ordered({"a.0.b": 1}, values) == [3, 1, 2, 0]

@@ -77,7 +77,8 @@ def test_a_stage_hands_pauses_on_and_gives_the_same_without(name: str) -> None:
     paused = run([{name: EVERY_STAGE[name]}], with_pauses, reader=reader)
     plain = run([{name: EVERY_STAGE[name]}], ITEMS, reader=reader)
     assert [document for document in paused if document is not None] == plain
-    if name not in ("$documents", "$limit"):
+    # These end before their input does: the facet has a limit.
+    if name not in ("$documents", "$limit", "$facet"):
         assert paused.count(None) == len(ITEMS)
 
 
@@ -201,7 +202,7 @@ def test_a_limit_reads_no_more_than_it_needs() -> None:
         {"$sort": {"n": 1}},
         {"$group": {"_id": "$n"}},
         {"$group": {"_id": None, "all": {"$push": "$text"}}},
-        {"$facet": {"a": [{"$count": "n"}]}},
+        {"$facet": {"a": []}},
         {"$sample": {"size": 1_000_000}},
         {"$bucketAuto": {"groupBy": "$n", "buckets": 2}},
     ],

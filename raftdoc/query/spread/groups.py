@@ -2,7 +2,8 @@
 
 A part folds its documents into groups, and sends each group with the partial states of its accumulators. Groups come in
 the order of their first documents, so a group has the place of that document. Where a state depends on which document
-came first or last (`$first`, `$last`, `$top`, and `$min` for 1 and 1.0), it has a place too.
+came first or last (`$first`, `$last`, `$top`, and `$min` for 1 and 1.0), it has a place too. A part whose groups exceed
+the budget of memory sends them and begins anew, so the merge may get several states of a group from one part.
 
 Accumulators that keep many values, such as `$push`, need them in the order of all documents. Then a part sends the
 values of each document, and the merge folds them.
@@ -16,7 +17,7 @@ from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
 from raftdoc.document.path import MISSING
-from raftdoc.query.accumulators.accumulator import Accumulator, Value
+from raftdoc.query.accumulators.accumulator import Accumulator, Room, Value
 from raftdoc.query.accumulators.ends import Extreme, First, Last, Ranked
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.parsed import Expression
@@ -24,8 +25,10 @@ from raftdoc.query.expressions.scope import VARIES, Frame
 from raftdoc.query.spread.places import Passing
 from raftdoc.query.spread.rows import PAUSE_ROWS, Row
 from raftdoc.query.stages.accumulators import Field
-from raftdoc.query.stages.group import Bucket, Folder, Group, GroupStage
+from raftdoc.query.stages.folder import Folder, Group
+from raftdoc.query.stages.group import Bucket, GroupStage
 from raftdoc.query.stages.stage import Items, Meter, frame_of
+from raftdoc.query.values.extent import size_in_memory
 
 Grouping: TypeAlias = GroupStage | Bucket
 GROUPING: Final = (GroupStage, Bucket)
@@ -42,10 +45,11 @@ def keeps_many(stage: Grouping) -> bool:
 class _ByPlace:
     """An accumulator that is merged in the order of the documents that its values are of."""
 
-    __slots__ = ("_found", "_passing", "_place", "_state")
+    __slots__ = ("_found", "_passing", "_place", "_room", "_state")
 
-    def __init__(self, state: Accumulator, passing: Passing) -> None:
+    def __init__(self, state: Accumulator, passing: Passing, room: Room) -> None:
         self._state = state
+        self._room = room
         self._passing = passing
         self._place: bytes | None = None
         self._found: list[tuple[bytes, Value]] = []
@@ -60,11 +64,13 @@ class _ByPlace:
         return [self._place, self._state.partial()]
 
     def merge(self, partial: Value) -> None:
+        self._room.hold_bytes(size_in_memory(partial[1]))
         self._found.append(partial)
 
     def result(self) -> Value:
         self._found.sort(key=itemgetter(0))
         for _, partial in self._found:
+            self._room.hold_bytes(-size_in_memory(partial))
             self._state.merge(partial)
         return self._state.result()
 
@@ -96,7 +102,7 @@ def _placed_field(field: Field, passing: Passing, context: Context) -> Field:
     state = field.make(None, context, Meter(""))
     if isinstance(state, Extreme | First | Last):
         make = field.make
-        return field._replace(make=lambda id, context, room: _ByPlace(make(id, context, room), passing))
+        return field._replace(make=lambda id, context, room: _ByPlace(make(id, context, room), passing, room))
     if isinstance(state, Ranked):
         run = field.expression.run
 
@@ -111,12 +117,23 @@ def _placed_field(field: Field, passing: Passing, context: Context) -> Field:
 def groups_of_part(stage: Grouping, documents: Items, passing: Passing, context: Context) -> Iterator[Row | None]:
     """Yield one row for each group: its place, its id and its states. None is a pause."""
     stage = _placed(stage, passing, context)
-    folder = _PartFolder(stage, passing, context)
-    yield from stage.fold(documents, folder)
-    for count, row in enumerate(folder.rows(), 1):
-        yield row
-        if not count % PAUSE_ROWS:
-            yield None
+    left = iter(documents)
+    while True:
+        folder = _PartFolder(stage, passing, context)
+        yield from stage.fold(_until_full(left, folder), folder)
+        for count, row in enumerate(folder.rows(), 1):
+            yield row
+            if not count % PAUSE_ROWS:
+                yield None
+        if not folder.is_full:
+            return
+
+
+def _until_full(documents: Items, folder: Folder) -> Items:
+    for document in documents:
+        yield document
+        if folder.is_full:
+            return
 
 
 def merged_groups(stage: Grouping, rows: Iterable[Row | None], context: Context) -> Items:
@@ -126,8 +143,8 @@ def merged_groups(stage: Grouping, rows: Iterable[Row | None], context: Context)
     for row in rows:
         if row is None:
             yield None
-        else:
-            folder.merge([row[1:]])
+        elif folder.merge([row[1:]]):
+            yield from folder.settle()
     yield from stage.results(folder, context)
 
 

@@ -26,12 +26,12 @@ import orjson
 
 from raftdoc.query.aggregate import Pipeline, needed
 from raftdoc.query.context import Context
+from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.plans.execute import Counters, Rows
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, check_result_size, whole_answer
 from raftdoc.query.reads.find import may_go_on, run_by_id, seen
 from raftdoc.query.reads.requests import AggregateQuery
-from raftdoc.query.sorter import Sorter
 from raftdoc.query.spread.groups import (
     GROUPING,
     groups_of_part,
@@ -43,7 +43,7 @@ from raftdoc.query.spread.groups import (
 from raftdoc.query.spread.joined import joined_by, run_with_joins
 from raftdoc.query.spread.places import Passing
 from raftdoc.query.spread.portions import most, rows_and_gap
-from raftdoc.query.spread.rows import PAUSE_ROWS, Packer, Row, check_memory, merged, rows_of
+from raftdoc.query.spread.rows import Packer, Row, check_memory, merged, rows_of
 from raftdoc.query.spread.share import (
     Again,
     Answers,
@@ -189,11 +189,11 @@ def _documents(_: tuple[Stage, ...], documents: Items, passing: Passing, __: Con
         yield None if document is None else [passing.place, encode_result(document)]
 
 
-def _sorted(rest: tuple[Stage, ...], documents: Items, passing: Passing, _: Context) -> Iterator[Row | None]:
+def _sorted(rest: tuple[Stage, ...], documents: Items, passing: Passing, context: Context) -> Iterator[Row | None]:
     """Yield the documents in their order, which is their place."""
     stage = rest[0]
     assert isinstance(stage, SortStage), stage
-    sorter, key_of = Sorter(stage.limit, stage.pointer), stage.sort.key
+    sorter, key_of = ExternalSorter(stage.limit, stage.pointer, context), stage.sort.key
     for document in documents:
         if document is None:
             yield None
@@ -201,8 +201,8 @@ def _sorted(rest: tuple[Stage, ...], documents: Items, passing: Passing, _: Cont
         key = key_of(document)
         if sorter.takes(key):
             body = encode_result(document)
-            sorter.add(key, (passing.place, body), len(body))
-            yield from sorter.settle()
+            if sorter.add(key, (passing.place, body), len(body)):
+                yield from sorter.settle()
     yield from _in_order(sorter)
 
 
@@ -210,7 +210,7 @@ def _sampled(rest: tuple[Stage, ...], documents: Items, _: Passing, context: Con
     """Yield documents with random places. The lowest ones of all parts are a sample of all documents."""
     stage = rest[0]
     assert isinstance(stage, Sample), stage
-    sorter = Sorter(stage.size, stage.pointer)
+    sorter = ExternalSorter(stage.size, stage.pointer, context)
     for document in documents:
         if document is None:
             yield None
@@ -218,16 +218,18 @@ def _sampled(rest: tuple[Stage, ...], documents: Items, _: Passing, context: Con
         key = context.draw().to_bytes(8, "big")
         if sorter.takes(key):
             body = encode_result(document)
-            sorter.add(key, (b"", body), len(body))
-            yield from sorter.settle()
+            if sorter.add(key, (b"", body), len(body)):
+                yield from sorter.settle()
     yield from _in_order(sorter)
 
 
-def _in_order(sorter: Sorter) -> Iterator[Row | None]:
-    for count, (key, (place, body)) in enumerate(sorter.rows(), 1):
-        yield [key + place, body]
-        if not count % PAUSE_ROWS:
+def _in_order(sorter: ExternalSorter) -> Iterator[Row | None]:
+    for entry in sorter.rows():
+        if entry is None:
             yield None
+        else:
+            key, (place, body) = entry
+            yield [key + place, body]
 
 
 def _counted(_: tuple[Stage, ...], documents: Items, __: Passing, ___: Context) -> Iterator[Row | None]:

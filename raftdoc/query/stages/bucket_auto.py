@@ -7,22 +7,44 @@ from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+import orjson
+
 from raftdoc.document import encode_key
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import escaped, shown
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.parsed import Expression
 from raftdoc.query.expressions.scope import Value, fault
-from raftdoc.query.sorter import Sorter
+from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.stages.accumulators import Field
+from raftdoc.query.stages.folder import Folder
 from raftdoc.query.stages.granularity import Granularity, granularity_of
-from raftdoc.query.stages.group import Folder, is_path_or_expression, output_fields
-from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Items, Meter, Setting, evaluator, paced
+from raftdoc.query.stages.group import is_path_or_expression, output_fields
+from raftdoc.query.stages.sort import add_document
+from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Items, Setting, evaluator, paced
 from raftdoc.query.values.numbers import as_float, as_whole, is_number
-from raftdoc.query.values.order import order_key
 from raftdoc.query.values.type_names import INT32_MAX, INT32_MIN, type_name
 
 Entry = tuple[Value, Document]
+
+
+class _Sorted:
+    """The values and their documents in order, with a look at the next one."""
+
+    def __init__(self, sorter: ExternalSorter) -> None:
+        self._rows = sorter.rows()
+        self.key = b""
+        self.entry: Entry | None = None
+        """None: there are no more."""
+
+    def advance(self) -> Iterator[None]:
+        """Go to the next entry. Yields pauses."""
+        for row in self._rows:
+            if row is not None:
+                self.key, self.entry = row[0], orjson.loads(row[1])
+                return
+            yield None
+        self.entry = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,73 +56,66 @@ class BucketAuto:
     pointer: str
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
-        value_of, meter = evaluator(self.value, context), Meter(self.pointer, context)
-        entries: list[Entry] = []
-        sorter = Sorter(None, self.pointer)
-        for place, document in enumerate(documents):
+        value_of, sorter = evaluator(self.value, context), ExternalSorter(None, self.pointer, context)
+        document_count = 0
+        for document in documents:
             if document is None:
                 yield None
                 continue
             value = value_of(document)
             if self.granularity is not None:
                 _check_rounded(value, self.pointer)
-            meter.keep(document)
             value = None if value is MISSING else value
-            sorter.add(encode_key(value) + place.to_bytes(8, "big"), (value, document), 0)
-        for count, (_, entry) in enumerate(sorter.rows(), 1):
-            entries.append(entry)
-            if not count % PAUSE_DOCUMENTS:
-                yield None
-        yield from paced(self._buckets(entries, context), context)
+            document_count += 1
+            if add_document(sorter, encode_key(value), [value, document]):
+                yield from sorter.settle()
+        yield from paced(self._buckets(_Sorted(sorter), document_count, context), context)
 
-    def _buckets(self, entries: list[Entry], context: Context) -> Items:
-        if not entries:
+    def _buckets(self, entries: _Sorted, document_count: int, context: Context) -> Items:
+        yield from entries.advance()
+        if entries.entry is None:
             return
         # Half a document counts as one, because the dialect rounds this way.
-        size = max(1, int(len(entries) / self.count + 0.5))
-        low = entries[0][0] if self.granularity is None else self.granularity.down(as_float(entries[0][0]))
-        start, made = 0, 0
-        while start < len(entries):
+        size = max(1, int(document_count / self.count + 0.5))
+        low = entries.entry[0] if self.granularity is None else self.granularity.down(as_float(entries.entry[0]))
+        made = 0
+        while entries.entry is not None:
             made += 1
-            stop = len(entries) if made == self.count else min(start + size, len(entries))
-            stop, high = yield from self._boundary(entries, stop)
-            folder = Folder(self.fields, self.pointer, context)
-            yield from self._fold(folder, entries, start, stop, context)
+            # What the buckets collect must not stay until the end of the query.
+            folder = Folder(self.fields, self.pointer, context if context.held is None else context.with_variables({}))
+            high = yield from self._fill(folder, entries, document_count if made == self.count else size, context)
             for bucket in folder.results():
                 yield None if bucket is None else {**bucket, "_id": {"min": low, "max": high}}
-            start, low = stop, high
+            low = high
 
-    def _fold(self, folder: Folder, entries: list[Entry], start: int, stop: int, context: Context) -> Iterator[None]:
-        """Fold a part of the entries into one group. With more fields, there are more pauses."""
+    def _fill(self, folder: Folder, entries: _Sorted, size: int, context: Context) -> Generator[None, None, Value]:
+        """Fold `size` entries into one group, and those that no boundary can part from them. Return its boundary."""
+        # With more fields, there are more pauses.
         pace = 1 + PAUSE_DOCUMENTS // len(self.fields)
-        for place in range(start, stop):
-            folder.frame[0] = entries[place][1]
-            folder.add(None)
-            is_due = context.budget.rest()
-            if place % pace == pace - 1:
+        count, last_key, high = 0, b"", None
+        while entries.entry is not None and (count < size or self._is_below(entries, last_key, high)):
+            value, folder.frame[0] = entries.entry
+            count += 1
+            if count <= size:
+                last_key, high = entries.key, value
+            if folder.add(None) or not count % pace:
                 yield from folder.settle()
                 yield None
-            elif is_due:
+            if context.budget.rest():
                 yield None
-
-    def _boundary(self, entries: list[Entry], stop: int) -> Generator[None, None, tuple[int, Value]]:
-        """Return the end of a bucket, which is at least stop, and its upper boundary. Yields pauses."""
-        last = entries[stop - 1][0]
+            yield from entries.advance()
+            if self.granularity is not None and (count == size or (count < size and entries.entry is None)):
+                high = self.granularity.up(as_float(high))
         if self.granularity is None:
-            key = order_key(last)
-            while stop < len(entries) and order_key(entries[stop][0]) == key:
-                stop += 1
-                if not stop % PAUSE_DOCUMENTS:
-                    yield None
-            return stop, entries[min(stop, len(entries) - 1)][0]
-        high = self.granularity.up(as_float(last))
-        while stop < len(entries) and (as_float(entries[stop][0]) < high or (not high and not entries[stop][0])):
-            stop += 1
-            if not stop % PAUSE_DOCUMENTS:
-                yield None
-        if not high and stop < len(entries):
-            high = self.granularity.down(as_float(entries[stop][0]))
-        return stop, high
+            return value if entries.entry is None else entries.entry[0]
+        return high if high or entries.entry is None else self.granularity.down(as_float(entries.entry[0]))
+
+    def _is_below(self, entries: _Sorted, last_key: bytes, high: Value) -> bool:
+        """Return whether the next entry belongs to a bucket that is full."""
+        assert entries.entry is not None
+        if self.granularity is None:
+            return entries.key == last_key
+        return as_float(entries.entry[0]) < high or not (high or entries.entry[0])
 
 
 def _check_rounded(value: Value, pointer: str) -> None:

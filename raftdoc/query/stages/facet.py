@@ -1,8 +1,12 @@
-"""`$facet`: several pipelines over the same documents."""
+"""`$facet`: several pipelines over the same documents.
+
+The input is not held. It comes in small batches, and each pipeline runs until it has used a batch up. Then its source
+pauses, which stages pass on like any other pause.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -11,10 +15,43 @@ from raftdoc.errors import escaped
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.compile import check_field_name
 from raftdoc.query.expressions.scope import Value, fault
-from raftdoc.query.stages.stage import Document, Items, Meter, Runnable, Setting, paced
+from raftdoc.query.stages.stage import PAUSE_DOCUMENTS, Document, Items, Meter, Runnable, Setting
 from raftdoc.query.values.type_names import type_name
 
 NOT_IN_FACET: Final = 40600
+
+
+class _Branch:
+    """One run of one pipeline."""
+
+    def __init__(self, pipeline: Runnable, meter: Meter, context: Context) -> None:
+        self.found: list[Document] = []
+        self.is_done = False
+        self._meter = meter
+        self._batch: list[Document] | None = []
+        """What the pipeline has not taken yet. None: the input has ended."""
+        self._is_waiting = False
+        self._output = pipeline.run(self._source(), context)
+
+    def feed(self, batch: list[Document] | None) -> Iterator[None]:
+        """Run until the pipeline asks for more than a batch, or to its end if the batch is None. Yields pauses."""
+        self._batch, self._is_waiting = batch, False
+        for document in self._output:
+            if document is not None:
+                self._meter.keep(document)
+                self.found.append(document)
+            elif self._is_waiting:
+                return
+            else:
+                yield None
+        self.is_done = True
+
+    def _source(self) -> Items:
+        while self._batch is not None:
+            batch, self._batch = self._batch, []
+            yield from batch
+            self._is_waiting = True
+            yield None
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,27 +60,33 @@ class Facet:
     pointer: str
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
-        held: list[Document] = []
-        meter = Meter(self.pointer, context)
+        meter = Meter(self.pointer, context, "the results of all its pipelines are one document, so use $limit in them")
+        branches = {name: _Branch(pipeline, meter, context) for name, pipeline in self.pipelines}
+        running = list(branches.values())
+        batch: list[Document] = []
         for document in documents:
-            if document is None:
-                yield None
-            else:
-                meter.keep(document)
-                held.append(document)
-        made: Document = {}
-        for place, (name, pipeline) in enumerate(self.pipelines):
-            if place:
-                # The pipeline before may have examined as many documents as fit between two pauses.
-                yield None
-            found = made[name] = []
-            for document in pipeline.run(paced(held, context), context):
-                if document is None:
-                    yield None
-                else:
-                    meter.keep(document)
-                    found.append(document)
-        yield made
+            if document is not None:
+                batch.append(document)
+                if len(batch) < PAUSE_DOCUMENTS:
+                    continue
+            if batch:
+                yield from _feed_all(running, batch)
+                running, batch = [branch for branch in running if not branch.is_done], []
+            yield None
+            if not running:
+                break
+        if batch:
+            yield from _feed_all(running, batch)
+        yield from _feed_all(running, None)
+        yield {name: branch.found for name, branch in branches.items()}
+
+
+def _feed_all(branches: list[_Branch], batch: list[Document] | None) -> Iterator[None]:
+    for place, branch in enumerate(branches):
+        if place:
+            # The pipeline before may have examined as many documents as fit between two pauses.
+            yield None
+        yield from branch.feed(batch)
 
 
 def build_facet(spec: Value, pointer: str, setting: Setting) -> Facet:

@@ -7,146 +7,32 @@ nodes, call `Folder.partials` on each node, and `Folder.merge` on one (see `quer
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Final
 
+from raftdoc.document import encode_key
 from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import escaped, shown
 from raftdoc.limits import INTEGER_MAX
-from raftdoc.query.accumulators.accumulator import Accumulator
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.parsed import Expression
 from raftdoc.query.expressions.scope import Value, fault
-from raftdoc.query.sorter import Sorter
-from raftdoc.query.stages.accumulators import SORTING, Field, parse_field
+from raftdoc.query.external_sort import ExternalSorter
+from raftdoc.query.stages.accumulators import Field, parse_field
+from raftdoc.query.stages.folder import Folder
+from raftdoc.query.stages.sort import add_document, sorted_documents
 from raftdoc.query.stages.stage import (
-    FIELD_BYTES,
-    PAUSE_DOCUMENTS,
     Document,
     Items,
-    Meter,
     Setting,
     StageBuilder,
-    frame_of,
     paced,
 )
 from raftdoc.query.values.numbers import is_number
-from raftdoc.query.values.order import identity_key, order_key
+from raftdoc.query.values.order import order_key
 from raftdoc.query.values.type_names import type_name
-
-_GROUP_BYTES: Final = 100
-"""The size that is counted for a group besides its `_id`."""
-
-
-class Group(NamedTuple):
-    id: Value
-    states: list[Accumulator]
-    adds: list[Callable[[Value], bool | None]]
-    """The method of each state, looked up only once."""
-
-
-class Folder:
-    """The groups of one run."""
-
-    def __init__(self, fields: tuple[Field, ...], pointer: str, context: Context, *others: Expression) -> None:
-        """`others` are expressions that the caller evaluates in the same frame."""
-        self._fields = fields
-        self._context = context
-        self._groups: dict[Hashable, Group] = {}
-        self._meter = Meter(pointer, context)
-        self._runs = [field.expression.run for field in fields]
-        self._holds = [self._hold_of(field) for field in fields]
-        self._grows = any(field.grows for field in fields)
-        self._full: list[Accumulator] = []
-        self.frame = frame_of(context, *others, *(field.expression for field in fields))
-        """The frame. Its slot 0 has the document for `add`."""
-
-    def add(self, id: Value) -> None:
-        """Add the document in the frame to the group with an id.
-
-        Raises:
-            InvalidQuery: an accumulator cannot take a value, or the groups hold too much.
-        """
-        group = self._groups.get(id if type(id) is str else identity_key(id)) or self.new_group(id)
-        if self._grows:
-            self._add_measured(group)
-            return
-        frame = self.frame
-        for add, run in zip(group.adds, self._runs):  # noqa: B905 - as long as each other, and it is the hot loop
-            add(run(frame))
-
-    def _add_measured(self, group: Group) -> None:
-        frame = self.frame
-        for run, hold, state, add in zip(self._runs, self._holds, group.states, group.adds):  # noqa: B905 - as above
-            value = run(frame)
-            if hold is not None and value is not MISSING:
-                hold(value)
-            if add(value):
-                self._full.append(state)
-
-    def _hold_of(self, field: Field) -> Callable[[Value], None] | None:
-        """Return a function that measures the values of a field. None: it keeps none, or counts them itself."""
-        if not field.grows or field.measures_itself:
-            return None
-        if field.holds_numbers:
-            return self._meter.hold_number
-        # Not by a method of its own: in a circle, all that the groups hold would wait for the garbage collector.
-        return self._meter.keep if field.keeps_all else self._meter.hold
-
-    def settle(self) -> Iterator[None]:
-        """Yield pauses while accumulators with many values sort them. Call this now and then."""
-        while self._full:
-            yield from _settled(self._full.pop())
-
-    def new_group(self, id: Value) -> Group:
-        """Add the group with an id.
-
-        Raises:
-            InvalidQuery: the groups hold too much.
-        """
-        self._meter.hold(id)
-        self._meter.hold_bytes(_GROUP_BYTES + FIELD_BYTES * len(self._fields))
-        states = [field.make(id, self._context, self._meter) for field in self._fields]
-        group = Group(id, states, [state.add for state in states])
-        self._groups[identity_key(id)] = group
-        if self._context.held is not None:
-            self._context.held.append(group)
-        return group
-
-    def partials(self) -> Iterator[list[Value]]:
-        """Yield the groups as JSON values, for `merge` on another node."""
-        for group in self._groups.values():
-            yield [group.id, *(state.partial() for state in group.states)]
-
-    def merge(self, partials: Iterable[list[Value]]) -> None:
-        """Add the groups of another node.
-
-        Raises:
-            InvalidQuery: the groups hold too much.
-        """
-        for id, *states in partials:
-            group = self._groups.get(identity_key(id)) or self.new_group(id)
-            for state, partial, hold in zip(group.states, states, self._holds, strict=True):
-                if hold is not None:
-                    self._meter.hold(partial)
-                state.merge(partial)
-
-    def results(self) -> Items:
-        """Yield one document for each group, in the order of the groups' first documents, with pauses."""
-        names = [field.name for field in self._fields]
-        for group in self._groups.values():
-            document = {"_id": group.id}
-            for name, state in zip(names, group.states, strict=True):
-                if self._grows:
-                    yield from _settled(state)
-                document[name] = state.result()
-            yield document
-
-
-def _settled(state: Accumulator) -> Iterator[None]:
-    return state.settle() if isinstance(state, SORTING) else iter(())
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,28 +69,31 @@ class GroupStage:
                 id = None
             elif self.only_name is not None and not id:
                 id = {self.only_name: None}
-            add(id)
+            if add(id):
+                yield from folder.settle()
 
     def results(self, folder: Folder, context: Context) -> Items:
         """Return the output for the groups."""
         if self.by_count:
-            yield from _largest_first(folder, self.pointer, context)
+            yield from _in_order(folder, _largest_first, self.pointer, context)
         else:
             yield from paced(folder.results(), context)
 
 
-def _largest_first(folder: Folder, pointer: str, context: Context) -> Items:
-    """Yield the groups by their counts. Equal ones are in the order of their first documents."""
-    sorter = Sorter(None, pointer)
-    for place, group in enumerate(folder.results(), 1):
+def _in_order(folder: Folder, key_of: Callable[[Document], bytes], pointer: str, context: Context) -> Items:
+    """Yield the groups by a key. Equal ones are in the order of their first documents."""
+    sorter = ExternalSorter(None, pointer, context)
+    for group in paced(folder.results(), context):
         if group is None:
             yield None
-            continue
-        key = (INTEGER_MAX - group["count"]).to_bytes(8, "big") + place.to_bytes(8, "big")
-        sorter.add(key, group, 0)
-        if not place % PAUSE_DOCUMENTS:
-            yield None
-    yield from paced((group for _, group in sorter.rows()), context)
+        elif add_document(sorter, key_of(group), group):
+            yield from sorter.settle()
+    yield from sorted_documents(sorter, context)
+
+
+def _largest_first(group: Document) -> bytes:
+    count: int = group["count"]
+    return (INTEGER_MAX - count).to_bytes(8, "big")
 
 
 def build_group(spec: Value, pointer: str, setting: Setting) -> GroupStage:
@@ -279,18 +168,12 @@ class Bucket:
                 yield None
                 continue
             frame[0] = document
-            folder.add(bucket_of(self.key.run(frame)))
+            if folder.add(bucket_of(self.key.run(frame))):
+                yield from folder.settle()
 
     def results(self, folder: Folder, context: Context) -> Items:
         """Return the output for the buckets, in the order of their boundaries."""
-        buckets: list[Document] = []
-        for bucket in folder.results():
-            if bucket is None:
-                yield None
-            else:
-                buckets.append(bucket)
-        buckets.sort(key=lambda bucket: order_key(bucket["_id"]))
-        yield from paced(buckets, context)
+        return _in_order(folder, lambda bucket: encode_key(bucket["_id"]), self.pointer, context)
 
     def _finder(self) -> Callable[[Value], Value]:
         keys = [order_key(boundary) for boundary in self.boundaries]

@@ -13,14 +13,13 @@ from raftdoc.query.context import Context
 from raftdoc.query.expressions.expression import evaluate
 from raftdoc.query.expressions.parsed import Expression
 from raftdoc.query.expressions.scope import Value, fault
+from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.projections.projection import Projection, parse_projection
-from raftdoc.query.stages.stage import Document, Items, Meter, Setting, StageBuilder, paced
+from raftdoc.query.stages.sort import add_document, sorted_documents
+from raftdoc.query.stages.stage import Document, Items, Setting, StageBuilder, paced
 from raftdoc.query.values.numbers import as_float, as_whole, is_number
 from raftdoc.query.values.type_names import type_name
-
-PAUSE_DRAWS: Final = 1024
-"""The number of documents of a sample between pauses: some 0.5 ms."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,44 +150,21 @@ def build_count(spec: Value, pointer: str, setting: Setting) -> Count:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """Keeps `size` documents, each with the same probability (reservoir sampling), by the Context's seed."""
+    """Keeps `size` documents, each with the same probability by the Context's seed: the first in a random order."""
 
     size: int
     pointer: str
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
-        kept: list[Document] = []
-        meter, seen = Meter(self.pointer), 0
+        sorter = ExternalSorter(self.size, self.pointer, context)
         for document in documents:
             if document is None:
                 yield None
                 continue
-            seen += 1
-            if len(kept) < self.size:
-                meter.hold(document)
-                kept.append(document)
-            elif (place := context.draw() % seen) < self.size:
-                meter.release(kept[place])
-                meter.hold(document)
-                kept[place] = document
-        yield from _shuffled(kept, context)
-        yield from paced(_given_up(kept), context)
-
-
-def _shuffled(kept: list[Document], context: Context) -> Iterator[None]:
-    """Shuffle a list, with pauses."""
-    for last in range(len(kept) - 1, 0, -1):
-        place = context.draw() % (last + 1)
-        kept[last], kept[place] = kept[place], kept[last]
-        if not last % PAUSE_DRAWS:
-            yield None
-
-
-def _given_up(kept: list[Document]) -> Iterator[Document]:
-    """Yield the kept documents, and release each one: releasing all of them at the end would take long."""
-    kept.reverse()
-    while kept:
-        yield kept.pop()
+            key = context.draw().to_bytes(8, "big")
+            if sorter.takes(key) and add_document(sorter, key, document):
+                yield from sorter.settle()
+        yield from sorted_documents(sorter, context)
 
 
 def build_sample(spec: Value, pointer: str, setting: Setting) -> Sample:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+import orjson
+
 from raftdoc.document.path import is_object
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.scope import Value, fault
+from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.sort import Sort, parse_sort
-from raftdoc.query.sorter import Sorter
-from raftdoc.query.stages.stage import Document, Items, Setting, paced
+from raftdoc.query.stages.stage import Document, Items, Setting, eased
 from raftdoc.query.values.extent import encode_result
 from raftdoc.query.values.type_names import type_name
 
@@ -23,23 +25,26 @@ class SortStage:
     """The number of documents needed after the sort. None: all."""
 
     def run(self, documents: Iterable[Document | None], context: Context) -> Items:
-        sorter, key_of = Sorter(self.limit, self.pointer), self.sort.key
-        try:
-            for document in documents:
-                if document is None:
-                    yield None
-                    continue
-                key = key_of(document)
-                if sorter.takes(key):
-                    sorter.add(key, document, len(encode_result(document)))
-                    if self.limit is None and context.held is not None:
-                        context.held.append(document)
-                    yield from sorter.settle()
-        finally:
-            # With a limit, only the end shows which documents stay in memory.
-            if self.limit is not None and sorter.is_large and context.held is not None:
-                context.held.extend(sorter.held())
-        yield from paced((document for _, document in sorter.rows()), context)
+        sorter, key_of = ExternalSorter(self.limit, self.pointer, context), self.sort.key
+        for document in documents:
+            if document is None:
+                yield None
+                continue
+            key = key_of(document)
+            if sorter.takes(key) and add_document(sorter, key, document):
+                yield from sorter.settle()
+        yield from sorted_documents(sorter, context)
+
+
+def add_document(sorter: ExternalSorter, key: bytes, document: Value) -> bool:
+    """Add a document as JSON, which takes a fifth of its memory. Return whether to `settle` the sorter now."""
+    text = encode_result(document)
+    return sorter.add(key, text, len(text))
+
+
+def sorted_documents(sorter: ExternalSorter, context: Context) -> Items:
+    """Return what `add_document` was given, in order, with pauses."""
+    return eased((None if entry is None else orjson.loads(entry[1]) for entry in sorter.rows()), context)
 
 
 def build_sort(spec: Value, pointer: str, setting: Setting) -> SortStage:

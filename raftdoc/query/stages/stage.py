@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, NoReturn, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
@@ -167,14 +167,28 @@ def is_large(document: Document) -> bool:
 class Meter:
     """Counts the bytes of JSON in a stage's memory."""
 
-    __slots__ = ("_held", "_help", "_left", "_pointer")
+    __slots__ = ("_held", "_help", "_left", "_pointer", "_spare", "is_full")
 
     def __init__(self, pointer: str, context: Context | None = None, help: str = LESS_INPUT) -> None:
         """`context`: that of the query, for `keep`. `help`: what to do if there is no room."""
         self._help = help
-        self._left = PIPELINE_BYTES_MAX
         self._pointer = pointer
         self._held = None if context is None else context.held
+        self._left = PIPELINE_BYTES_MAX
+        self._spare = 0
+        """What may still be held once it `is_full`."""
+        self.is_full = False
+        """Whether it is time to spill: see `fill_at`."""
+
+    def fill_at(self, byte_count: int) -> None:
+        """Be full after this many more bytes, and refuse only at the limit."""
+        left = self._left + self._spare
+        self._left = min(left, byte_count)
+        self._spare, self.is_full = left - self._left, False
+
+    def begin_again(self) -> None:
+        """Count from nothing. From now on, nothing stays until the end of the query."""
+        self._left, self._spare, self._held, self.is_full = PIPELINE_BYTES_MAX, 0, None, False
 
     def hold(self, value: Value) -> None:
         """Count a value.
@@ -202,7 +216,7 @@ class Meter:
         """
         self._left -= _NUMBER_BYTES
         if self._left < 0:
-            self._refuse()
+            self._overflow()
 
     def exchange(self, size: int, value: Value) -> int:
         """Count the only value of a field instead of one that counted `size` bytes. Return what it counts.
@@ -214,7 +228,7 @@ class Meter:
         counted = excess if excess > 0 else 0
         self._left += size - counted
         if self._left < 0:
-            self._refuse()
+            self._overflow()
         return counted
 
     def release(self, value: Value) -> None:
@@ -229,9 +243,12 @@ class Meter:
         """
         self._left -= size
         if self._left < 0:
-            self._refuse()
+            self._overflow()
 
-    def _refuse(self) -> NoReturn:
+    def _overflow(self) -> None:
+        self._left, self._spare, self.is_full = self._left + self._spare, 0, True
+        if self._left >= 0:
+            return
         raise QueryOverBudget(
             f"the stage would need more than {PIPELINE_BYTES_MAX} bytes of memory for documents: {self._help}",
             pointer=self._pointer,

@@ -1,0 +1,114 @@
+"""An external merge sort: rows beyond a budget of memory go to disk in sorted runs, which are merged in one pass.
+
+    sorter = ExternalSorter(None, pointer, context)
+    for ...:
+        if sorter.add(key, row, size):
+            yield from sorter.settle()
+    for entry in sorter.rows(): ...         # None: a pause
+
+Rows with equal keys keep the order in which they came. The merge holds one block of each run.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from itertools import islice
+from operator import itemgetter
+from typing import Any, Final
+
+from raftdoc.limits import SCAN_SLICE_BYTES
+from raftdoc.query.context import Context
+from raftdoc.query.sorter import RUN_ROWS, Sorter
+from raftdoc.query.spool import BLOCK_BYTES, Spool
+
+ROW_BYTES: Final = 200
+"""The approximate memory for a row besides its key and its size."""
+PAUSE_ROWS: Final = 64
+_KEY: Final = itemgetter(0)
+
+
+class ExternalSorter:
+    """Rows consist of msgpack's own types, and tuples may come back as lists.
+
+    If the request has no `spill`, it sorts in memory, up to the limit of a `Sorter`.
+    """
+
+    def __init__(self, row_count: int | None, pointer: str, context: Context) -> None:
+        """Keep the first row_count rows. None: all."""
+        self._row_count = row_count
+        self._pointer = pointer
+        self._context = context
+        spill = context.budget.spill
+        self._after_bytes = None if spill is None else spill.after_bytes
+        self._memory = Sorter(row_count, pointer, is_bounded=spill is None)
+        self.takes = self._memory.takes
+        """Returns whether a row with this key can still be in the answer."""
+        self._spools: tuple[Spool, Spool] | None = None
+        """That of the runs, and that of large rows. These lie apart, or the merge would hold one for each run."""
+        self._runs: list[tuple[int, int]] = []
+        """Where each begins and ends in the spool."""
+
+    def add(self, key: bytes, row: Any, size: int) -> bool:
+        """Add a row of about `size` bytes. Return whether to call `settle` now.
+
+        Raises:
+            QueryOverBudget: the request cannot spill, and the rows are too large.
+        """
+        memory = self._memory
+        memory.add(key, row, size + ROW_BYTES)
+        return self._row_count is not None or (self._after_bytes is not None and memory.byte_count > self._after_bytes)
+
+    def settle(self) -> Iterator[None]:
+        """Drop rows that cannot be in the answer, and spill the others if they are too many. Yields pauses.
+
+        Raises:
+            QueryOverBudget: the node has no room for them.
+        """
+        yield from self._memory.settle()
+        if self._after_bytes is not None and self._memory.byte_count > self._after_bytes:
+            yield from self._spill()
+
+    def rows(self) -> Iterator[tuple[bytes, Any] | None]:
+        """Yield the keys and rows in order, no more than wanted, and None as pauses. Call it once."""
+        entries: Iterator[Any] = self._memory.entries()
+        if self._spools is not None:
+            runs = [self._spools[0].rows(start, stop) for start, stop in self._runs]
+            entries = islice(heapq.merge(*runs, entries, key=_KEY), self._row_count)
+        try:
+            byte_count = 0
+            for count, (key, row, size) in enumerate(entries, 1):
+                yield key, row if size else self._large_row(row)
+                byte_count += size or BLOCK_BYTES
+                if byte_count >= SCAN_SLICE_BYTES or not count % PAUSE_ROWS:
+                    byte_count = 0
+                    yield None
+            # A long pipeline needs the room for its next stage. If this ends early, the request closes the files.
+            for spool in self._spools or ():
+                spool.file.close()
+        finally:
+            if self._memory.is_large and self._context.held is not None:
+                self._context.held.extend(self._memory.runs)
+
+    def _spill(self) -> Iterator[None]:
+        budget = self._context.budget
+        budget.on_loop = False
+        yield None
+        runs, large = self._spools = self._spools or (Spool(budget), Spool(budget))
+        start = len(runs)
+        for count, entry in enumerate(self._memory.entries(), 1):
+            key, row, size = entry
+            if size > BLOCK_BYTES:
+                # A size of 0 marks the position of a row in place of the row.
+                runs.add((key, len(large), 0), len(key))
+                large.add(row, size)
+                yield None
+            elif runs.add(entry, size) or not count % RUN_ROWS:
+                yield None
+        runs.flush()
+        self._runs.append((start, len(runs)))
+        yield from self._memory.clear()
+
+    def _large_row(self, position: int) -> Any:
+        assert self._spools is not None
+        return next(self._spools[1].rows(position, position + 1))

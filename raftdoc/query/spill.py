@@ -1,0 +1,120 @@
+"""Temporary files for what a query cannot hold in memory: the runs of a sort, and a result that is read in pages.
+
+    budget.spill = Spill(store)         who runs a query gives it the node's store
+    file = budget.spill.create()        a stage appends blocks, and reads them again by their numbers
+    budget.spill.files                  who runs the query closes these, however it has ended
+
+`storage.spill` is the store on disk. `MemorySpillStore` is its double for the simulator and for tests.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from raftdoc.errors import QueryOverBudget
+from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
+from raftdoc.limits import SPILL_AFTER_BYTES, SPILL_BYTES_MAX
+
+
+class SpillFile(Protocol):
+    """Blocks of bytes. One thread at a time appends; after that, several may read."""
+
+    @property
+    def is_on_disk(self) -> bool:
+        """Whether a call may wait for the disk. A short file stays in memory."""
+        ...
+
+    def append(self, block: bytes) -> int:
+        """Return the number of the block. The first has 0.
+
+        Raises:
+            QueryOverBudget: the node has no room for it.
+        """
+        ...
+
+    def read(self, number: int) -> bytes: ...
+
+    def close(self) -> None:
+        """Give the space back. A second call does nothing."""
+        ...
+
+
+class SpillStore(Protocol):
+    """The temporary files of a node."""
+
+    @property
+    def after_bytes(self) -> int:
+        """What a sort or a group holds in memory before it spills."""
+        ...
+
+    def create(self) -> SpillFile: ...
+
+    def is_short(self) -> bool:
+        """Return whether room is so short that files should go if they can be made again."""
+        ...
+
+
+class Spill:
+    """The temporary files of one request."""
+
+    __slots__ = ("_store", "files")
+
+    def __init__(self, store: SpillStore) -> None:
+        self._store = store
+        self.files: list[SpillFile] = []
+
+    @property
+    def after_bytes(self) -> int:
+        return self._store.after_bytes
+
+    def create(self) -> SpillFile:
+        file = self._store.create()
+        self.files.append(file)
+        return file
+
+    def hand_over(self, file: SpillFile) -> None:
+        """Let a file outlive the request. The caller has to close it."""
+        self.files.remove(file)
+
+
+class MemorySpillStore:
+    """See SpillStore."""
+
+    def __init__(self, *, after_bytes: int = SPILL_AFTER_BYTES, bytes_max: int = SPILL_BYTES_MAX) -> None:
+        self.after_bytes = after_bytes
+        self.bytes_max = bytes_max
+        self.byte_count = 0
+        """Of the files that are open."""
+        self.written_bytes = 0
+        """Of all files so far."""
+
+    def create(self) -> SpillFile:
+        return _MemoryFile(self)
+
+    def is_short(self) -> bool:
+        return self.byte_count > self.bytes_max // 2
+
+
+class _MemoryFile:
+    is_on_disk = False
+
+    def __init__(self, store: MemorySpillStore) -> None:
+        self._store = store
+        self._blocks: list[bytes] = []
+
+    def append(self, block: bytes) -> int:
+        store = self._store
+        if store.byte_count + len(block) > store.bytes_max:
+            detail = f"the temporary files of queries would exceed the node's spill_bytes_max of {store.bytes_max}"
+            raise QueryOverBudget(detail, pointer="", mongo_code=NO_DISK_USE_ALLOWED)
+        store.byte_count += len(block)
+        store.written_bytes += len(block)
+        self._blocks.append(block)
+        return len(self._blocks) - 1
+
+    def read(self, number: int) -> bytes:
+        return self._blocks[number]
+
+    def close(self) -> None:
+        self._store.byte_count -= sum(map(len, self._blocks))
+        self._blocks = []

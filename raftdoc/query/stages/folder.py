@@ -1,0 +1,254 @@
+"""The groups of one run of a stage: in a dict, and by an external sort once they exceed the budget of memory.
+
+From then on, what a document adds to its group is sorted by the `_id`. At the end one group after the other takes its
+values, in the order of their documents. So each accumulator sees what it would see in memory. A second sort puts the
+results into the order of their first documents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from typing import Final, NamedTuple
+
+import msgpack
+
+from raftdoc.document import encode_key
+from raftdoc.document.path import MISSING
+from raftdoc.query.accumulators.accumulator import Accumulator
+from raftdoc.query.context import Context
+from raftdoc.query.expressions.parsed import Expression
+from raftdoc.query.expressions.scope import Value
+from raftdoc.query.external_sort import ExternalSorter
+from raftdoc.query.stages.accumulators import SORTING, Field
+from raftdoc.query.stages.sort import add_document, sorted_documents
+from raftdoc.query.stages.stage import FIELD_BYTES, PAUSE_DOCUMENTS, Document, Items, Meter, frame_of
+from raftdoc.query.values.extent import check_extent
+from raftdoc.query.values.order import identity_key
+
+_PACKED_MISSING: Final = msgpack.ExtType(0, b"")
+_GROUP_BYTES: Final = 100
+"""The size that is counted for a group besides its `_id`."""
+
+
+class Group(NamedTuple):
+    id: Value
+    states: list[Accumulator]
+    adds: list[Callable[[Value], bool | None]]
+    """The method of each state, looked up only once."""
+    number: int
+    """The groups of later documents have higher ones."""
+
+
+class Folder:
+    """The groups of one run."""
+
+    def __init__(self, fields: tuple[Field, ...], pointer: str, context: Context, *others: Expression) -> None:
+        """`others` are expressions that the caller evaluates in the same frame."""
+        self._fields = fields
+        self._context = context
+        self._groups: dict[Hashable, Group] = {}
+        self._pointer = pointer
+        self._meter = Meter(pointer, context)
+        if context.budget.spill is not None:
+            self._meter.fill_at(context.budget.spill.after_bytes)
+        self._spilled: ExternalSorter | None = None
+        self._count = 0
+        """Of the groups in memory and the rows that were spilled."""
+        self._runs = [field.expression.run for field in fields]
+        self._holds = [self._hold_of(field) for field in fields]
+        self._grows = any(field.grows for field in fields)
+        self._full: list[Accumulator] = []
+        self.frame = frame_of(context, *others, *(field.expression for field in fields))
+        """The frame. Its slot 0 has the document for `add`."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the groups exceed the budget of memory, so that further documents are spilled."""
+        return self._meter.is_full
+
+    def add(self, id: Value) -> bool:
+        """Add the document in the frame to the group with an id. Return whether to call `settle` now.
+
+        Raises:
+            InvalidQuery: an accumulator cannot take a value, or the groups hold too much.
+        """
+        frame = self.frame
+        if self._meter.is_full:
+            return self._spill(id, [run(frame) for run in self._runs], is_partial=False)
+        group = self._groups.get(id if type(id) is str else identity_key(id)) or self.new_group(id)
+        if self._grows:
+            self._add_measured(group, [run(frame) for run in self._runs])
+            return False
+        for add, run in zip(group.adds, self._runs):  # noqa: B905 - as long as each other, and it is the hot loop
+            add(run(frame))
+        return False
+
+    def _add_measured(self, group: Group, values: list[Value]) -> None:
+        for value, hold, state, add in zip(values, self._holds, group.states, group.adds):  # noqa: B905 - as above
+            if hold is not None and value is not MISSING:
+                hold(value)
+            if add(value):
+                self._full.append(state)
+
+    def _hold_of(self, field: Field) -> Callable[[Value], None] | None:
+        """Return a function that measures the values of a field. None: it keeps none, or counts them itself."""
+        if not field.grows or field.measures_itself:
+            return None
+        if field.holds_numbers:
+            return self._meter.hold_number
+        # Not by a method of its own: in a circle, all that the groups hold would wait for the garbage collector.
+        return self._meter.keep if field.keeps_all else self._meter.hold
+
+    def settle(self) -> Iterator[None]:
+        """Yield pauses while accumulators with many values sort them, or rows are spilled. Call this now and then."""
+        if self._spilled is not None:
+            yield from self._spilled.settle()
+        while self._full:
+            yield from _settled(self._full.pop())
+
+    def new_group(self, id: Value) -> Group:
+        """Add the group with an id.
+
+        Raises:
+            InvalidQuery: the groups hold too much.
+        """
+        self._count += 1
+        group = self._groups[identity_key(id)] = self._group(id, self._count)
+        if self._context.held is not None:
+            self._context.held.append(group)
+        return group
+
+    def _group(self, id: Value, number: int) -> Group:
+        self._meter.hold(id)
+        self._meter.hold_bytes(_GROUP_BYTES + FIELD_BYTES * len(self._fields))
+        states = [field.make(id, self._context, self._meter) for field in self._fields]
+        return Group(id, states, [state.add for state in states], number)
+
+    def partials(self) -> Iterator[list[Value]]:
+        """Yield the groups as JSON values, for `merge` on another node. Nothing may have been spilled."""
+        assert self._spilled is None
+        for group in self._groups.values():
+            yield [group.id, *(state.partial() for state in group.states)]
+
+    def merge(self, partials: Iterable[list[Value]]) -> bool:
+        """Add the groups of another node. Return whether to call `settle` now.
+
+        Raises:
+            InvalidQuery: the groups hold too much.
+        """
+        is_due = False
+        for id, *states in partials:
+            if self._meter.is_full:
+                is_due = self._spill(id, states, is_partial=True)
+            else:
+                self._merge(self._groups.get(identity_key(id)) or self.new_group(id), states)
+        return is_due
+
+    def _merge(self, group: Group, partials: list[Value]) -> None:
+        for state, partial, hold in zip(group.states, partials, self._holds, strict=True):
+            if hold is not None:
+                self._meter.hold(partial)
+            state.merge(partial)
+
+    def results(self) -> Items:
+        """Yield one document for each group, in the order of the groups' first documents, with pauses."""
+        if self._spilled is not None:
+            yield from self._results_with(self._spilled)
+            return
+        for group in self._groups.values():
+            if self._grows:
+                for state in group.states:
+                    yield from _settled(state)
+            yield self._document(group)
+
+    def _document(self, group: Group) -> Document:
+        document = {"_id": group.id}
+        for field, state in zip(self._fields, group.states, strict=True):
+            document[field.name] = state.result()
+        return document
+
+    # Beyond the budget ----------------------------------------------------------------------------
+
+    def _spill(self, id: Value, values: list[Value], *, is_partial: bool) -> bool:
+        if self._spilled is None:
+            self._spilled = ExternalSorter(None, self._pointer, self._context)
+        self._count += 1
+        row = _pack_values([self._count, is_partial, id, *values])
+        return self._spilled.add(encode_key(id), row, len(row))
+
+    def _results_with(self, spilled: ExternalSorter) -> Items:
+        results = ExternalSorter(None, self._pointer, self._context)
+        for count, group in enumerate(self._complete_groups(spilled), 1):
+            if group is None or not count % PAUSE_DOCUMENTS:
+                yield None
+            if group is not None:
+                for state in group.states:
+                    yield from _settled(state)
+                if add_document(results, group.number.to_bytes(8, "big"), self._document(group)):
+                    yield from results.settle()
+        yield from sorted_documents(results, self._context)
+
+    def _complete_groups(self, spilled: ExternalSorter) -> Iterator[Group | None]:
+        """Yield each group when it has taken all its rows, and None as pauses."""
+        group: Group | None = None
+        group_key = b""
+        for entry in spilled.rows():
+            if entry is None:
+                while self._full:
+                    yield from _settled(self._full.pop())
+                yield None
+                continue
+            number, is_partial, id, *values = _unpack_values(entry[1])
+            if group is None or entry[0] != group_key:
+                yield group
+                self._full.clear()
+                self._count_only([])
+                group, group_key = self._groups.pop(identity_key(id), None) or self._group(id, number), entry[0]
+            if is_partial:
+                self._merge(group, values)
+            else:
+                self._add_measured(group, values)
+            if self._meter.is_full:
+                # Most accumulators count all their input, although they may keep little of it.
+                self._count_only([state.partial() for state in group.states])
+        yield group
+        while self._groups:
+            self._count_only([])
+            yield self._groups.popitem()[1]
+
+    def _count_only(self, values: list[Value]) -> None:
+        """Count what one group holds: the limit is that of each group now."""
+        spill = self._context.budget.spill
+        assert spill is not None
+        self._meter.begin_again()
+        size = len(_pack_values(values)) if values else 0
+        self._meter.hold_bytes(size)
+        self._meter.fill_at(max(size, spill.after_bytes))
+
+
+def _pack_values(values: list[Value]) -> bytes:
+    """Return values of expressions as bytes. Unlike JSON, they may be missing, or have the key of an order.
+
+    Raises:
+        InvalidQuery: one has too many levels.
+    """
+    try:
+        packed: bytes = msgpack.packb(values, default=_packed_missing)
+    except ValueError:
+        check_extent(values)
+        raise
+    return packed
+
+
+def _packed_missing(value: object) -> msgpack.ExtType:
+    assert value is MISSING, type(value)
+    return _PACKED_MISSING
+
+
+def _unpack_values(packed: bytes) -> list[Value]:
+    values: list[Value] = msgpack.unpackb(packed, ext_hook=lambda _code, _data: MISSING)
+    return values
+
+
+def _settled(state: Accumulator) -> Iterator[None]:
+    return state.settle() if isinstance(state, SORTING) else iter(())

@@ -1,0 +1,191 @@
+"""The temporary files of queries: see `query.spill`, which has the interface.
+
+A file has no name, so the system frees its space when the node closes it or dies. Its first blocks stay in memory while
+the node has some for that: most results never reach the disk, and are read also where it is full. Nothing is synced,
+and a failure ends only the query. The threads of queries and the loop all call a store.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from array import array
+from collections.abc import Callable
+from errno import EMFILE
+from pathlib import Path
+from threading import Lock
+from typing import IO, Final
+from zlib import crc32
+
+from raftdoc.errors import QueryOverBudget, Unavailable
+from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
+from raftdoc.limits import MIB, SPILL_AFTER_BYTES, SPILL_MEMORY_BYTES
+
+PREFIX: Final = "spill-"
+"""Where the file system cannot make a file without a name, it has this one for a moment."""
+SHORT_FILE_BYTES: Final = 1 * MIB
+"""Longer files get only half of the memory, so that they do not push the many short ones to the disk."""
+FILE_SHARE: Final = 8
+"""One file gets at most one part in this many of the memory."""
+
+
+class DiskSpillStore:
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        bytes_max: int,
+        reserve_bytes: int,
+        is_reserved: Callable[[int], bool] = lambda _descriptor: False,
+        after_bytes: int = SPILL_AFTER_BYTES,
+        memory_bytes: int = SPILL_MEMORY_BYTES,
+    ) -> None:
+        """Delete what an earlier process has left.
+
+        Args:
+            bytes_max: the quota of all files on disk.
+            reserve_bytes: the free space that they leave.
+            is_reserved: returns whether the node needs a descriptor for its own files.
+            memory_bytes: the memory of all files.
+        """
+        self.after_bytes = after_bytes
+        self.disk_bytes = 0
+        self._directory = directory
+        self._bytes_max = bytes_max
+        self._reserve_bytes = reserve_bytes
+        self._is_reserved = is_reserved
+        self._memory_bytes_max = memory_bytes
+        self._memory_bytes = 0
+        self._lock = Lock()
+        for left in directory.glob(f"{PREFIX}*"):
+            left.unlink()
+
+    def create(self) -> DiskSpillFile:
+        return DiskSpillFile(self)
+
+    def is_short(self) -> bool:
+        if not self.disk_bytes:
+            return False
+        return self.disk_bytes > min(self._bytes_max // 2, self._free_bytes() - self._reserve_bytes)
+
+    def take_memory(self, byte_count: int, file_bytes: int) -> bool:
+        """Return whether a file that will have `file_bytes` may keep a block in memory, and count it if so."""
+        bytes_max = self._memory_bytes_max if file_bytes <= SHORT_FILE_BYTES else self._memory_bytes_max // 2
+        with self._lock:
+            if file_bytes > self._memory_bytes_max // FILE_SHARE or self._memory_bytes + byte_count > bytes_max:
+                return False
+            self._memory_bytes += byte_count
+            return True
+
+    def take_disk(self, byte_count: int) -> None:
+        """Count a block that is about to be written.
+
+        Raises:
+            QueryOverBudget: it exceeds the quota, or would take from the reserve.
+        """
+        if self._free_bytes() - byte_count < self._reserve_bytes:
+            raise _no_room(
+                f"the disk of the node is too full for the temporary files of the query: they leave "
+                f"{self._reserve_bytes} bytes free, because of its disk_reserve_bytes"
+            )
+        with self._lock:
+            if self.disk_bytes + byte_count > self._bytes_max:
+                raise _no_room(
+                    f"the temporary files of queries would exceed the node's spill_bytes_max of {self._bytes_max}: "
+                    "select fewer documents or fields, sort by an index, or close other cursors"
+                )
+            self.disk_bytes += byte_count
+
+    def give_back(self, *, memory_bytes: int, disk_bytes: int) -> None:
+        with self._lock:
+            self._memory_bytes -= memory_bytes
+            self.disk_bytes -= disk_bytes
+
+    def open(self) -> IO[bytes]:
+        """Return a new file without a name.
+
+        Raises:
+            OSError: it cannot be made.
+        """
+        file = tempfile.TemporaryFile(buffering=0, prefix=PREFIX, dir=self._directory)  # noqa: SIM115 - the caller's
+        if self._is_reserved(file.fileno()):
+            file.close()
+            raise OSError(EMFILE, os.strerror(EMFILE))
+        return file
+
+    def _free_bytes(self) -> int:
+        """Return the free space of the disk. One that cannot tell has none."""
+        try:
+            found = os.statvfs(self._directory)
+        except OSError:
+            return 0
+        return found.f_bavail * found.f_frsize
+
+
+class DiskSpillFile:
+    def __init__(self, store: DiskSpillStore) -> None:
+        self._store = store
+        self._first: list[bytes] = []
+        """The blocks in memory. All later ones are on disk."""
+        self._memory_bytes = 0
+        self._disk_bytes = 0
+        self._file: IO[bytes] | None = None
+        self._offsets = array("Q", [0])
+        self._checksums = array("L")
+
+    @property
+    def is_on_disk(self) -> bool:
+        return self._file is not None
+
+    def append(self, block: bytes) -> int:
+        if self._file is None and self._store.take_memory(len(block), self._memory_bytes + len(block)):
+            self._memory_bytes += len(block)
+            self._first.append(block)
+        else:
+            self._write(block)
+        return len(self._first) + len(self._checksums) - 1
+
+    def read(self, number: int) -> bytes:
+        """Return a block.
+
+        Raises:
+            Unavailable: the disk does not return what was written.
+        """
+        if number < len(self._first):
+            return self._first[number]
+        assert self._file is not None, number
+        number -= len(self._first)
+        start, stop = self._offsets[number : number + 2]
+        try:
+            block = os.pread(self._file.fileno(), stop - start, start)
+        except OSError as error:
+            raise Unavailable(f"the node cannot read a temporary file of the query: {error.strerror}") from None
+        if crc32(block) != self._checksums[number]:
+            raise Unavailable("a temporary file of the query is damaged on the disk of the node")
+        return block
+
+    def close(self) -> None:
+        file, self._file, self._first = self._file, None, []
+        try:
+            if file is not None:
+                file.close()
+        finally:
+            self._store.give_back(memory_bytes=self._memory_bytes, disk_bytes=self._disk_bytes)
+            self._memory_bytes = self._disk_bytes = 0
+
+    def _write(self, block: bytes) -> None:
+        self._store.take_disk(len(block))
+        self._disk_bytes += len(block)
+        start, written = self._offsets[-1], 0
+        try:
+            self._file = self._file or self._store.open()
+            while written < len(block):
+                written += os.pwrite(self._file.fileno(), memoryview(block)[written:], start + written)
+        except OSError as error:
+            raise _no_room(f"the node cannot write a temporary file for the query: {error.strerror}") from None
+        self._offsets.append(start + len(block))
+        self._checksums.append(crc32(block))
+
+
+def _no_room(detail: str) -> QueryOverBudget:
+    return QueryOverBudget(detail, pointer="", mongo_code=NO_DISK_USE_ALLOWED)
