@@ -47,6 +47,20 @@ _ID_FIELD: Final = b'"_id":'
 _ID_HEAD: Final = b"{" + _ID_FIELD
 _TOKEN = re.compile(rb'"(?:[^"\\]|\\.)*"|[{},]')
 """A string, or what begins or ends an object or a member."""
+_TO_CHECK = re.compile(
+    rb"""
+    "\$ (?<=[{,]"\$)
+    (?! (?<=.\{"\$) (?:
+        oid":"[0-9a-f]{24}
+        | date":" (?!0000)[0-9]{4} - (?: (?:0[1-9]|1[0-2])-(?:0[1-9]|1[0-9]|2[0-8])
+                                       | (?:0[13-9]|1[0-2])-(?:29|30) | (?:0[13578]|1[02])-31 )
+          T (?:[01][0-9]|2[0-3]) : [0-5][0-9] : [0-5][0-9] (?:\.[0-9]{3})? Z
+    ) "\} )
+    """,
+    re.VERBOSE,
+)
+"""In normal bytes, what may be a name that begins with `$`, unless it is the tag of an object id or a date that is
+surely valid. A name follows `{` or `,`, and a quotation mark in a string follows a backslash."""
 _WHITE_SPACE: Final = b" \t\r\n"
 
 RESERVED: Final = "is reserved"
@@ -102,8 +116,7 @@ def _checked(value: dict[str, JsonValue], normal: bytes, bytes_max: int) -> Pars
         id_bytes = len(_ID_FIELD) + len(encode_value(value["_id"])) + len(b",") if "_id" in value else 0
         if len(normal) - id_bytes > bytes_max:
             raise TooLarge("the document", limit=bytes_max, came=len(normal) - id_bytes)
-    # In bytes without white space a name follows one of these; a quotation mark in a string follows a backslash.
-    if b"$" in normal and (b'{"$' in normal or b',"$' in normal):
+    if _TO_CHECK.search(normal):
         _check_names(value)
     return ParsedDocument(normal, check_id(value["_id"]) if "_id" in value else None)
 

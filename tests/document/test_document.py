@@ -23,6 +23,7 @@ from raftdoc.document import (
     with_id,
 )
 from raftdoc.document.strict_json import PLACE_SEARCH_MAX, is_too_deep
+from raftdoc.document.tagged import date_ms_of
 from raftdoc.errors import InvalidDocument, InvalidId, InvalidName, InvalidRequest, MalformedJson, TooLarge
 from raftdoc.limits import DOCUMENT_BYTES_MAX, DOCUMENT_DEPTH_MAX, DOCUMENT_ID_BYTES_MAX
 from tests.long import examples
@@ -440,3 +441,29 @@ def test_the_search_for_a_fault_may_end_within_a_number(shift: int) -> None:
 def test_the_refusal_of_a_long_name_does_not_show_a_valid_one() -> None:
     with pytest.raises(InvalidName, match=r"'\.\.\. has 121 characters, and a name can have at most 120"):
         parse_name("a" * 121)
+
+
+@given(
+    st.tuples(
+        st.sampled_from([0, 1, 1900, 2023, 2024]),
+        *[st.integers(0, 2) | st.integers(last - 5, last) for last in (13, 32, 25, 61, 61)],
+    ),
+    st.sampled_from(["Z", ".123Z", ".1Z", "", "Z "]),
+)
+def test_document_takes_exactly_the_dates_that_can_be_read(fields, end) -> None:
+    date = {"$date": "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}".format(*fields) + end}
+    text = json.dumps({"a": [date]}).encode()
+    try:
+        date_ms_of(date)
+    except InvalidDocument:
+        with pytest.raises(InvalidDocument):
+            parse_document(text)
+    else:
+        parse_document(text)
+
+
+@pytest.mark.parametrize("tag", ['"$date":"2024-05-01T12:00:00Z"', '"$oid":"65f0c0ffee65f0c0ffee65f0"'])
+@pytest.mark.parametrize("form", ["{%s}", '{"a":{%s,"b":1}}', '{"a":{"b":1,%s}}', '{"a":[{%s},{"$x":1}]}'])
+def test_valid_tag_is_a_reserved_name_unless_it_is_alone_in_a_value(tag: str, form: str) -> None:
+    with pytest.raises(InvalidName):
+        parse_document((form % tag).encode())
