@@ -10,6 +10,7 @@ from raftdoc.statemachine.collection import Collection, revision_of
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.document_batches import create_together
 from raftdoc.statemachine.document_writes import check_room, create_plain, delete_document, write_document
 from raftdoc.statemachine.index_room import check_index_room, has_insert_room
 from raftdoc.statemachine.outcome import OK, Outcome
@@ -76,6 +77,9 @@ def create_many(target: DatabaseSlice, command: Command) -> Outcome:
         return _create_all(target, collection, items, level=command[1])
     if collection.is_plain and target.guards is None and target.writer is None:
         return Outcome(OK, created=True, data=create_plain(target, collection, items), time_ms=time_ms)
+    revisions = create_together(target, collection, [*items[::2]], [*items[1::2]])
+    if revisions is not None:
+        return Outcome(OK, created=True, data=tuple([(OK, revision) for revision in revisions]), time_ms=time_ms)
     pairs = zip(items[::2], items[1::2], strict=True)
     results = tuple([_create_one(target, collection, id_key, document) for id_key, document in pairs])
     return Outcome(OK, created=True, data=results, time_ms=time_ms)

@@ -33,8 +33,14 @@ RULE_STEP: Final = 2
 """Checking one more value against a schema, if a document has many."""
 INDEX_ENTRY: Final = 5
 """Making and storing an entry of an index."""
+BATCHED_ENTRY: Final = 3
+"""The same for one of many that are made together, besides one for each of its fields."""
+PARSED_BYTES_PER_US: Final = 100
+"""Decoding a stored document for its indexes, in bytes per microsecond."""
 INDEX_STEPS_PER_US: Final = 2
 """Fields of an index on one element of an array, per microsecond."""
+
+_ARRAY: Final = ord("[")
 
 
 class TakesLong(Exception):
@@ -49,6 +55,11 @@ def effort_of_parsing(*conditions: bytes | None) -> int:
 def effort_of_updates(count: int, texts: bytes) -> int:
     """Return the effort to parse `count` updates of a bulk. `texts` contains their JSON."""
     return count * PARSED_UPDATE + texts.count(b'":') * PARSED_VALUE if count else 0
+
+
+def elements_in(document: bytes) -> int:
+    """Return about how many elements the arrays of a document have at most."""
+    return document.count(b",") + 1 if _ARRAY in document else 0
 
 
 def effort_of_change(change: EncodedChange, stored: bytes) -> int:

@@ -24,7 +24,8 @@ from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command, Handler
 from raftdoc.statemachine.document_writes import delete_document
-from raftdoc.statemachine.index_maintenance import add_document, is_indexable
+from raftdoc.statemachine.index_batches import build_together
+from raftdoc.statemachine.index_maintenance import DOCUMENT_BODY, add_document, is_indexable
 from raftdoc.statemachine.index_records import CollectionIndex, new_index, parse_entry
 from raftdoc.statemachine.index_room import has_index_room
 from raftdoc.statemachine.locks import locks_in
@@ -127,12 +128,11 @@ def _build(
     prefix = collection.prefix
     end = prefix_stop(prefix) if stop is None else prefix + stop
     collection.is_described_anew = True
-    for key, value in target.staged.pairs(prefix + start, end):
-        failure = add_document(target, collection, index, key[len(prefix) :], value)
-        if failure:
-            target.fail_index(collection, index, failure)
-            return
-        index.documents_done += 1
+    pairs, length = target.staged.pairs(prefix + start, end), len(prefix)
+    failure = _add_all(target, collection, index, [key[length:] for key, _ in pairs], [value for _, value in pairs])
+    if failure:
+        target.fail_index(collection, index, failure)
+        return
     if stop is None:
         for id_key in index.left_out:
             stored = target.staged.get(prefix + id_key)
@@ -146,6 +146,20 @@ def _build(
     index.built_to = stop
     if stop is None:
         index.definition = index.definition._replace(state="ready")
+
+
+def _add_all(
+    target: DatabaseSlice, collection: Collection, index: CollectionIndex, id_keys: list[bytes], stored: list[bytes]
+) -> str:
+    """Add the documents of a step to an index. Return why one cannot be added, or an empty string."""
+    if build_together(target.staged, index, id_keys, [value[DOCUMENT_BODY:] for value in stored]):
+        index.documents_done += len(stored)
+        return ""
+    for id_key, value in zip(id_keys, stored, strict=True):
+        if failure := add_document(target, collection, index, id_key, value):
+            return failure
+        index.documents_done += 1
+    return ""
 
 
 def expire(

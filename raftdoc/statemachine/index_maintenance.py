@@ -1,10 +1,12 @@
 """Keeps the indexes of a collection up to date: every write of a document comes through here.
 
 The entries of a document follow from the document alone. So the old entries are computed from the stored document, and
-only the difference is written. Everything is checked before anything is changed: a write that a unique index refuses,
-or that an index cannot take, has changed nothing. An index that is still being built refuses no write, because it
-promises nothing yet. Its build fails instead, with the reason. Two documents may have one key until the build ends: the
-index leaves the second one out, and looks at it again then.
+only the difference is written. An index whose fields a write leaves alone is skipped.
+
+Everything is checked before anything is changed: a write that a unique index refuses, or that an index cannot take, has
+changed nothing. An index that is still being built refuses no write, because it promises nothing yet. Its build fails
+instead, with the reason. Two documents may have one key until the build ends: the index leaves the second one out, and
+looks at it again then.
 """
 
 from __future__ import annotations
@@ -15,14 +17,15 @@ from typing import Any, Final
 import orjson
 
 from raftdoc.document import decode_key
-from raftdoc.document.json_writer import encode_json
+from raftdoc.document.json_writer import encode_json, is_same_json
 from raftdoc.document.path import MISSING
 from raftdoc.errors import DuplicateKey, NotIndexable
-from raftdoc.query.indexes.keys import IndexEntries, decode_values
+from raftdoc.limits import INDEX_SHARE_MAX
+from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.indexes.work import DocumentWork
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.effort import INDEX_ENTRY, INDEX_STEPS_PER_US
+from raftdoc.statemachine.effort import INDEX_ENTRY, INDEX_STEPS_PER_US, PARSED_BYTES_PER_US, elements_in
 from raftdoc.statemachine.index_records import CollectionIndex, parse_entry
 from raftdoc.statemachine.index_room import count_entries
 from raftdoc.statemachine.outcome import Outcome
@@ -38,13 +41,15 @@ LEFT_OUT_MAX: Final = 64
 LEAVING_OUT_LEVEL: Final = 2
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Plan:
     """The change of one index by a write: entries by value key."""
 
     index: CollectionIndex
     removed: dict[bytes, bytes]
-    made: IndexEntries
+    made: dict[bytes, bytes]
+    multikey_paths: tuple[bool, ...] = ()
+    """Of the new document. Empty: there is none."""
     is_left_out: bool = False
     """The index goes without the document until its build ends."""
 
@@ -66,24 +71,34 @@ def maintain(
     Raises:
         Refused: another document has the key in a unique index, or an index cannot take the document.
     """
-    for document in (old, new):
-        if document is not None:
-            target.staged.spend(_effort(document, collection.indexes))
-    before = None if old is None else orjson.loads(old[DOCUMENT_BODY:])
+    staged = target.staged
+    indexes = [index for index in collection.indexes if index.holds(id_key)]
+    if not indexes:
+        return
+    body = b"" if old is None else old[DOCUMENT_BODY:]
+    element_count = elements_in(body) + elements_in(new or b"")
+    staged.spend((len(body) + len(new or b"")) // PARSED_BYTES_PER_US)
+    # An array is seldom on the path of an index that had none so far. But this document may be the first.
+    step_count_max = element_count and element_count * sum([len(index.definition.fields) for index in indexes])
+    staged.afford(step_count_max // INDEX_STEPS_PER_US)
+    before = None if old is None else orjson.loads(body)
     after = None if new is None else orjson.loads(new)
+    if new is not None and before is not None and after is not None:
+        indexes = _concerned(indexes, before, after, new)
+    staged.spend(_effort(indexes, element_count, document_count=(old is not None) + (new is not None)))
     # The old entries have to be removed, however much work that is.
     removing = NO_WORK if old is None else DocumentWork(None)
     making = NO_WORK if new is None else DocumentWork(len(new))
     plans, failures = [], []
-    for index in collection.indexes:
-        if not index.holds(id_key):
-            continue
+    for index in indexes:
         is_accepted = is_decided and index.definition.state == "ready"
         try:
             plan = _plan(index, before, after, removing, DocumentWork(None) if is_accepted else making)
             if index.definition.unique:
                 _check_unique(target, id_key, plan)
         except (NotIndexable, DuplicateKey) as fault:
+            # No index learns of the arrays of a document that is refused.
+            staged.spend(step_count_max // INDEX_STEPS_PER_US)
             if index.definition.state == "ready" and not is_decided:
                 raise _refused(target, collection, fault) from None
             if _may_leave_out(target, index, fault):
@@ -93,24 +108,62 @@ def maintain(
         else:
             plans.append(plan)
     for plan in plans:
-        _carry_out(target.staged, collection, id_key, plan)
+        _carry_out(staged, collection, id_key, plan)
     for index, failure in failures:
         target.fail_index(collection, index, failure)
 
 
+def _concerned(
+    indexes: list[CollectionIndex], before: dict[str, Any], after: dict[str, Any], new: bytes
+) -> list[CollectionIndex]:
+    """Return the indexes in which the change of a document to `new` may change something, or be refused."""
+    concerned, with_arrays = [], []
+    for index in indexes:
+        members = index.maker.members
+        if members is None or _differ(members, before, after):
+            concerned.append(index)
+        elif True in index.definition.multikey_paths:
+            with_arrays.append(index)
+    if with_arrays and _may_lack_steps(indexes, new):
+        # Safety: their steps count towards the limit of the document, and every replica has to refuse the same writes.
+        return indexes
+    return concerned
+
+
+def _differ(members: frozenset[str], before: dict[str, Any], after: dict[str, Any]) -> bool:
+    for name in members:
+        one, other = before.get(name, MISSING), after.get(name, MISSING)
+        if one is not other and (one != other or (type(one) is not str and not is_same_json(one, other))):
+            return True
+    return False
+
+
+def _may_lack_steps(indexes: list[CollectionIndex], document: bytes) -> bool:
+    """Return whether a document may reach a limit of `DocumentWork`."""
+    field_count = 0
+    for index in indexes:
+        if index.maker.members is None:
+            return True
+        field_count += len(index.definition.fields)
+    if field_count * len(document) <= INDEX_SHARE_MAX:
+        return False
+    # A field takes a step for the document, for each element, and for each empty array.
+    return field_count * (1 + document.count(b",") + document.count(b"[")) > INDEX_SHARE_MAX
+
+
 def _carry_out(staged: Staged, collection: Collection, id_key: bytes, plan: _Plan) -> None:
-    key_count = len(plan.removed) + len(plan.made.entries)
+    key_count = len(plan.removed) + len(plan.made)
     staged.work_keys += key_count
     if key_count > 1:
         # `_effort` has counted one entry of the old document, and one of the new.
         staged.spend(INDEX_ENTRY * (key_count - 2))
         count_entries(staged, id_key, plan.removed)
-        count_entries(staged, id_key, plan.made.entries)
+        count_entries(staged, id_key, plan.made)
     plan.index.remove_entries(staged, id_key, plan.removed)
-    plan.index.add_entries(staged.changes, id_key, plan.made.entries)
+    plan.index.add_entries(staged.changes, id_key, plan.made)
     if plan.is_left_out:
         plan.index.left_out += (id_key,)
-    if plan.index.note_arrays(plan.made.multikey_paths) or plan.is_left_out:
+    if (True in plan.multikey_paths and plan.index.note_arrays(plan.multikey_paths)) or plan.is_left_out:
         collection.is_described_anew = True
 
 
@@ -152,11 +205,11 @@ def add_document(
     Before the last look, a duplicate may be left out.
     """
     body = stored[DOCUMENT_BODY:]
-    target.staged.spend(_effort(body, [index]))
+    target.staged.spend(_effort_at_most(index, body))
     try:
-        entries, multikey_paths = made = index.maker.entries(orjson.loads(body), DocumentWork(len(body)))
+        entries, multikey_paths = index.maker.entries(orjson.loads(body), DocumentWork(len(body)))
         if index.definition.unique:
-            _check_unique(target, id_key, _Plan(index, NO_ENTRIES, made))
+            _check_unique(target, id_key, _Plan(index, NO_ENTRIES, entries))
     except (NotIndexable, DuplicateKey) as fault:
         if not is_last_look and _may_leave_out(target, index, fault):
             index.left_out += (id_key,)
@@ -171,7 +224,7 @@ def add_document(
 
 def is_indexable(staged: Staged, index: CollectionIndex, document: bytes) -> bool:
     """Return whether a build could make the entries of a document (normal JSON)."""
-    staged.spend(_effort(document, [index]))
+    staged.spend(_effort_at_most(index, document))
     try:
         index.maker.entries(orjson.loads(document), DocumentWork(len(document)))
     except NotIndexable:
@@ -179,14 +232,19 @@ def is_indexable(staged: Staged, index: CollectionIndex, document: bytes) -> boo
     return True
 
 
-def _effort(document: bytes, indexes: list[CollectionIndex]) -> int:
-    """Return the effort of adding a document to indexes, or of removing it: see `effort`."""
-    effort = INDEX_ENTRY * len(indexes)
-    if b"[" in document:
-        # The array may not be on the path of an index, but an index of many fields usually has one.
-        field_count = sum([len(index.definition.fields) for index in indexes])
-        effort += field_count * document.count(b",") // INDEX_STEPS_PER_US
-    return effort
+def _effort(indexes: list[CollectionIndex], element_count: int, *, document_count: int) -> int:
+    """Return the effort of making the entries of documents whose arrays have this many elements: see `effort`."""
+    field_count = 0
+    for index in indexes if element_count else ():
+        if index.maker.members is None or True in index.definition.multikey_paths:
+            field_count += len(index.definition.fields)
+    return INDEX_ENTRY * len(indexes) * document_count + field_count * element_count // INDEX_STEPS_PER_US
+
+
+def _effort_at_most(index: CollectionIndex, document: bytes) -> int:
+    """Return the effort of adding a document to an index, if all its arrays are on the paths."""
+    step_count = len(index.definition.fields) * elements_in(document)
+    return INDEX_ENTRY + len(document) // PARSED_BYTES_PER_US + step_count // INDEX_STEPS_PER_US
 
 
 def shown_id(id_key: bytes) -> str:
@@ -203,15 +261,14 @@ def _plan(
 ) -> _Plan:
     removed = NO_ENTRIES if before is None else index.maker.entries(before, removing).entries
     if after is None:
-        return _Plan(index, removed, IndexEntries(NO_ENTRIES, index.definition.multikey_paths))
+        return _Plan(index, removed, NO_ENTRIES)
     made, multikey_paths = index.maker.entries(after, making)
     if removed == made:
         removed = made = NO_ENTRIES
-    elif removed:
-        kept = removed.items() & made.items()
+    elif removed and (kept := removed.items() & made.items()):
         removed = {key: exact for key, exact in removed.items() if (key, exact) not in kept}
         made = {key: exact for key, exact in made.items() if (key, exact) not in kept}
-    return _Plan(index, removed, IndexEntries(made, multikey_paths))
+    return _Plan(index, removed, made, multikey_paths)
 
 
 def _check_unique(target: DatabaseSlice, id_key: bytes, plan: _Plan) -> None:
@@ -221,7 +278,7 @@ def _check_unique(target: DatabaseSlice, id_key: bytes, plan: _Plan) -> None:
         DuplicateKey: another document has one.
     """
     index = plan.index
-    for value_key, exact in plan.made.entries.items():
+    for value_key, exact in plan.made.items():
         if value_key in plan.removed:
             continue
         key = index.prefix + value_key

@@ -24,7 +24,7 @@ from raftdoc.errors import StateCorrupt
 from raftdoc.query.indexes.definition import IndexDefinition, parse_index_definition
 from raftdoc.query.indexes.keys import IndexKeyMaker
 from raftdoc.query.reader import IndexEntry
-from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, Staged, digest_of
+from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, Staged, digest_of, digest_of_all
 from raftdoc.storage.engine import Changes
 from raftdoc.storage.keyspace import GroupKeys
 
@@ -107,6 +107,8 @@ class CollectionIndex:
 
     def add_entries(self, changes: Changes, id_key: bytes, entries: dict[bytes, bytes]) -> None:
         """Store entries (value key to `exact`) of a document, and add them to the totals."""
+        if not entries:
+            return
         digest = self.digest
         for value_key, exact in entries.items():
             key, value = self.entry(value_key, id_key, exact)
@@ -115,12 +117,37 @@ class CollectionIndex:
         self.digest = digest & DIGEST_MASK
         self.entry_count += len(entries)
 
+    def pairs(
+        self, value_keys: list[bytes], id_keys: list[bytes], exacts: list[bytes]
+    ) -> tuple[list[bytes], list[bytes]]:
+        """Return the keys and the values of many entries, as `entry` does for one."""
+        prefix, length, rows = self.prefix, _LENGTH.pack, range(len(value_keys))
+        if self.definition.unique:
+            keys = [prefix + value_key for value_key in value_keys]
+            return keys, [length(len(id_keys[row])) + id_keys[row] + exacts[row] for row in rows]
+        keys = [prefix + value_keys[row] + id_keys[row] for row in rows]
+        return keys, [length(len(value_keys[row])) + exacts[row] for row in rows]
+
+    def add_pairs(self, changes: Changes, keys: list[bytes], values: list[bytes]) -> None:
+        """Store what `pairs` has returned, and add it to the totals."""
+        changes.update(zip(keys, values, strict=True))
+        self.digest = (self.digest + digest_of_all(keys, values)) & DIGEST_MASK
+        self.entry_count += len(keys)
+
+    def remove_pairs(self, changes: Changes, keys: list[bytes], values: list[bytes]) -> None:
+        """Remove what `pairs` has returned, also from the totals."""
+        changes.update(dict.fromkeys(keys))
+        self.digest = (self.digest - digest_of_all(keys, values)) & DIGEST_MASK
+        self.entry_count -= len(keys)
+
     def remove_entries(self, staged: Staged, id_key: bytes, entries: dict[bytes, bytes]) -> None:
         """Remove entries of a document, also from the totals."""
+        if not entries:
+            return
         digest = self.digest
         for value_key, exact in entries.items():
             key, value = self.entry(value_key, id_key, exact)
-            if EXPONENT in exact and staged.progress.feature_level >= 2:
+            if exact and EXPONENT in exact and staged.progress.feature_level >= 2:
                 # The first release wrote large numbers in the form of its library. The stored form counts.
                 stored = staged.get(key)
                 assert stored is not None, (self.definition.name, id_key)

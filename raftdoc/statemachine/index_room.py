@@ -7,9 +7,12 @@ them in memory until the whole entry is applied, again after each start.
 
 from __future__ import annotations
 
+from collections import Counter
+from itertools import chain, compress
 from typing import Final
 
 from raftdoc.limits import ENTRY_INDEX_BYTES_MAX, INSERT_INDEX_BYTES_MAX
+from raftdoc.query.indexes.columns import ManyEntries
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import LOCKED, Undecided
 from raftdoc.statemachine.staging import Staged
@@ -27,9 +30,19 @@ def count_entries(staged: Staged, id_key: bytes, entries: dict[bytes, bytes]) ->
         staged.index_bytes += byte_count + len(entries) * (len(id_key) + OVERHEAD_BYTES)
 
 
-def has_index_room(staged: Staged) -> bool:
-    """Return whether the current entry of the log takes work that a later one could do as well."""
-    return staged.index_bytes < ENTRY_INDEX_BYTES_MAX
+def bytes_of_many(staged: Staged, id_keys: list[bytes], made: ManyEntries) -> int:
+    """Return what `count_entries` counts for several documents. `id_keys` has the id key of each entry."""
+    if True not in made.multikey_paths or staged.progress.feature_level < LEVEL:
+        return 0
+    counts = Counter(made.owners)
+    is_counted = [counts[owner] > 1 for owner in made.owners]
+    parts = chain(*[compress(each, is_counted) for each in (made.value_keys, made.exacts, id_keys)])
+    return sum(map(len, parts)) + is_counted.count(True) * OVERHEAD_BYTES
+
+
+def has_index_room(staged: Staged, more_bytes: int = 0) -> bool:
+    """Return whether the current entry of the log, with `more_bytes`, takes work that a later one could do as well."""
+    return staged.index_bytes + more_bytes < ENTRY_INDEX_BYTES_MAX
 
 
 def has_insert_room(staged: Staged) -> bool:

@@ -7,7 +7,7 @@ be computed before it is committed: the result is invisible, and is dropped if t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, Generic, NamedTuple, TypeVar
 
@@ -262,6 +262,15 @@ class Staged:
         if self.effort > self._effort_stop:
             raise TakesLong
 
+    def afford(self, effort: int) -> None:
+        """Check that the next piece of work fits even if it takes this long. It seldom does, so nothing is added.
+
+        Raises:
+            TakesLong: as `spend` does.
+        """
+        if self.effort + effort > self._effort_stop:
+            raise TakesLong
+
     def note_violation(self, text: str) -> None:
         """Note a document that is stored although it breaks a rule."""
         count, first = self.violations or (0, text)
@@ -282,6 +291,18 @@ class Staged:
         if key in self.fetched:
             return self.fetched.pop(key)
         return self.engine.get(key)
+
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        """Return the values, with the changes of this slice."""
+        return [*map(self.changes.get, keys, self.engine.get_many(keys))]
+
+    def are_free(self, keys: list[bytes]) -> bool:
+        """Return whether keys differ from each other, and none has a value."""
+        for start in range(0, len(keys), APPLY_FETCH_KEYS):
+            some = keys[start : start + APPLY_FETCH_KEYS]
+            if self.get_many(some).count(None) < len(some):
+                return False
+        return len(set(keys)) == len(keys)
 
     def _fetch(self, key: bytes) -> None:
         """Look up a foreseen key together with those that follow it."""
@@ -346,6 +367,11 @@ def digest_of(key: bytes, value: bytes) -> int:
     """Return the share of one stored pair in the digest, 128 bits."""
     share: int = xxh3_128_intdigest(key[KEY_SCOPE_BYTES:] + value)
     return share
+
+
+def digest_of_all(keys: Iterable[bytes], values: Iterable[bytes]) -> int:
+    """Return the sum of `digest_of` over pairs."""
+    return sum([xxh3_128_intdigest(key[KEY_SCOPE_BYTES:] + value) for key, value in zip(keys, values, strict=True)])
 
 
 def state_format(level: int) -> int:

@@ -16,6 +16,7 @@ from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revisio
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.document_batches import do_together
 from raftdoc.statemachine.document_writes import check_room, delete_document, write_document
 from raftdoc.statemachine.effort import ENDLESS, effort_of_change, effort_of_parsing, effort_of_updates
 from raftdoc.statemachine.index_room import check_index_room, has_index_room
@@ -326,7 +327,9 @@ def write_many(target: DatabaseSlice, command: Command) -> Outcome:
         if fields.resume is None:
             # From level 2 on, the proposer sends the remaining steps with its next command.
             limit = LIMIT_OF_CHUNK._replace(rest=DEFERRED) if fields.level >= 2 else LIMIT_OF_BULK
-        results = _do_steps(steps, mode=Mode(fields.mode), limit=limit)
+        results = do_together(target, fields.collection, fields.steps)
+        if results is None:
+            results = _do_steps(steps, mode=Mode(fields.mode), limit=limit)
         return _many(results, fields.resume, time_ms)
     outcome, results = do_all(target, steps, fields.resume, level=fields.level)
     if fields.resume is not None and not outcome.is_ok:

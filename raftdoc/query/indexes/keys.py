@@ -23,8 +23,9 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 import orjson
 
-from raftdoc.document import JsonValue, decode_key, encode_key
+from raftdoc.document import JsonValue, decode_key
 from raftdoc.document.json_writer import encode_json, encode_to_keep
+from raftdoc.document.key import INVERTED, ascending_key
 from raftdoc.document.path import MISSING, parse_path
 from raftdoc.errors import NotIndexable, QueryOverBudget
 from raftdoc.errors.mongo_codes import CANNOT_CREATE_INDEX
@@ -49,7 +50,10 @@ class _EmptyArray:
     """The value of a field whose array has no element."""
 
 
-_EMPTY_ARRAY: Final = _EmptyArray()
+EMPTY_ARRAY: Final = _EmptyArray()
+_NULL_KEY: Final = ascending_key(None)
+TOLD_BY_KEY: Final = frozenset({str, int, bool, type(None)})
+"""The types whose values a key represents exactly."""
 
 _Path = tuple[str, ...]
 
@@ -66,7 +70,18 @@ class IndexEntries(NamedTuple):
 class IndexKeyMaker:
     """Makes the entries of documents in one index. Slices may share it, but threads may not: see `Allowance`."""
 
-    __slots__ = ("_array", "_descending", "_filter", "_none", "_parent", "_paths", "_plain", "_sparse", "name")
+    __slots__ = (
+        "_array",
+        "_descending",
+        "_filter",
+        "_none",
+        "_parent",
+        "_paths",
+        "_plain",
+        "_sparse",
+        "members",
+        "name",
+    )
 
     def __init__(self, definition: IndexDefinition) -> None:
         self.name = definition.name
@@ -80,6 +95,16 @@ class IndexKeyMaker:
         self._plain = (False,) * len(definition.fields)
         self._array = (True,)
         self._none = IndexEntries({}, self._plain)
+        has_position = any(_position(name) is not None for path in self._paths for name in path[1:])
+        is_simple = self._filter is None and not has_position
+        self.members = frozenset([path[0] for path in self._paths]) if is_simple else None
+        """The members of a document from which its entries follow, with at most one step for each field and element.
+
+        None: the index is partial, or a name may be a position in an array."""
+
+    @property
+    def paths(self) -> tuple[_Path, ...]:
+        return self._paths
 
     def entries(self, document: dict[str, JsonValue], work: DocumentWork | None = None) -> IndexEntries:
         """Return the entries of a document. `work` counts for all indexes together. None: the work is not limited.
@@ -110,7 +135,7 @@ class IndexKeyMaker:
             values.append(MISSING)
         if self._sparse and all(value is MISSING for value in values):
             return self._none
-        return IndexEntries({self._key(values): _exact(values)}, self._plain)
+        return IndexEntries({self._key(values): exact_of(values)}, self._plain)
 
     def _is_meant(self, document: dict[str, JsonValue], partial: Filter, work: DocumentWork) -> bool:
         """Return whether a document belongs in the index."""
@@ -127,10 +152,13 @@ class IndexKeyMaker:
     def _entries_of_one(self, document: dict[str, JsonValue], path: _Path, work: DocumentWork) -> IndexEntries:
         """Return the entries in an index of one field."""
         value: Any = document
+        names_left = len(path)
         for name in path:
             if type(value) is list:
-                return self._expand(document, work)
+                made = self._entries_of_objects(value, name, work) if names_left == 1 else None
+                return made or self._expand(document, work)
             value = value.get(name, MISSING) if type(value) is dict else MISSING
+            names_left -= 1
         if type(value) is list:
             return self._entries_of_array(value)
         if value is MISSING and self._sparse:
@@ -140,15 +168,38 @@ class IndexKeyMaker:
     def _entries_of_array(self, elements: list[Any]) -> IndexEntries:
         """Return the entries for the elements of an array at the end of the only path."""
         if not elements:
-            return IndexEntries({self._key_of_one(_EMPTY_ARRAY): _exact_one(_EMPTY_ARRAY)}, self._array)
+            return IndexEntries({self._key_of_one(EMPTY_ARRAY): _exact_one(EMPTY_ARRAY)}, self._array)
         if len(elements) > STEPS_MAX:
             raise _too_many(self.name)
-        entries: dict[bytes, bytes] = {}
-        for element in elements:
-            entries.setdefault(self._key_of_one(element), _exact_one(element))
+        entries = self._entries_of_values(elements)
         if len(entries) > INDEX_ENTRIES_PER_DOCUMENT_MAX:
             raise _too_many(self.name)
         return IndexEntries(entries, self._array)
+
+    def _entries_of_objects(self, elements: list[Any], name: str, work: DocumentWork) -> IndexEntries | None:
+        """Return the entries for one member of the objects in an array, as `_expand` does. None: that has to do it."""
+        if self._parent is None or not 0 < len(elements) <= INDEX_ENTRIES_PER_DOCUMENT_MAX:
+            return None
+        values = []
+        for element in elements:
+            value = element.get(name, MISSING) if type(element) is dict else MISSING
+            if type(value) is list:
+                return None
+            if value is not MISSING or not self._sparse:
+                values.append(value)
+        if self._filter is None:
+            work.begin()
+        work.spend_often(1, len(elements) + 1, self.name)
+        return IndexEntries(self._entries_of_values(values), self._array)
+
+    def _entries_of_values(self, values: list[Any]) -> dict[bytes, bytes]:
+        """Return the entries for values of the only field. Of several with one key, the first counts."""
+        entries: dict[bytes, bytes] = {}
+        for value in values:
+            key = self._key_of_one(value)
+            if key not in entries:
+                entries[key] = b"" if type(value) in TOLD_BY_KEY else _exact_one(value)
+        return entries
 
     def _expand(self, document: dict[str, JsonValue], work: DocumentWork) -> IndexEntries:
         """Return the entries of a document with an array on a path."""
@@ -165,7 +216,7 @@ class IndexKeyMaker:
                 continue
             # If several values have the same key, the first one is stored, because it has to be the same on every
             # replica.
-            entries.setdefault(self._key(values), _exact(values))
+            entries.setdefault(self._key(values), exact_of(values))
             if len(entries) > INDEX_ENTRIES_PER_DOCUMENT_MAX:
                 raise _too_many(self.name)
         return IndexEntries(entries, tuple(multikey))
@@ -204,12 +255,14 @@ class IndexKeyMaker:
         return found
 
     def _key(self, values: Sequence[Any]) -> bytes:
-        parts = [encode_part(value, descending=down) for value, down in zip(values, self._descending, strict=True)]
+        parts, descending = [], self._descending
+        for field, value in enumerate(values):
+            parts.append(ascending_part(value).translate(INVERTED) if descending[field] else ascending_part(value))
         key = b"".join(parts)
         return key if len(key) <= INDEX_KEY_BYTES_MAX else self._refuse(key)
 
     def _key_of_one(self, value: Any) -> bytes:
-        key = encode_part(value, descending=self._descending[0])
+        key = encode_part(value, descending=True) if self._descending[0] else ascending_part(value)
         return key if len(key) <= INDEX_KEY_BYTES_MAX else self._refuse(key)
 
     def _refuse(self, key: bytes) -> NoReturn:
@@ -305,7 +358,7 @@ class _Expansion:
 
     def _empty(self, field: int, depth: int) -> tuple[Any, int]:
         length = len(self._paths[field])
-        return (_EMPTY_ARRAY if depth == length else MISSING), length + 1
+        return (EMPTY_ARRAY if depth == length else MISSING), length + 1
 
     def _below(self, field: int, depth: int, element: JsonValue) -> tuple[Any, int]:
         """Return the value of a field in an element. An array within an array is only entered by position."""
@@ -327,11 +380,14 @@ class _Expansion:
 
 def encode_part(value: Any, *, descending: bool) -> bytes:
     """Return the key of the value of one field; MISSING counts as null."""
+    return ascending_part(value).translate(INVERTED) if descending else ascending_part(value)
+
+
+def ascending_part(value: Any) -> bytes:
+    """Return the same for an ascending field."""
     if value is MISSING:
-        value = None
-    elif value is _EMPTY_ARRAY:
-        return EMPTY_ARRAY_KEY_DESCENDING if descending else EMPTY_ARRAY_KEY
-    return encode_key(value, descending=descending)
+        return _NULL_KEY
+    return EMPTY_ARRAY_KEY if value is EMPTY_ARRAY else ascending_key(value)
 
 
 def decode_values(value_key: bytes, exact: bytes) -> list[Any]:
@@ -350,19 +406,16 @@ def decode_values(value_key: bytes, exact: bytes) -> list[Any]:
     return values
 
 
-def _exact(values: Sequence[Any]) -> bytes:
+def exact_of(values: Sequence[Any]) -> bytes:
     """Return the part of an entry besides its key. It is empty if the key decodes to exactly these values."""
     for value in values:
-        if _exact_one(value):
-            return encode_to_keep([_shown(value) for value in values])
+        if type(value) not in TOLD_BY_KEY and (type(value) is not float or value.is_integer()):
+            return encode_to_keep([*map(_shown, values)])
     return b""
 
 
 def _exact_one(value: Any) -> bytes:
-    kind = type(value)
-    if kind is str or kind is int or kind is bool or value is None:
-        return b""
-    if kind is float and not value.is_integer():
+    if type(value) in TOLD_BY_KEY or (type(value) is float and not value.is_integer()):
         return b""
     return encode_json((_shown(value),))
 
@@ -370,7 +423,7 @@ def _exact_one(value: Any) -> bytes:
 def _shown(value: Any) -> list[Any]:
     if value is MISSING:
         return []
-    return [[]] if value is _EMPTY_ARRAY else [value]
+    return [[]] if value is EMPTY_ARRAY else [value]
 
 
 def _common_parent(paths: tuple[_Path, ...]) -> _Path | None:

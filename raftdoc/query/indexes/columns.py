@@ -1,0 +1,143 @@
+"""Makes the entries of many documents in one index field by field, in a third of the time of `IndexKeyMaker.entries`.
+
+    columns = columns_of(maker, documents)      # quick, and tells how much work the rest is
+    made = entries_of(definition, columns)
+
+The entries are the same. Both steps return None for documents that are not ordinary, or that the index may refuse: the
+maker decides about those.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain
+from typing import Any, NamedTuple
+
+from raftdoc.document.json_writer import encode_to_keep
+from raftdoc.document.key import INVERTED, ascending_key
+from raftdoc.document.path import MISSING, Missing, Path
+from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.indexes.keys import EMPTY_ARRAY, TOLD_BY_KEY, IndexKeyMaker, ascending_part, exact_of
+
+
+class Columns(NamedTuple):
+    """The values of documents at the fields of an index. At most one field has arrays on its path."""
+
+    values: list[list[Any]]
+    """For each field: the value of each document; or if the field has arrays, of each row."""
+    multikey_paths: tuple[bool, ...]
+    rows: Sequence[int]
+    """For each row, the position of its document. A document has a row for each element, and one at least."""
+
+
+class ManyEntries(NamedTuple):
+    """The entries of several documents, in their order. The lists have one place for each entry."""
+
+    owners: Sequence[int]
+    """The position of its document."""
+    value_keys: list[bytes]
+    exacts: list[bytes]
+    multikey_paths: tuple[bool, ...]
+    """The fields with an array on their path in some document."""
+
+
+def columns_of(maker: IndexKeyMaker, documents: list[dict[str, Any]]) -> Columns | None:
+    """Return the values that documents have for an index. None: they are not ordinary, or the index is not."""
+    if maker.members is None:
+        return None
+    columns, multikey_paths = [], []
+    rows: Sequence[int] = range(len(documents))
+    for path in maker.paths:
+        column = _column(documents, path)
+        if column is None:
+            return None
+        values, counts = column
+        if counts:
+            if True in multikey_paths:
+                return None
+            rows = [row for row, count in enumerate(counts) for _ in range(count)]
+        columns.append(values)
+        multikey_paths.append(bool(counts))
+    return Columns(columns, tuple(multikey_paths), rows)
+
+
+def _column(documents: list[dict[str, Any]], path: Path) -> tuple[list[Any], list[int]] | None:
+    """Return the values at a path, and if there are arrays on it, how many values each document has.
+
+    None: there are arrays at several depths, or a long one.
+    """
+    values: list[Any] = documents
+    counts: list[int] = []
+    for depth, name in enumerate(path, start=1):
+        values = [value.get(name, MISSING) if type(value) is dict else MISSING for value in values]
+        if list in map(type, values):
+            if counts:
+                return None
+            of_empty = [EMPTY_ARRAY if depth == len(path) else MISSING]
+            arrays = [(value or of_empty) if type(value) is list else [value] for value in values]
+            counts = [*map(len, arrays)]
+            if max(counts) > INDEX_ENTRIES_PER_DOCUMENT_MAX:
+                return None
+            values = [*chain.from_iterable(arrays)]
+    return values, counts
+
+
+def entries_of(definition: IndexDefinition, columns: Columns) -> ManyEntries | None:
+    """Return the entries for the values of documents. None: a key is too long."""
+    rows, has_arrays = columns.rows, True in columns.multikey_paths
+    parts, values, kinds = [], [], []
+    for (_, direction), column, is_multikey in zip(
+        definition.fields, columns.values, columns.multikey_paths, strict=True
+    ):
+        kinds.append({*map(type, column)})
+        keys = [*map(ascending_part if _has_stand_ins(kinds[-1]) else ascending_key, column)]
+        # Before a key is copied for each element of an array.
+        if _is_too_long(keys):
+            return None
+        if direction < 0:
+            keys = [key.translate(INVERTED) for key in keys]
+        is_repeated = has_arrays and not is_multikey
+        parts.append([keys[row] for row in rows] if is_repeated else keys)
+        values.append([column[row] for row in rows] if is_repeated else column)
+    value_keys = parts[0] if len(parts) == 1 else [*map(b"".join, zip(*parts, strict=True))]
+    if len(parts) > 1 and _is_too_long(value_keys):
+        return None
+    made = ManyEntries(rows, value_keys, _exacts(values, kinds), columns.multikey_paths)
+    if definition.sparse and all(Missing in each for each in kinds):
+        made = _only(made, [at for at, row in enumerate(zip(*values, strict=True)) if row.count(MISSING) < len(row)])
+    return _without_repeats(made) if has_arrays else made
+
+
+def _is_too_long(keys: list[bytes]) -> bool:
+    return max(map(len, keys), default=0) > INDEX_KEY_BYTES_MAX
+
+
+def _has_stand_ins(kinds: set[type]) -> bool:
+    return Missing in kinds or type(EMPTY_ARRAY) in kinds
+
+
+def _exacts(values: list[list[Any]], kinds: list[set[type]]) -> list[bytes]:
+    """Return `exact_of` each row. `kinds` has the types in each column."""
+    if all(each <= TOLD_BY_KEY for each in kinds):
+        return [b""] * len(values[0])
+    if {dict} in kinds and not any(map(_has_stand_ins, kinds)):
+        # A column of dates or object ids: every row is written, with each of its values in an array.
+        return [*map(encode_to_keep, zip(*[zip(column, strict=True) for column in values], strict=True))]
+    return [*map(exact_of, zip(*values, strict=True))]
+
+
+def _without_repeats(made: ManyEntries) -> ManyEntries:
+    """Return only the first of the entries that a document has with one key."""
+    first: dict[tuple[int, bytes], int] = {}
+    for at, entry in enumerate(zip(made.owners, made.value_keys, strict=True)):
+        if entry not in first:
+            first[entry] = at
+    return made if len(first) == len(made.owners) else _only(made, [*first.values()])
+
+
+def _only(made: ManyEntries, places: list[int]) -> ManyEntries:
+    owners, value_keys, exacts, multikey_paths = made
+    return ManyEntries(
+        [owners[at] for at in places], [value_keys[at] for at in places], [exacts[at] for at in places], multikey_paths
+    )

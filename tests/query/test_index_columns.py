@@ -1,0 +1,74 @@
+"""Entries that are made field by field are those that each document has by itself."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftdoc.limits import INDEX_ENTRIES_PER_DOCUMENT_MAX, INDEX_KEY_BYTES_MAX
+from raftdoc.query.indexes.columns import ManyEntries, columns_of, entries_of
+from raftdoc.query.indexes.definition import parse_index_definition
+from raftdoc.query.indexes.keys import IndexKeyMaker
+from tests.long import examples
+
+DATES = [{"$date": "2024-05-01T12:00:00Z"}, {"$date": {"$numberLong": "1714564800000"}}]
+_scalars = st.sampled_from([1, 1.0, 1.5, -0.0, "x", None, True, *DATES])
+_names = st.sampled_from("ab")
+_trees = st.recursive(
+    _scalars, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(_names, inner), max_leaves=6
+)
+_paths = st.sampled_from(["a", "b", "a.a", "a.b", "b.a", "a.b.a", "a.0"])
+
+
+def made_together(specification: dict[str, Any], documents: list[Any]) -> tuple[IndexKeyMaker, ManyEntries | None]:
+    definition = parse_index_definition({"name": "x", **specification})
+    maker = IndexKeyMaker(definition)
+    columns = columns_of(maker, documents)
+    return maker, None if columns is None else entries_of(definition, columns)
+
+
+def check_alike(maker: IndexKeyMaker, documents: list[Any], made: ManyEntries) -> None:
+    alone = [maker.entries(document) for document in documents]
+    expected = [(owner, *entry) for owner, each in enumerate(alone) for entry in each.entries.items()]
+    assert [*zip(made.owners, made.value_keys, made.exacts, strict=True)] == expected
+    assert made.multikey_paths == tuple(map(any, zip(*[each.multikey_paths for each in alone], strict=True)))
+
+
+@settings(max_examples=examples(300), deadline=None)
+@given(
+    st.dictionaries(_paths, st.sampled_from([1, -1]), min_size=1, max_size=3),
+    st.booleans(),
+    st.lists(st.dictionaries(_names, _trees), min_size=1, max_size=3),
+)
+def test_entries_of_columns_are_those_of_each_document(fields, sparse, documents) -> None:
+    maker, made = made_together({"fields": fields, "sparse": sparse}, documents)
+    if made is not None:
+        check_alike(maker, documents, made)
+
+
+@pytest.mark.parametrize("fields", [{"at": -1}, {"n": 1, "at": -1}, {"tags": 1}, {"at": 1, "lines.sku": -1}, {"x": 1}])
+def test_ordinary_documents_are_taken(fields) -> None:
+    documents = [
+        {"n": 1, "at": DATES[0], "tags": ["a", "b", "a"], "lines": [{"sku": 1.0}, {"sku": 1}, {}]},
+        {"n": 2.5, "at": DATES[1], "tags": [], "lines": []},
+    ]
+    maker, made = made_together({"fields": fields}, documents)
+    assert made is not None
+    check_alike(maker, documents, made)
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"a": "x" * INDEX_KEY_BYTES_MAX},
+        {"a": "x" * (INDEX_KEY_BYTES_MAX // 2), "b": "x" * (INDEX_KEY_BYTES_MAX // 2)},
+        {"a": [*range(INDEX_ENTRIES_PER_DOCUMENT_MAX + 1)]},
+        {"a": [1], "b": [1]},
+    ],
+    ids=["long value", "long key", "many entries", "parallel arrays"],
+)
+def test_document_that_the_index_refuses_is_left_to_the_maker(document) -> None:
+    assert made_together({"fields": {"a": 1, "b": 1}}, [{"a": 1}, document])[1] is None
