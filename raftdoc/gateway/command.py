@@ -31,6 +31,9 @@ from raftdoc.limits import NS_PER_MS, REQUEST_TIMEOUT_MS_MAX
 from raftdoc.query.context import EPOCH, Context
 from raftdoc.query.expressions.calendar import tagged_date
 
+WRITES_MAX: Final = 10_000
+"""In one command. Drivers split longer lists."""
+INVALID_LENGTH: Final = 16
 NO_VARIABLES: Final = Variables({}, Context(now=EPOCH))
 
 EVERYWHERE: Final = frozenset(
@@ -285,6 +288,14 @@ class Command:
         if value is not None and not isinstance(value, dict):
             raise CommandRefused(f"cursor must be an object, not {shown_bson(value)}", TYPE_MISMATCH)
         return value or {}
+
+    def writes_of(self, name: str) -> list[Any]:
+        """Return the documents or statements of a write, of which there may be as many as `hello` says."""
+        writes = self.list_of(name)
+        if len(writes) > WRITES_MAX:
+            detail = f"Write batch sizes must be between 1 and {WRITES_MAX}. Got {len(writes)} operations."
+            raise CommandRefused(detail, INVALID_LENGTH)
+        return writes
 
     def list_of(self, name: str) -> list[Any]:
         value = self.body.get(name)

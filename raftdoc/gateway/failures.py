@@ -90,6 +90,7 @@ NAMES: Final[Mapping[int, str]] = MappingProxyType(
         11: "UserNotFound",
         13: "Unauthorized",
         14: "TypeMismatch",
+        16: "InvalidLength",
         17: "ProtocolError",
         18: "AuthenticationFailed",
         20: "IllegalOperation",

@@ -169,7 +169,7 @@ async def _operations(command: Command) -> list[Operation]:
         CommandRefused: an operation is none, or names no collection.
     """
     places = places_of(command)
-    return [_operation(given, position, places) async for position, given in paced(enumerate(command.list_of("ops")))]
+    return [_operation(given, position, places) async for position, given in paced(enumerate(command.writes_of("ops")))]
 
 
 def places_of(command: Command) -> list[tuple[str, str]]:

@@ -18,7 +18,7 @@ from raftdoc.access.passwords import MECHANISM
 from raftdoc.database.database import Database
 from raftdoc.errors import NOT_NOW
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS
-from raftdoc.gateway.command import Command, Row
+from raftdoc.gateway.command import WRITES_MAX, Command, Row
 from raftdoc.gateway.commands.logins import MECHANISMS, Logins
 from raftdoc.gateway.compression import COMPRESSORS
 from raftdoc.gateway.drivers import driver_of
@@ -33,8 +33,6 @@ WIRE_VERSION_MAX: Final = 25
 """That of MongoDB 8.0: drivers tell by it which commands there are."""
 DIALECT: Final = (8, 0, 0, 0)
 """The version whose commands these are. Tools read it, and refuse what is too old."""
-WRITES_MAX: Final = 10_000
-"""In one command. Drivers split larger bulks."""
 VERSION: Final = ".".join(map(str, DIALECT[:3]))
 SESSION_MINUTES: Final = 30
 INFORMING_MS: Final = 2000

@@ -66,7 +66,7 @@ class Writes:
 
     async def insert(self, command: Command) -> Body:
         results = await self._inserts.run(
-            command, command.collection(), command.list_of("documents"), is_ordered=command.is_ordered
+            command, command.collection(), command.writes_of("documents"), is_ordered=command.is_ordered
         )
         errors = await _errors_of(command, results)
         return _written({"n": len(results) - len(errors)}, errors)
@@ -96,7 +96,7 @@ class Writes:
 
     async def _run(self, command: Command, name: str, want: Want) -> list[Result]:
         return await self._statements.run(
-            command, command.collection(), command.list_of(name), want, is_ordered=command.is_ordered
+            command, command.collection(), command.writes_of(name), want, is_ordered=command.is_ordered
         )
 
     # findAndModify --------------------------------------------------------------------------------
