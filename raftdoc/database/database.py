@@ -158,7 +158,7 @@ class Database:
         transactions = Transactions(road, self._reads, self._writes, places, over_groups)
         self.commit_transaction = places.newest(transactions.commit)
         self.intents = intents
-        self.are_outdated = EarlyChecks(road, self._reads, self._queries).are_outdated
+        self.early_checks = EarlyChecks(directory, places, road, self._reads, self._queries)
         self.refuse_write = transactions.refuse
         self.get_document = self._reads.get
         self.put_document = self._writes.put

@@ -183,7 +183,7 @@ class Queries:
         try:
             if numbers is not None:
                 draft.create_collections(Transaction(*msgpack.unpackb(pending)).collections)
-            outcome = await self.aside(draft.do, command)
+            outcome = draft.do_briefly(command) or await self.aside(draft.do, command)
             if not outcome.is_ok and not _is_failed_trial(pending, outcome):
                 raise _refusal_of_pending(pending, outcome, numbers)
             return draft.reader()

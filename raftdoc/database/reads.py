@@ -72,6 +72,8 @@ class Reads:
         if replica is None or request.min_index or request.bound_to or request.consistency != "linearizable":
             return self.get_later(request, database, collection, id)
         if not replica.is_leader:
+            if request.barriers is not None:
+                return self.get_later(request, database, collection, id)
             return self._get_from_follower(request, replica, database, collection, id)
         if replica.machine.applied_index < replica.core.commit_index:
             return self.get_later(request, database, collection, id)
@@ -263,7 +265,10 @@ class Reads:
             self.check_here(replica)
             self._check_staleness(request, replica)
         else:
-            replica = await self._router.read_barrier(replica.group, request.deadline_ns)
+            if request.barriers is None or request.barriers.get(replica.group) is not replica:
+                replica = await self._router.read_barrier(replica.group, request.deadline_ns)
+            if request.barriers is not None:
+                request.barriers[replica.group] = replica
             self._directory.check_name(replica.group, database)
         self._note(request, replica)
         return replica

@@ -95,6 +95,9 @@ class Request:
     """Ends a write between its steps. None: it is done as a whole, or is a read that nobody has cancelled."""
     now_ms: int | None = None
     """The value of `$$NOW` in all its parts and stages. None: each step reads the clock."""
+    barriers: dict[GroupId, object] | None = None
+    """The replicas here that have passed a read barrier for one of its steps, and need none for the next ones. So these
+    steps may not see each other's writes. None: each step has its own barrier."""
 
     group: GroupId | None = None
     """The group that answered; None while none did, or when more than one did."""
@@ -140,6 +143,7 @@ class Request:
             bound_to=self.bound_to,
             cancellation=self.cancellation,
             now_ms=self.now_ms,
+            barriers=self.barriers,
         )
 
     def in_part(self, group: GroupId) -> Request:

@@ -21,7 +21,7 @@ The other modules, by subject:
 - BSON: `documents`, `codec_losses`; for answers `converter`, `encoding`, `bson_cache`
 - reads: `cursors`, `sizes`, `without_input`
 - writes: `inserts`, `statements`, `retries`, `outputs`, `databases`, `spread_chunks`
-- transactions: `transactions`, `held_writes`, `pending`, `write_conflicts`, `unique_values`, `drivers`
+- transactions: `transactions`, `held_writes`, `write_set`, `pending`, `write_conflicts`, `unique_values`, `drivers`
 - change streams: `change_streams`, `differences`
 
 BSON is encoded and decoded by the package `bson` of PyMongo, which comes with the extra `raftdoc[mongo]`; nothing else

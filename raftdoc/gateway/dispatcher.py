@@ -42,7 +42,7 @@ from raftdoc.gateway.harmless import harmless_for
 from raftdoc.gateway.retries import check_key
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.transactions import Transaction, Transactions
-from raftdoc.gateway.write_conflicts import back_off
+from raftdoc.gateway.write_conflicts import back_off, check_conflicts
 from raftdoc.limits import NS_PER_S
 from raftdoc.node.parser import Parser
 from raftdoc.query.aggregate import is_writing
@@ -262,6 +262,7 @@ class Dispatcher:
         try:
             await self._join(command, transaction)
             answer = await settled(row.handle(command))
+            await check_conflicts(self._database, transaction, command)
             # If it has ended meanwhile, the command may not have seen its writes.
             transaction.check_open()
         except RaftdocError as error:

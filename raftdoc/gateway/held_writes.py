@@ -5,9 +5,12 @@ So a duplicate key or a broken rule is told by the command that has it, as clien
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from functools import partial
+from itertools import islice
+from typing import Any, Final, NamedTuple, TypeVar
 
 import orjson
 
@@ -20,26 +23,43 @@ from raftdoc.database.updates.plan import Plan, Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import id_key, with_id
-from raftdoc.errors import DuplicateKey, NotFound, RaftdocError, TooLarge
+from raftdoc.errors import Conflict, DuplicateKey, InvalidCursor, NotFound, RaftdocError, TooLarge
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import Transaction, Transactions, encode_pending, overtaken, seeing
-from raftdoc.gateway.unique_values import TakenValues, Versions
-from raftdoc.gateway.write_conflicts import check_reads, check_rivals, watch_driver
-from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, MIB
+from raftdoc.gateway.transactions import Transaction, Transactions, Unchecked, overtaken, seeing
+from raftdoc.gateway.unique_values import Move, unique_values
+from raftdoc.gateway.write_conflicts import check_conflicts, check_rivals, watch_driver
+from raftdoc.gateway.write_set import HeldWrite, WriteSet
+from raftdoc.limits import KIB, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import Parser
 from raftdoc.query.context import Budget
-from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
+from raftdoc.query.filters.named import named_id, only_names_id
+from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES, is_long
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.statemachine import update_steps
-from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, Answer
+from raftdoc.statemachine.transaction_limits import TransactionLimits
+from raftdoc.statemachine.update_steps import Answer, EncodedChange
 
+T = TypeVar("T")
+
+PARSED_PARTS_MAX: Final = 256
+"""A statement with more members and elements is parsed in a thread."""
 CURRENT_DATE: Final = "$currentDate"
 REPEATED_BYTES_MAX: Final = 512
 """Each write has its own copy of its filter and its update. If they are longer, an update of many documents holds the
 new documents instead: a list of a thousand ids would be sent and parsed a thousand times."""
+RESULT_BYTES_MAX: Final = 1 * KIB
+"""The update of one document of up to this size holds its result, so that no replica has to parse the update."""
+CHUNK_WRITES: Final = 500
+"""The writes of a statement are held and tried in chunks, with a pause for others behind each."""
+CHECKED_EVERY: Final = 256
+"""A command looks for conflicts after this many statements, and at its end. That may take round trips to a leader."""
+VALUES_MAX: Final = 4096
+"""The unique values of one chunk that get intents. Arrays can have far more, which are left to the commit."""
 
 
 class HeldWrites:
@@ -47,19 +67,19 @@ class HeldWrites:
         self, database: Database, settings: GatewaySettings, parser: Parser, transactions: Transactions
     ) -> None:
         self._database = database
+        self._parser = parser
         self._transactions = transactions
-        self._pending = Pending(database, parser)
-        self._unique = TakenValues(database, parser)
+        self._pending = Pending(database, transactions, settings.document_bytes_max)
         self._settings = settings
-        self._bytes_max = settings.document_bytes_max
 
     async def create(
         self, transaction: Transaction, command: Command, collection: str, items: Mapping[int, BulkItem]
     ) -> dict[int, RaftdocError]:
         """Hold new documents; return the error of the first that cannot be created, by its position."""
-        transaction.check_database(command.database)
-        written = [Versions(item.step[1], None, item.step[2]) for item in items.values()]
-        refused = await self._hold(transaction, command, collection, items.values(), written)
+        await self._begin(transaction, command)
+        transaction.limits.check_counts(0, len(transaction.writes) + len(items))
+        writes = (HeldWrite(item, None, item.step[2]) for item in items.values())
+        refused = await self._hold(transaction, command, collection, writes)
         return {} if refused is None else {[*items][refused.position]: refused.error}
 
     async def change(self, transaction: Transaction, command: Command, collection: str, wanted: Wanted) -> Changed:
@@ -68,86 +88,164 @@ class HeldWrites:
         Raises:
             RaftdocError: it cannot be done.
         """
-        transaction.check_database(command.database)
+        await self._begin(transaction, command)
         filter_ = narrowed(command.request, command.database, collection, wanted.filter, tells=wanted.tells)
-        wanted = wanted.narrowed_to(filter_)
-        plan = _plan(wanted, self._database.wall_ms(), seed=self._database.now_ns())
+        parse = partial(_plan, wanted.narrowed_to(filter_), self._database.wall_ms(), seed=self._database.now_ns())
+        plan = await self._parsed(parse, [filter_, wanted.update, wanted.array_filters, wanted.projection])
         request = command.step()
-        found = await self._found(transaction, command, request, collection, wanted)
+        found = await self._found_by_id(transaction, request, collection, plan)
+        if found is None:
+            found = await self._found(transaction, command, request, collection, plan.wanted)
+        _note_answered(transaction, request)
         largest = plan.change_size + max(map(len, found), default=0)
         budget = Budget(on_loop=plan.is_all_brief and largest <= LARGE_DOCUMENT_BYTES)
-        changed, items, written = await self._database.finish_steps(
-            _changed(plan, found), budget, request.deadline_ns, cancellation=request.cancellation
+        changed, writes = await self._database.finish_steps(
+            _changed(plan, found, transaction.limits), budget, request.deadline_ns, cancellation=request.cancellation
         )
-        if not items:
-            # Another client may have changed the version that the filter asks for.
-            await check_reads(self._database, transaction, request)
-        elif (refused := await self._hold(transaction, command, collection, items, written)) is not None:
+        if (refused := await self._hold(transaction, command, collection, iter(writes))) is not None:
             raise refused.error
         return changed
+
+    async def _begin(self, transaction: Transaction, command: Command) -> None:
+        """Begin a statement. The dispatcher looks for the conflicts of the last ones."""
+        transaction.check_database(command.database)
+        if transaction.unchecked is not None and transaction.unchecked.statement_count >= CHECKED_EVERY:
+            await check_conflicts(self._database, transaction, command)
+        if transaction.unchecked is None:
+            transaction.unchecked, command.request.barriers = Unchecked(), {}
+        transaction.unchecked.statement_count += 1
+
+    def _parsed(self, parse: Callable[[], T], asked: object) -> Awaitable[T]:
+        return self._database.aside_if_large(0, parse, is_brief=not is_long(asked, PARSED_PARTS_MAX))
+
+    async def _found_by_id(
+        self, transaction: Transaction, request: Request, collection: str, plan: Plan
+    ) -> list[bytes] | None:
+        """Return the document that is meant, if the filter names its id. None: it takes a query."""
+        filter_ = plan.wanted.filter
+        id = named_id(filter_)
+        got = None if id is None or not plan.is_brief else await self._pending.get(transaction, request, collection, id)
+        if id is None or got is None:
+            return None
+        is_meant = only_names_id(filter_)
+        if got.text is not None and not is_meant:
+            is_meant = await self._database.aside_if_large(len(got.text), _matches, plan, got.text)
+        if got.revision is not None and is_meant:
+            self._transactions.note_revision(transaction, collection, id, got.revision, request)
+        elif got.revision is not None:
+            # Only a change after which the document matches is a conflict.
+            self._transactions.note_read(transaction, collection, filter_, request)
+        return [got.text] if is_meant and got.text is not None else []
 
     async def _found(
         self, transaction: Transaction, command: Command, request: Request, collection: str, wanted: Wanted
     ) -> list[bytes]:
-        """Return the documents that are meant, as the transaction sees them."""
-        # A full page does not tell whether another document matches.
-        body: dict[str, Any] = {"filter": wanted.filter, "limit": ATOMIC_STEPS_MAX + 1 if wanted.multi else 1}
+        """Return the documents that are meant, as the transaction sees them.
+
+        Raises:
+            TooLarge: no transaction can change that many.
+        """
+        body: dict[str, Any] = {"filter": wanted.filter, "limit": LIST_LIMIT_MAX if wanted.multi else 1}
         if wanted.sort:
             body["sort"] = wanted.sort
-        writes = await self._pending.for_filter(transaction, command, collection, wanted.filter)
-        read = replace(requests.parse_find(body), pending=encode_pending(writes, self._bytes_max))
+        read = await self._parsed(partial(requests.parse_find, body), body)
+        read = replace(read, pending=await self._pending.for_read(transaction, command, collection, body))
+        found: list[bytes] = []
+        while (page := await self._page(transaction, request, collection, read)) is not None:
+            found += page.documents
+            limits = transaction.limits
+            if len(found) > limits.write_count or sum(map(len, found)) > limits.work_bytes:
+                unit = f"documents, or {limits.work_bytes // MIB} MiB of them"
+                raise TooLarge("what a transaction changes", limit=limits.write_count, unit=unit)
+            if page.after is None or not wanted.multi:
+                break
+            read, request = replace(read, query=requests.go_on(read.query, page.after)), command.step()
+        return found
+
+    async def _page(
+        self, transaction: Transaction, request: Request, collection: str, read: ReadRequest[FindQuery]
+    ) -> answers.FindAnswer | None:
+        """Return the next documents of a search. None: there is no such collection."""
+        asked = Asked.of(read, answers.find_work)
         try:
-            with seeing(len(writes)):
-                page = await self._database.run_query(
-                    request, command.database, collection, Asked.of(read, answers.find_work), max_time_ms=None
+            with seeing():
+                return await self._database.run_query(
+                    request, transaction.database, collection, asked, max_time_ms=None
                 )
         except NotFound:
-            return []
+            return None
+        except InvalidCursor:
+            raise overtaken(Conflict(f"another collection has got the name {collection}")) from None
         finally:
-            self._transactions.note_read(transaction, collection, wanted.filter, request)
-        if wanted.multi and (page.after is not None or len(page.documents) > ATOMIC_STEPS_MAX):
-            unit = f"documents, or {LIST_BYTES_MAX // MIB} MiB of them"
-            raise TooLarge("what a transaction changes", limit=ATOMIC_STEPS_MAX, unit=unit)
-        return page.documents
+            self._transactions.note_read(transaction, collection, read.body["filter"], request)
 
     async def _hold(
+        self, transaction: Transaction, command: Command, collection: str, writes: Iterator[HeldWrite]
+    ) -> _Refused | None:
+        """Hold writes. Return which of them cannot be done behind the others."""
+        count = 0
+        while chunk := [*islice(writes, CHUNK_WRITES)]:
+            if count:
+                await asyncio.sleep(0)
+                command.request.check_wanted()
+            refused = await self._hold_chunk(transaction, command, collection, chunk)
+            if refused is not None:
+                return refused._replace(position=count + refused.position)
+            count += len(chunk)
+        return None
+
+    async def _hold_chunk(
+        self, transaction: Transaction, command: Command, collection: str, writes: Sequence[HeldWrite]
+    ) -> _Refused | None:
+        written = transaction.written.get(collection)
+        if written is None:
+            written = WriteSet(collection, await unique_values(self._database, command, collection))
+        self._transactions.hold(transaction, collection, writes)
+        transaction.written[collection] = written
+        transaction.has_driver = watch_driver(self._database, self._settings, command.session)
+        moves = await self._moves(command, written, writes)
+        if (unchecked := transaction.unchecked) is not None:
+            values = islice([value for move in moves for value in move.taken], VALUES_MAX)
+            keys = unchecked.keys.setdefault(collection, [])
+            keys += [*[write.key for write in writes], *values]
+            if unchecked.statement_count == 1 or len(keys) >= CHUNK_WRITES:
+                # This comes before the trial, which then sees what an earlier owner of the documents has committed.
+                await check_rivals(self._database, transaction, command)
+        refused = await self._try(transaction, command, written, writes, moves)
+        if refused is not None and isinstance(refused.error, DuplicateKey) and written.documents:
+            # The index may be new. Then the trial may have left out the write that gives the value up.
+            unique = await unique_values(self._database, command, collection)
+            if unique.indexes != written.unique.indexes:
+                await self._database.aside_if_large(0, written.follow, unique, is_brief=False)
+                moves = await self._moves(command, written, writes)
+                refused = await self._try(transaction, command, written, writes, moves)
+        if refused is None:
+            self._transactions.add_written(transaction, written, writes, moves)
+        return refused
+
+    async def _moves(self, command: Command, written: WriteSet, writes: Sequence[HeldWrite]) -> list[Move]:
+        byte_count = sum([write.byte_count for write in writes]) * len(written.unique.indexes)
+        return await self._parser.run(partial(written.moves, writes), byte_count, command.request.deadline_ns)
+
+    async def _try(
         self,
         transaction: Transaction,
         command: Command,
-        collection: str,
-        items: Collection[BulkItem],
-        written: Sequence[Versions],
+        written: WriteSet,
+        writes: Sequence[HeldWrite],
+        moves: Sequence[Move],
     ) -> _Refused | None:
-        """Hold writes. Return which of them cannot be done behind the others."""
-        self._transactions.hold(transaction, [TransactionWrite(collection, item) for item in items])
-        self._transactions.note_versions(transaction, collection, written)
-        transaction.has_driver = watch_driver(self._database, self._settings, command.session)
-        keys = [item.step[1] for item in items] + await self._unique.taken(command, collection, written)
-        # This comes before the read, which then sees what an earlier owner of the documents has committed.
-        await check_rivals(self._database, transaction, command, collection, keys)
-        refused = await self._try(transaction, command, collection, items)
-        if refused is not None and isinstance(refused.error, DuplicateKey) and collection in transaction.moved:
-            # The index may be new. Then the read may have left out the write that gives the value up.
-            del transaction.moved[collection]
-            return await self._try(transaction, command, collection, items)
-        return refused
-
-    async def _try(
-        self, transaction: Transaction, command: Command, collection: str, items: Collection[BulkItem]
-    ) -> _Refused | None:
-        """Read the documents of the newest writes as if these were done. Return which of them cannot be done."""
-        # In a database with parts, only those are asked that have some of these documents.
-        ids = [item.id for item in items]
-        writes = await self._pending.for_ids(transaction, command, collection, ids)
-        read = replace(
-            requests.parse_get_many({"ids": ids, "projection": {"_id": 1}}),
-            pending=encode_pending(writes, self._bytes_max),
-        )
-        asked, before = Asked.of(read, answers.get_many_work), len(writes) - len(items)
-        request = command.step()
+        """Do new writes over a state that nobody else sees. Return which of them cannot be done."""
+        collection, earlier = written.collection, written.writes_before(writes, moves)
+        pending = await self._pending.encoded(earlier + [TransactionWrite(collection, each.item) for each in writes])
+        request, ids = command.step(), [write.item.id for write in writes]
         try:
-            with seeing(before):
-                await self._database.run_query(request, command.database, collection, asked, max_time_ms=None)
+            with seeing(len(earlier)):
+                if not await self._database.early_checks.try_here(request, command.database, collection, ids, pending):
+                    # In a database with parts, only those are asked that have some of these documents.
+                    read = replace(requests.parse_get_many({"ids": ids, "projection": {"_id": 1}}), pending=pending)
+                    asked = Asked.of(read, answers.get_many_work)
+                    await self._database.run_query(request, command.database, collection, asked, max_time_ms=None)
         except RaftdocError as error:
             if isinstance(error, NotFound) and error.what == "database":
                 # It was dropped. The next transaction creates it again.
@@ -156,8 +254,8 @@ class HeldWrites:
             if position is None:
                 raise
             error.pointer = None
-            return _Refused(position - before, error)
-        await check_reads(self._database, transaction, request)
+            return _Refused(position - len(earlier), error)
+        _note_answered(transaction, request)
         return None
 
 
@@ -167,10 +265,19 @@ class _Refused(NamedTuple):
     error: RaftdocError
 
 
+def _note_answered(transaction: Transaction, request: Request) -> None:
+    if transaction.unchecked is not None:
+        transaction.unchecked.reached.update(request.indexes)
+
+
+def _matches(plan: Plan, text: bytes) -> bool:
+    return plan.matches(orjson.loads(text))
+
+
 def _plan(wanted: Wanted, now_ms: int, *, seed: int) -> Plan:
     """Return the plan of a change, in which `$currentDate` has become the date of now.
 
-    Each later read does the change again, and so does the commit. They would all have dates of their own.
+    The commit may do the change again, and would have a date of its own.
 
     Raises:
         InvalidQuery: the change is not valid.
@@ -184,39 +291,46 @@ def _plan(wanted: Wanted, now_ms: int, *, seed: int) -> Plan:
     return Plan(replace(wanted, update=update), now_ms, seed)
 
 
-def _changed(plan: Plan, found: list[bytes]) -> answers.Steps[tuple[Changed, list[BulkItem], list[Versions]]]:
-    """Work out what becomes of documents, the writes that do it, and the document around each write.
+def _changed(
+    plan: Plan, found: list[bytes], limits: TransactionLimits
+) -> answers.Steps[tuple[Changed, list[HeldWrite]]]:
+    """Work out what becomes of documents, and the writes that do it.
 
     Raises:
         TooLarge: no transaction can hold the new documents.
     """
-    wanted, changed = plan.wanted, Changed(matched=len(found))
-    items, written, changes = [], [], plan.changes()
-    if len(found) > 1 and changes and sum(len(text or b"") for text in changes[0][1:]) > REPEATED_BYTES_MAX:
-        changes = []
+    wanted, changed, writes = plan.wanted, Changed(matched=len(found)), list[HeldWrite]()
+    change = _change_to_hold(plan, found)
     shown, document, byte_count = b"null", None, 0
     for before in found:
         document = orjson.loads(before)
         id, after = document["_id"], b"null"
         if wanted.is_delete:
-            items.append(BulkItem(id, update_steps.delete(id_key(id)), None, 0))
-            written.append(Versions(id_key(id), before, None))
+            writes.append(HeldWrite(BulkItem(id, update_steps.delete(id_key(id)), None, 0), before, None))
         elif (after := with_id(plan.changed(document), id)) != before:
-            step = update_steps.update(id_key(id)) if changes else plan.result_step(id_key(id), after)
-            items.append(BulkItem(id, step, changes[0] if changes else None, len(after)))
-            written.append(Versions(id_key(id), before, after))
+            step = plan.result_step(id_key(id), after) if change is None else update_steps.update(id_key(id))
+            writes.append(HeldWrite(BulkItem(id, step, change, len(after)), before, after))
             byte_count += len(after)
-            if byte_count > ATOMIC_BATCH_BYTES_MAX:
-                raise TooLarge("a transaction", limit=ATOMIC_BATCH_BYTES_MAX)
+            limits.check_bytes(byte_count)
         shown = after if wanted.answer == Answer.AFTER else before
         plan.rest()
         yield None
-    changed.modified = len(items)
+    changed.modified = len(writes)
     if not found and wanted.upsert:
-        changed.upserted_id, made = plan.created()
-        items.append(BulkItem(changed.upserted_id, update_steps.insert(changed.upserted_id, made), None, len(made)))
-        written.append(Versions(id_key(changed.upserted_id), None, made))
+        id, made = plan.created()
+        changed.upserted_id = id
+        writes.append(HeldWrite(BulkItem(id, update_steps.insert(id, made), None, len(made)), None, made))
         shown = made if wanted.answer == Answer.AFTER else b"null"
     if wanted.answer != Answer.NONE and shown != b"null":
         changed.document = plan.shown(shown, before=document)
-    yield changed, items, written
+    yield changed, writes
+
+
+def _change_to_hold(plan: Plan, found: Sequence[bytes]) -> EncodedChange | None:
+    """Return the change that the commit does to each document. None: it stores the results."""
+    if plan.wanted.is_delete or not found or (len(found) == 1 and len(found[0]) <= RESULT_BYTES_MAX):
+        return None
+    change = next(iter(plan.changes()), None)
+    if len(found) > 1 and change is not None and sum(len(text or b"") for text in change[1:]) > REPEATED_BYTES_MAX:
+        return None
+    return change

@@ -11,16 +11,15 @@ of the commit what became of it (`commands.commits`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
 from raftdoc.database.queries import refused_write
 from raftdoc.database.requests import Request
-from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
-from raftdoc.database.transactions.transactions import encode_transaction
-from raftdoc.document import JsonValue, encode_json
+from raftdoc.database.transactions.asked import TransactionCheck, TransactionRead, TransactionWrite
+from raftdoc.document import DocumentId, JsonValue, encode_json, id_key
 from raftdoc.errors import OverBudget, RaftdocError, TooLarge
 from raftdoc.gateway.command import Command, Handler
 from raftdoc.gateway.failures import (
@@ -32,22 +31,37 @@ from raftdoc.gateway.failures import (
 )
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.retries import key_of
-from raftdoc.gateway.unique_values import MovedValues, Versions
+from raftdoc.gateway.unique_values import Move
+from raftdoc.gateway.write_set import HeldWrite, WriteSet
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
-from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_S
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_MS, NS_PER_S
 from raftdoc.query.filters.portable import portable_part
-from raftdoc.statemachine import checks, commands
+from raftdoc.statemachine import checks
 from raftdoc.statemachine.catalog_records import DatabaseRecord
-from raftdoc.statemachine.checks import CHECKS_MAX
+from raftdoc.statemachine.transaction_limits import SMALL, TransactionLimits
 
 LIFE_S_MAX: Final = 60
 """Drivers expect that a transaction ends after a minute."""
+STEP_LIFE_MS: Final = 2
+"""A transaction lives this much longer for each of its reads and writes, so that its size alone does not end it."""
 TRANSACTIONS_MAX: Final = 10_000
 OF_TRANSACTIONS: Final = frozenset({"lsid", "txnNumber", "autocommit", "startTransaction"})
 HELD_BYTES_MAX: Final = 256 * MIB
-"""Of the writes, the filters and the waiting commands of all open transactions."""
-VERSIONS_BYTES_MAX: Final = 4 * MIB
-"""Of the old documents that a transaction keeps, so that its reads can leave out writes."""
+"""Of the writes, the documents before them, the filters and the waiting commands of all open transactions."""
+VALUE_BYTES: Final = 100
+"""What it takes to follow a unique value, besides its key."""
+
+
+@dataclass(slots=True)
+class Unchecked:
+    """What the command under way has done since it last looked for conflicts: see `write_conflicts`."""
+
+    keys: dict[str, list[bytes]] = field(default_factory=dict)
+    """By collection, the ids and unique values that have no intent yet."""
+    reads: list[TransactionRead] = field(default_factory=list)
+    reached: dict[GroupId, Index] = field(default_factory=dict)
+    """The groups that have answered."""
+    statement_count: int = 0
 
 
 @dataclass(slots=True, weakref_slot=True)
@@ -60,8 +74,13 @@ class Transaction:
     started_ns: int
     record: DatabaseRecord | None = None
     """The database that had the name at the first command. Safety: no other knows the key of an earlier attempt."""
-    checks: dict[tuple[str, bytes, bool], TransactionCheck] = field(default_factory=dict)
+    limits: TransactionLimits = SMALL
+    """Those of the cluster's level, from the first command on."""
+    reads: list[TransactionRead] = field(default_factory=list)
+    queries: dict[tuple[str, bytes, bool], TransactionRead] = field(default_factory=dict)
     """By collection, filter, and whether the read has left the groups of the first one. Of each, the first counts."""
+    revisions: dict[tuple[str, bytes], TransactionRead] = field(default_factory=dict)
+    """By collection and id key, the first read of a document by its id."""
     checks_bytes: int = 0
     """Of the filters of the checks."""
     passed: dict[GroupId, Index] = field(default_factory=dict)
@@ -74,12 +93,12 @@ class Transaction:
     conflicts_before: int = 0
     """How many transactions of its session have met a conflict in a row on this node, just before it."""
     has_conflict: bool = False
-    versions: dict[str, list[Versions]] | None = field(default_factory=dict)
-    """By collection, the document around each write. None: they have become too large to keep."""
-    versions_bytes: int = 0
-    """Of the old documents. The new ones count in `byte_count`."""
-    moved: dict[str, MovedValues] = field(default_factory=dict)
-    """By collection, as far as it was asked for."""
+    written: dict[str, WriteSet] = field(default_factory=dict)
+    """By collection."""
+    written_bytes: int = 0
+    """Of the stored documents and the unique values in these. The new documents count in `byte_count`."""
+    unchecked: Unchecked | None = None
+    """None: no command is writing."""
     made: list[tuple[Handler, Body]] = field(default_factory=list)
     """Commands that make collections and indexes, and what does them in front of the writes."""
     made_bytes: int = 0
@@ -110,6 +129,21 @@ class Transaction:
     def is_writing(self) -> bool:
         """Whether it keeps its write intents. A program that has crashed must not hold up others for a minute."""
         return self.has_driver is not None and self.has_driver()
+
+    @property
+    def checks(self) -> list[TransactionCheck]:
+        return [read.check for read in self.reads]
+
+    @property
+    def step_count(self) -> int:
+        return len(self.reads) + len(self.writes)
+
+    def is_answered_by(self, read: Request) -> bool:
+        """Return whether a read was answered by the database of this transaction, and by no other."""
+        record = self.record
+        if record is None or not read.indexes:
+            return False
+        return all(group == record.group or group in record.parts for group, _ in read.indexes)
 
     def check_open(self) -> None:
         """Refuse what comes after the end of the transaction.
@@ -197,7 +231,7 @@ class Transactions:
         found = self._known.get(_session(command))
         return found if found is not None and found.key == key_of(command) and not found.is_over else None
 
-    def hold(self, transaction: Transaction, writes: Collection[TransactionWrite]) -> None:
+    def hold(self, transaction: Transaction, collection: str, writes: Sequence[HeldWrite]) -> None:
         """Have a transaction do more writes at its end.
 
         Raises:
@@ -207,28 +241,24 @@ class Transactions:
         """
         if transaction.is_over:
             raise gone(transaction.key)
-        commands.check_counts(0, len(transaction.writes) + len(writes))
         byte_count = sum([write.item.byte_count for write in writes])
-        if transaction.byte_count + byte_count > ATOMIC_BATCH_BYTES_MAX:
-            came = transaction.byte_count + byte_count
-            raise TooLarge("a transaction", limit=ATOMIC_BATCH_BYTES_MAX, came=came)
+        transaction.limits.check_counts(0, len(transaction.writes) + len(writes))
+        transaction.limits.check_bytes(transaction.byte_count + byte_count)
         self._reserve(byte_count)
-        transaction.writes += writes
+        transaction.writes += [TransactionWrite(collection, write.item) for write in writes]
         transaction.byte_count += byte_count
 
-    def note_versions(self, transaction: Transaction, collection: str, written: Sequence[Versions]) -> None:
-        """Keep the documents around the writes that were just held. They only save time, so they may be given up."""
-        if transaction.versions is None:
-            return
-        byte_count = sum([len(each.before or b"") for each in written])
-        # They must leave room for the writes of other transactions.
-        room = min(VERSIONS_BYTES_MAX - transaction.versions_bytes, HELD_BYTES_MAX // 4 - self._held_bytes)
-        if byte_count > room:
-            self._drop_versions(transaction)
-            return
-        self._held_bytes += byte_count
-        transaction.versions_bytes += byte_count
-        transaction.versions.setdefault(collection, []).extend(written)
+    def add_written(
+        self, transaction: Transaction, written: WriteSet, writes: Sequence[HeldWrite], moves: Sequence[Move]
+    ) -> None:
+        """Let later reads see writes that are held. Raises as `hold` does."""
+        if transaction.is_over:
+            raise gone(transaction.key)
+        byte_count = sum([len(write.before or b"") for write in writes if write.key not in written.documents])
+        byte_count += sum([VALUE_BYTES + len(value) for move in moves for values in move for value in values])
+        self._reserve(byte_count)
+        transaction.written_bytes += byte_count
+        written.add(writes, moves)
 
     def note_read(self, transaction: Transaction, collection: str, filter: JsonValue, read: Request) -> None:
         """Have the commit check that no document that matches has come, gone or changed since a read.
@@ -240,17 +270,42 @@ class Transactions:
         since = read.oldest or read.indexes
         transaction.moment_count += max(1, len(since)) + (since != read.indexes)
         text = encode_json(filter)
-        first = transaction.checks.get((collection, text, False))
+        first = transaction.queries.get((collection, text, False))
         key = collection, text, first is not None and _is_elsewhere(first, read)
         # One that is over has no commit, and nothing would give its bytes back.
-        if transaction.is_over or key in transaction.checks:
+        if transaction.is_over:
             return
-        if len(transaction.checks) >= CHECKS_MAX or transaction.checks_bytes + len(text) > ATOMIC_BATCH_BYTES_MAX:
-            raise TooLarge("what a transaction reads", limit=CHECKS_MAX, unit="different queries, or 8 MiB of them")
-        check = TransactionCheck(collection, None, checks.unchanged(portable_part(filter), since))
-        self._reserve(len(text))
-        transaction.checks[key] = check
-        transaction.checks_bytes += len(text)
+        if key not in transaction.queries:
+            check = TransactionCheck(collection, None, checks.unchanged(portable_part(filter), since))
+            transaction.queries[key] = self._add_read(transaction, TransactionRead(check, since), len(text))
+        if transaction.unchecked is not None:
+            transaction.unchecked.reads.append(transaction.queries[key])
+
+    def note_revision(
+        self, transaction: Transaction, collection: str, id: DocumentId, revision: int, read: Request
+    ) -> None:
+        """Have the commit check that a document still has a revision, or is still absent. Raises as `note_read`."""
+        transaction.moment_count += 1
+        if transaction.is_over:
+            return
+        key = id_key(id)
+        check = TransactionCheck(collection, id, checks.revision(key, revision))
+        first = transaction.revisions.get((collection, key))
+        # Safety: a document that was absent may be absent again at the commit, so each other answer counts too.
+        if first is None or first.check.check != check.check:
+            added = self._add_read(transaction, TransactionRead(check, read.oldest or read.indexes), len(key))
+            first = transaction.revisions.setdefault((collection, key), added)
+        if transaction.unchecked is not None:
+            transaction.unchecked.reads.append(first)
+
+    def _add_read(self, transaction: Transaction, read: TransactionRead, byte_count: int) -> TransactionRead:
+        count_max = transaction.limits.check_count
+        if len(transaction.reads) >= count_max or transaction.checks_bytes + byte_count > ATOMIC_BATCH_BYTES_MAX:
+            raise TooLarge("what a transaction reads", limit=count_max, unit="different queries, or 8 MiB of them")
+        self._reserve(byte_count)
+        transaction.reads.append(read)
+        transaction.checks_bytes += byte_count
+        return read
 
     def make_later(self, transaction: Transaction, handle: Handler, command: Command) -> None:
         """Have a command done by the commit, as if it came then by itself.
@@ -297,7 +352,7 @@ class Transactions:
         """Forget those that have taken too long."""
         oldest_ns = self._now_ns() - LIFE_S_MAX * NS_PER_S
         for session, transaction in list(self._known.items()):
-            if transaction.started_ns < oldest_ns:
+            if transaction.started_ns + transaction.step_count * STEP_LIFE_MS * NS_PER_MS < oldest_ns:
                 self._forget(session)
 
     def _begin(self, session: tuple[str, str], begun: Transaction) -> Transaction:
@@ -325,19 +380,11 @@ class Transactions:
 
     def _let_go(self, transaction: Transaction) -> None:
         self._held_bytes -= transaction.byte_count + transaction.checks_bytes + transaction.made_bytes
-        transaction.writes, transaction.checks, transaction.made = [], {}, []
-        transaction.byte_count = transaction.checks_bytes = transaction.made_bytes = 0
-        transaction.has_driver = None
-        self._drop_versions(transaction)
-
-    def _drop_versions(self, transaction: Transaction) -> None:
-        self._held_bytes -= transaction.versions_bytes
-        transaction.versions, transaction.versions_bytes, transaction.moved = None, 0, {}
-
-
-def encode_pending(writes: Sequence[TransactionWrite], bytes_max: int) -> bytes | None:
-    """Return held writes as a read has to see them, or None if the transaction holds no writes."""
-    return encode_transaction([], writes, bytes_max=bytes_max) if writes else None
+        self._held_bytes -= transaction.written_bytes
+        transaction.writes, transaction.written, transaction.made = [], {}, []
+        transaction.reads, transaction.queries, transaction.revisions = [], {}, {}
+        transaction.byte_count = transaction.written_bytes = transaction.checks_bytes = transaction.made_bytes = 0
+        transaction.has_driver = transaction.unchecked = None
 
 
 def gone(key: str) -> CommandRefused:
@@ -355,8 +402,10 @@ def overtaken(error: RaftdocError) -> CommandRefused:
 
 
 @contextmanager
-def seeing(write_count: int) -> Iterator[None]:
+def seeing(write_count: int | None = None) -> Iterator[None]:
     """Around a read that sees held writes, of which the first `write_count` could be done when they were held.
+
+    None: all could.
 
     Raises:
         CommandRefused: one of these cannot be done any more.
@@ -369,18 +418,17 @@ def seeing(write_count: int) -> Iterator[None]:
             raise
         # The read may not see all held writes, so this number tells the client nothing.
         error.detail = error.detail.removeprefix(f"pending write {position + 1}, ")
-        if position >= write_count:
+        if write_count is not None and position >= write_count:
             raise
         raise overtaken(error) from None
 
 
-def _is_elsewhere(first: TransactionCheck, read: Request) -> bool:
+def _is_elsewhere(first: TransactionRead, read: Request) -> bool:
     """Return whether a repeated query was answered by none of the groups that answered it first.
 
     Safety: a database can lose its name and get it back. Its change log does not show that, so the first check holds.
     """
-    _, _, since = first.check
-    return dict(since).keys() & dict(read.indexes).keys() <= {CATALOG_GROUP}
+    return dict(first.since).keys() & dict(read.indexes).keys() <= {CATALOG_GROUP}
 
 
 def _session(command: Command) -> tuple[str, str]:

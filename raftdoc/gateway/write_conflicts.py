@@ -7,12 +7,11 @@ function leaves their writes out.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from random import Random
 from typing import Final
 
 from raftdoc.database.database import Database
-from raftdoc.database.requests import Request
 from raftdoc.errors import Conflict, NotFound
 from raftdoc.gateway.command import Command, Session
 from raftdoc.gateway.settings import GatewaySettings
@@ -21,7 +20,7 @@ from raftdoc.limits import NS_PER_S
 from raftdoc.pauses import doubled
 
 WATCHED: Final = 16
-"""A write checks this many of the first queries, and of the last. With all, the work would grow with their square."""
+"""A write checks its own reads, and this many of the first and of the last. With all, the work would be quadratic."""
 WATCHED_BYTES_MAX: Final = 4096
 """A longer filter is left to the commit, because each write would parse it again."""
 SECONDARY_KEEPS_NS: Final = 2 * NS_PER_S
@@ -48,36 +47,46 @@ def watch_driver(database: Database, settings: GatewaySettings, connection: Sess
     return has_driver
 
 
-async def check_rivals(
-    database: Database, transaction: Transaction, command: Command, collection: str, keys: Iterable[bytes]
-) -> None:
-    """Take the intents for the ids and unique values that a transaction writes.
+async def check_rivals(database: Database, transaction: Transaction, command: Command) -> None:
+    """Take the intents for the ids and unique values that a transaction has just written.
 
     Raises:
         CommandRefused: another open transaction has written one of them.
     """
-    home = database.home_of(transaction.database)
-    if home is None or await database.intents.take(transaction, home, collection, keys, command.request.deadline_ns):
+    unchecked, home = transaction.unchecked, database.home_of(transaction.database)
+    if unchecked is None or not unchecked.keys or home is None:
         return
-    raise overtaken(Conflict(f"another open transaction has written the same document or unique value in {collection}"))
+    written, unchecked.keys = unchecked.keys, {}
+    for collection, keys in written.items():
+        if not await database.intents.take(transaction, home, collection, keys, command.request.deadline_ns):
+            detail = f"another open transaction has written the same document or unique value in {collection}"
+            raise overtaken(Conflict(detail))
+    # The next read has to see what an earlier owner of the documents has committed meanwhile.
+    command.request.barriers = {}
 
 
-async def check_reads(database: Database, transaction: Transaction, read: Request) -> None:
-    """Check what a transaction has read in the groups that have just answered `read`.
+async def check_conflicts(database: Database, transaction: Transaction, command: Command) -> None:
+    """Look for rivals of the newest writes, and check what the transaction has read in the groups that have answered.
 
     Raises:
-        CommandRefused: it has changed.
+        CommandRefused: there is a conflict.
     """
-    checks = [*transaction.checks.values()]
-    del checks[WATCHED:-WATCHED]
-    checks = [each for each in checks if len(each.check[1] or b"") <= WATCHED_BYTES_MAX]
+    await check_rivals(database, transaction, command)
+    unchecked, reads = transaction.unchecked, transaction.reads
+    if unchecked is None:
+        return
+    transaction.unchecked = None
+    watched = {id(read): read for read in (*reads[:WATCHED], *reads[-WATCHED:], *unchecked.reads)}
+    short = [read for read in watched.values() if len(read.check.check[1] or b"") <= WATCHED_BYTES_MAX]
     try:
-        is_outdated = await database.are_outdated(read, transaction.database, checks, transaction.passed)
+        is_outdated = await database.early_checks.are_outdated(
+            command.step(), transaction.database, short, unchecked.reached, transaction.passed
+        )
     except NotFound as error:
         raise overtaken(error) from None
     if is_outdated:
         raise overtaken(Conflict("documents that the transaction has read may have changed since"))
-    transaction.passed.update(read.indexes)
+    transaction.passed.update(unchecked.reached)
 
 
 async def back_off(transaction: Transaction, command: Command, now_ns: int, random: Random) -> None:

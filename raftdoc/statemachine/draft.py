@@ -9,23 +9,33 @@ So every plan and every index reads exactly what it would read after the commit.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final, TypeVar
 
 import msgpack
 
 from raftdoc.errors import InvalidRequest
 from raftdoc.ids import Index
+from raftdoc.limits import KIB
 from raftdoc.query.indexes.keys import IndexKeyMaker
 from raftdoc.statemachine.changes_since import changed, query_of
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.database_slice import EMPTY_OPTIONS, DatabaseSlice
+from raftdoc.statemachine.effort import ENDLESS, TakesLong
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.refusal import Refused, Undecided
 from raftdoc.storage.engine import Engine, EngineReads, EngineSnapshot
 from raftdoc.storage.overlay import OverlaidSnapshot
 
+A = TypeVar("A")
+T = TypeVar("T")
+
+BRIEF_COMMAND_BYTES_MAX: Final = 8 * KIB
+BRIEF_EFFORT_MAX: Final = 500
+BRIEF_BYTES_MAX: Final = 64 * KIB
+READ_BYTES_MIN: Final = 512
+"""What the shortest record or query counts for."""
 FIRST_NEW_ID: Final = 1 << 31
 """Of collections that only a draft has: home gives out ids from 1 on."""
 
@@ -46,6 +56,34 @@ class DraftSlice(DatabaseSlice):
         return collection
 
 
+class _FewReads:
+    """See EngineReads. Raises TakesLong when more is read than the loop has time for."""
+
+    __slots__ = ("_bytes_left", "_snapshot")
+
+    def __init__(self, snapshot: EngineSnapshot) -> None:
+        self._snapshot = snapshot
+        self._bytes_left = BRIEF_BYTES_MAX
+
+    def get(self, key: bytes) -> bytes | None:
+        value = self._snapshot.get(key)
+        self._count(value or b"")
+        return value
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        return [self.get(key) for key in keys]
+
+    def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        for pair in self._snapshot.scan(start, stop, reverse=reverse):
+            self._count(pair[1])
+            yield pair
+
+    def _count(self, value: bytes) -> None:
+        self._bytes_left -= max(len(value), READ_BYTES_MIN)
+        if self._bytes_left < 0:
+            raise TakesLong
+
+
 class Draft:
     """One snapshot of a database. Its owner may use it in any thread, but only in one at a time."""
 
@@ -64,6 +102,31 @@ class Draft:
         missing = [name for name in names if target.collection(name) is None]
         for id_, name in enumerate(missing, FIRST_NEW_ID):
             target.add_collection(name, id_, target.staged.time_ms, EMPTY_OPTIONS)
+
+    def do_briefly(self, command: bytes) -> Outcome | None:
+        """Return the outcome of `do`, if that takes about a millisecond at most. None: nothing was done."""
+        return self._briefly(self.do, command) if len(command) <= BRIEF_COMMAND_BYTES_MAX else None
+
+    def has_changed_briefly(self, reads: Sequence[Sequence[Any]]) -> bool | None:
+        """The same for `has_changed`."""
+        byte_count = sum([len(condition or b"") + READ_BYTES_MIN for _, condition, _ in reads])
+        return self._briefly(self.has_changed, reads) if byte_count <= BRIEF_COMMAND_BYTES_MAX else None
+
+    def _briefly(self, work: Callable[[A], T], argument: A) -> T | None:
+        target = self._target
+        staged, savepoint = target.staged, target.savepoint()
+        engine, work_bytes = staged.engine, staged.work_bytes
+        staged.engine = _FewReads(self._snapshot)
+        staged.allow(BRIEF_EFFORT_MAX)
+        try:
+            return work(argument)
+        except TakesLong:
+            target.roll_back(savepoint)
+            target.guards, staged.work_bytes = None, work_bytes
+            return None
+        finally:
+            staged.engine = engine
+            staged.allow(ENDLESS)
 
     def do(self, command: bytes) -> Outcome:
         """Return the outcome that a command would have."""

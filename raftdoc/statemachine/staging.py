@@ -271,6 +271,10 @@ class Staged:
         if self.effort + effort > self._effort_stop:
             raise TakesLong
 
+    def allow(self, effort: int) -> None:
+        """Let `spend` take this much effort from now on."""
+        self._effort_stop = self.effort + effort
+
     def note_violation(self, text: str) -> None:
         """Note a document that is stored although it breaks a rule."""
         count, first = self.violations or (0, text)

@@ -3,6 +3,7 @@
     frames      length | kind | checksum | body, cut out of any stream of chunks
     messages    the messages between nodes, besides those of Raft, and the one table of message numbers
     reads       what a read has gone by, which transactions check
+    equalities  the values that a filter asks for, by which transactions pair queries with writes
     id_lists    divides ids into lists that fit into a filter
     codec       turns messages into the body of a frame and back, and checks them against the annotations of their
                 classes

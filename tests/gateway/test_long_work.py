@@ -32,9 +32,9 @@ def places_of(monkeypatch: pytest.MonkeyPatch, name: str, *owners: object) -> se
     places: set[str] = set()
     loop_thread, function = threading.get_ident(), getattr(owners[0], name)
 
-    def noting(*arguments: Any) -> Any:
+    def noting(*arguments: Any, **options: Any) -> Any:
         places.add("loop" if threading.get_ident() == loop_thread else "thread")
-        return function(*arguments)
+        return function(*arguments, **options)
 
     for owner in owners:
         monkeypatch.setattr(owner, name, noting)

@@ -1,4 +1,4 @@
-"""A command of a long transaction does only those held writes again that its answer can depend on."""
+"""A command of a long transaction is sent only with the held documents that its answer can depend on."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from pymongo import UpdateOne
 from pymongo.errors import DuplicateKeyError
 
-from raftdoc.gateway import pending, transactions, unique_values
+from raftdoc.gateway import held_writes, pending, write_set
 from raftdoc.query.filters.filter import Filter
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
@@ -19,27 +19,61 @@ from raftdoc.statemachine.transaction_commands import Transaction
 from tests.long import examples
 
 
-@pytest.mark.parametrize("field", ["_id", "email"])
-async def test_a_write_does_not_repeat_the_writes_of_other_documents(
-    client: Any, monkeypatch: pytest.MonkeyPatch, field: str
-) -> None:
-    users, counts, do = client.shop.users, [], Draft.do
+@pytest.fixture
+def counts(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return the number of writes of each draft."""
+    counts, do = list[int](), Draft.do
 
     def counted(draft: Draft, command: bytes) -> Outcome:
         counts.append(len(Transaction(*msgpack.unpackb(command)).writes))
         return do(draft, command)
 
+    monkeypatch.setattr(Draft, "do", counted)
+    return counts
+
+
+@pytest.mark.parametrize("field", ["_id", "email"])
+async def test_a_write_does_not_repeat_the_writes_of_other_documents(
+    client: Any, counts: list[int], field: str
+) -> None:
+    users = client.shop.users
     await users.create_index("email", unique=True)
     await users.insert_many([{"_id": n, "email": n} for n in range(50)])
     updates = [UpdateOne({field: n}, {"$set": {"email": 100 + n}}, upsert=True) for n in range(60)]
     async with client.start_session() as session, await session.start_transaction():
         await users.bulk_write(updates[:40], session=session)
-        monkeypatch.setattr(Draft, "do", counted)
+        counts.clear()
         await users.bulk_write(updates[40:], session=session)
         assert await users.find_one({"email": 3}, session=session) is None
         assert await users.find_one({"email": 103}, session=session) == {"_id": 3, "email": 103}
     assert set(counts) == {1}
     assert await users.distinct("email") == [*range(100, 160)]
+
+
+async def test_a_document_is_sent_once_however_often_it_was_written(
+    client: Any, orders: Any, counts: list[int]
+) -> None:
+    await orders.insert_one({"_id": 1, "n": 0})
+    async with client.start_session() as session, await session.start_transaction():
+        await orders.bulk_write([UpdateOne({"_id": 1}, {"$inc": {"n": 1}})] * 20, session=session)
+        assert await (await orders.aggregate([{"$match": {"n": 20}}], session=session)).to_list() == [
+            {"_id": 1, "n": 20}
+        ]
+    assert max(counts) == 2
+    assert await orders.find_one() == {"_id": 1, "n": 20}
+
+
+async def test_a_chain_of_moved_unique_values_is_not_followed_to_its_end(
+    client: Any, orders: Any, counts: list[int]
+) -> None:
+    await orders.create_index("place", unique=True)
+    await orders.insert_many([{"_id": n, "place": n} for n in range(20)])
+    async with client.start_session() as session, await session.start_transaction():
+        moves = [UpdateOne({"_id": n}, {"$inc": {"place": -1}}) for n in range(20)]
+        await orders.bulk_write(moves, session=session)
+        assert await orders.distinct("_id", {"place": 10}, session=session) == [11]
+    assert max(counts) <= 4
+    assert await orders.distinct("place") == [*range(-1, 19)]
 
 
 async def test_a_costly_filter_tests_few_held_documents_and_leaves_the_parser_free(
@@ -51,7 +85,7 @@ async def test_a_costly_filter_tests_few_held_documents_and_leaves_the_parser_fr
         threads.append(threading.current_thread().name)
         return judge(filter, document)
 
-    costly = {"$or": [{"lines": {"$gt": n}} for n in range(10, -1, -1)], "number": 39}
+    costly = {"$or": [{"lines": {"$gt": n}} for n in range(10, -1, -1)], "number": {"$gte": 39}}
     await orders.create_index("number")
     async with client.start_session() as session, await session.start_transaction():
         await orders.insert_many([{"_id": n, "number": n, "lines": [1] * 5000} for n in range(40)], session=session)
@@ -73,7 +107,15 @@ async def test_a_value_that_was_given_up_is_no_duplicate_in_a_later_index(orders
 
 def some_call(random: Random) -> tuple[str, list[Any]]:
     id, value, other = random.randrange(9), random.randrange(14), random.randrange(14)
-    filter = random.choice([{"_id": id}, {"u": value}, {"n": id % 3}, {"_id": {"$in": [id, value]}}, {"n": None}])
+    filters = [
+        {"_id": id},
+        {"u": value},
+        {"n": id % 3},
+        {"_id": {"$in": [id, value]}},
+        {"n": None},
+        {"_id": id, "n": 0},
+    ]
+    filter = random.choice([*filters, {"$or": [{"u": value}, {"u": other}]}, {"$expr": {"$eq": ["$n", id % 3]}}])
     return random.choice(
         [
             ("insert_one", [{"_id": id, "u": value}]),
@@ -82,6 +124,7 @@ def some_call(random: Random) -> tuple[str, list[Any]]:
             ("update_many", [filter, {"$inc": {"n": 1}}]),
             ("find_one_and_delete", [filter]),
             ("find_one", [filter]),
+            ("count_documents", [filter]),
             ("distinct", ["u", filter]),
         ]
     )
@@ -99,15 +142,16 @@ async def outcome(collection: Any, call: tuple[str, list[Any]], session: Any = N
 
 
 @pytest.mark.parametrize("partial", [{}, {"partialFilterExpression": {"n": {"$lt": 2}}}], ids=["whole", "partial"])
-@pytest.mark.parametrize("bound", [None, "bytes", "values"])
+@pytest.mark.parametrize("bound", [None, "paths", "chunks"])
 async def test_each_command_answers_as_it_would_without_a_transaction(
     client: Any, monkeypatch: pytest.MonkeyPatch, partial: dict[str, Any], bound: str | None
 ) -> None:
     monkeypatch.setattr(pending, "FEW", 0)
-    if bound == "bytes":
-        monkeypatch.setattr(transactions, "VERSIONS_BYTES_MAX", 60)
-    if bound == "values":
-        monkeypatch.setattr(unique_values, "MOVED_MAX", 3)
+    if bound == "paths":
+        monkeypatch.setattr(write_set, "PATHS_MAX", 1)
+    if bound == "chunks":
+        monkeypatch.setattr(held_writes, "CHUNK_WRITES", 2)
+        monkeypatch.setattr(held_writes, "LIST_LIMIT_MAX", 2)
     for seed in range(examples(6)):
         random, plain, held = Random(seed), client.shop[f"plain{seed}"], client.shop[f"held{seed}"]
         for each in (plain, held):
@@ -124,3 +168,6 @@ async def test_each_command_answers_as_it_would_without_a_transaction(
                 assert await outcome(held, call, session) == expected, (seed, step, call)
                 if expected == "duplicate":
                     break
+            else:
+                await session.commit_transaction()
+                assert await held.find().to_list() == await plain.find().to_list(), seed

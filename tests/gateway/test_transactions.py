@@ -21,12 +21,11 @@ from raftdoc.access.grants import parse_grants
 from raftdoc.errors import DeadlineExceeded, DiskFull, KeyReused, OutcomeUnknown, OverBudget, RaftdocError
 from raftdoc.gateway import transactions, write_conflicts
 from raftdoc.gateway.commands.commits import Commits
-from raftdoc.gateway.pending import FEW
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.limits import LIST_BYTES_MAX, NS_PER_MS, REQUEST_TIMEOUT_MS
 from raftdoc.node.parser import Parser
-from raftdoc.statemachine.checks import CHECKS_MAX
+from raftdoc.statemachine import transaction_limits
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.transaction_commands import Transaction
@@ -37,6 +36,12 @@ from .wire import Wire
 
 SESSION = {"id": bson.Binary(UUID(int=7).bytes, 4)}
 TRANSIENT = "TransientTransactionError"
+MANY = 32
+
+
+def limit(monkeypatch: pytest.MonkeyPatch, **limits: int) -> None:
+    for name in ("SMALL", "LARGE"):
+        monkeypatch.setattr(transaction_limits, name, getattr(transaction_limits, name)._replace(**limits))
 
 
 @pytest_asyncio.fixture
@@ -419,13 +424,16 @@ async def test_an_unordered_bulk_of_a_transaction_ends_with_its_first_error(
     assert await shop.stock.find_one({"_id": "pen"}) == {"_id": "pen", "qty": 5}
 
 
-async def test_a_transaction_that_is_too_large_is_not_tried_again(client: Any, shop: Any) -> None:
+async def test_a_transaction_that_is_too_large_is_not_tried_again(
+    client: Any, shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit(monkeypatch, check_count=10)
     async with client.start_session() as session:
         await session.start_transaction()
-        for number in range(CHECKS_MAX):
+        for number in range(10):
             await shop.stock.find_one({"_id": number}, session=session)
         with pytest.raises(OperationFailure) as refused:
-            await shop.stock.find_one({"_id": CHECKS_MAX}, session=session)
+            await shop.stock.find_one({"_id": 10}, session=session)
         assert refused.value.code == 10334
         assert not refused.value.has_error_label(TRANSIENT)
 
@@ -437,7 +445,7 @@ async def long_one(client: Any, shop: Any) -> AsyncIterator[Any]:
     await shop.users.create_index("email", unique=True)
     async with client.start_session() as session:
         await session.start_transaction()
-        for number in range(FEW):
+        for number in range(MANY):
             await shop.stock.insert_one({"_id": number, "qty": number}, session=session)
         yield session
 
@@ -452,19 +460,19 @@ async def test_the_commands_of_a_long_transaction_do_not_do_all_of_its_writes_ag
         return do(draft, command)
 
     monkeypatch.setattr(Draft, "do", counted)
-    await shop.stock.insert_one({"_id": FEW, "qty": 0}, session=long_one)
-    await shop.stock.update_one({"_id": FEW}, {"$inc": {"qty": 7}}, session=long_one)
-    assert await shop.stock.find_one({"_id": FEW}, session=long_one) == {"_id": FEW, "qty": 7}
-    await shop.stock.delete_one({"_id": FEW}, session=long_one)
-    assert counts == [1, 1, 2, 2, 2, 3]
+    await shop.stock.insert_one({"_id": MANY, "qty": 0}, session=long_one)
+    await shop.stock.update_one({"_id": MANY}, {"$inc": {"qty": 7}}, session=long_one)
+    assert await shop.stock.find_one({"_id": MANY}, session=long_one) == {"_id": MANY, "qty": 7}
+    await shop.stock.delete_one({"_id": MANY}, session=long_one)
+    assert counts == [1, 2, 2]
     assert await shop.stock.count_documents({"qty": {"$lt": 3}}, session=long_one) == 3
     await long_one.commit_transaction()
-    assert await shop.stock.count_documents({}) == FEW + 2
+    assert await shop.stock.count_documents({}) == MANY + 2
 
 
 async def test_a_long_transaction_is_told_at_once_that_an_id_is_taken(shop: Any, long_one: Any) -> None:
     with pytest.raises(BulkWriteError) as refused:
-        await shop.stock.insert_many([{"_id": FEW}, {"_id": 1}], session=long_one)
+        await shop.stock.insert_many([{"_id": MANY}, {"_id": 1}], session=long_one)
     (error,) = refused.value.details["writeErrors"]
     assert (error["index"], error["code"], error["keyValue"]) == (1, 11000, {"_id": 1})
 
@@ -479,12 +487,14 @@ async def test_a_long_transaction_meets_the_unique_values_of_its_other_documents
 
 
 async def test_one_write_too_many_is_refused_before_the_commit(
-    shop: Any, long_one: Any, monkeypatch: pytest.MonkeyPatch
+    client: Any, shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftdoc.statemachine.commands.ATOMIC_STEPS_MAX", FEW + 1)
-    await shop.stock.insert_one({"_id": FEW}, session=long_one)
-    with pytest.raises(OperationFailure, match=f"{FEW + 1} writes") as refused:
-        await shop.stock.insert_one({"_id": FEW + 1}, session=long_one)
+    limit(monkeypatch, write_count=3)
+    async with client.start_session() as session:
+        await session.start_transaction()
+        await shop.stock.insert_many([{"_id": number} for number in range(3)], session=session)
+        with pytest.raises(OperationFailure, match="3 writes") as refused:
+            await shop.stock.insert_one({"_id": 3}, session=session)
     assert not refused.value.has_error_label(TRANSIENT)
 
 
@@ -1033,7 +1043,7 @@ async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_m
 async def test_one_command_may_change_as_many_documents_as_the_limit_says(
     client: Any, shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftdoc.gateway.held_writes.ATOMIC_STEPS_MAX", 3)
+    limit(monkeypatch, write_count=3)
     # A query looks only a little beyond a full page.
     await shop.scans.insert_many([{"_id": number, "n": number} for number in range(3000)])
     async with client.start_session() as session:

@@ -281,7 +281,8 @@ async def test_a_transaction_with_a_cancelled_command_neither_commits_nor_runs_a
         await filled.delete_one({"_id": 1}, session=session)
         if is_outdated:
             await filled.update_one({"_id": 1}, {"$set": {"city": "Nice"}})
-        gate = Gate(monkeypatch, stop, world.database("n1"))
+        database = world.database("n1")
+        gate = Gate(monkeypatch, stop, database.early_checks if stop == "are_outdated" else database)
         working = asyncio.ensure_future(getattr(filled, method)({"city": "Lyon"}, session=session))
         await gate.reached.wait()
         await world.database("n1").diagnostics.activity.cancel(world.request(), (await doing(world))["id"])

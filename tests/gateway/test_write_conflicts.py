@@ -16,12 +16,12 @@ from world import World
 from raftdoc.access.grants import parse_grants
 from raftdoc.database.transactions import intents
 from raftdoc.errors import OutcomeUnknown
-from raftdoc.gateway import unique_values, write_conflicts
+from raftdoc.gateway import held_writes, write_conflicts
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.unique_values import TakenValues
+from raftdoc.gateway.unique_values import Move
 from raftdoc.telemetry.metrics import Registry
 
 from .users import PASSWORD, add_user
@@ -213,12 +213,12 @@ async def test_a_transaction_that_ends_during_its_write_is_in_nobodys_way(
 ) -> None:
     one, other = programs
 
-    async def end(_: object, command: Command, *__: object) -> list[bytes]:
+    async def end(_: object, command: Command, *__: object) -> list[Move]:
         one.server._dispatcher.transactions.end(command)
-        return []
+        return [Move()]
 
     with monkeypatch.context() as patch:
-        patch.setattr(TakenValues, "taken", end)
+        patch.setattr(held_writes.HeldWrites, "_moves", end)
         assert await one.begin(update("ink")) != DONE
     assert await other.begin(update("ink")) == await other.commit() == DONE
 
@@ -337,7 +337,7 @@ async def test_a_statement_with_too_many_unique_values_leaves_the_last_ones_to_t
         return {"insert": "people", "documents": [{"_id": "+".join(names), "names": names}]}
 
     one, other = programs
-    monkeypatch.setattr(unique_values, "VALUES_MAX", 2)
+    monkeypatch.setattr(held_writes, "VALUES_MAX", 2)
     await world.database("n1").create_collection(world.request(), "shop", "people", {"whole": True})
     await client.shop.people.create_index("names", unique=True)
     assert await one.begin(take("ada", "bob", "eve")) == DONE

@@ -376,7 +376,7 @@ class PartQueries:
             if group != request.part and self._directory.replica_of(group) is None:
                 return None
             own = Request(request.deadline_ns, request.consistency, request.max_staleness_ms, request.min_index)
-            own.part, own.cut = group, request.cut
+            own.part, own.cut, own.barriers = group, request.cut, request.barriers
             request.check_bound(database, group)
             if own.cut is not None:
                 with self._cuts.pins.reading(own, group) as kept:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId
+from raftdoc.ids import GroupId, Index
 from raftdoc.statemachine.checks import Check
 
 
@@ -14,6 +15,14 @@ class TransactionCheck(NamedTuple):
     id: DocumentId | None
     """None: of the whole collection."""
     check: Check
+
+
+class TransactionRead(NamedTuple):
+    """What an open transaction has read."""
+
+    check: TransactionCheck
+    since: tuple[tuple[GroupId, Index], ...]
+    """The state of each group that has answered."""
 
 
 class TransactionWrite(NamedTuple):

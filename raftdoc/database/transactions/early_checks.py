@@ -1,6 +1,6 @@
-"""Tells before its commit that a transaction has read what has changed since. This only reads the change log.
+"""Tells before its commit that a transaction has read what has changed since, or that a write of it cannot be done.
 
-A yes means that the commit would be refused. A no promises nothing.
+This only reads. A yes means that the commit would be refused. A no promises nothing.
 """
 
 from __future__ import annotations
@@ -9,44 +9,128 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
+from raftdoc.access.grants import Verb
+from raftdoc.cluster.directory import Directory, database_machine
+from raftdoc.database.access.permits import filter_of, permitted
 from raftdoc.database.calls.values import OUTDATED
+from raftdoc.database.places import Places
 from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
-from raftdoc.database.together import together
-from raftdoc.database.transactions.asked import TransactionCheck
+from raftdoc.database.transactions.asked import TransactionCheck, TransactionRead
 from raftdoc.database.transactions.transactions import permitted_check
+from raftdoc.document import DocumentId, encode_json
+from raftdoc.errors import Moved, NotFound, NotHosted
 from raftdoc.ids import GroupId, Index
+from raftdoc.statemachine.checks import CheckKind
 from raftdoc.statemachine.database_machine import DatabaseMachine
 
 
 class EarlyChecks:
-    def __init__(self, road: Road, reads: Reads, queries: Queries) -> None:
+    def __init__(self, directory: Directory, places: Places, road: Road, reads: Reads, queries: Queries) -> None:
+        self._directory = directory
+        self._places = places
         self._road = road
         self._reads = reads
         self._queries = queries
         road.open(OUTDATED, self._are_outdated_here)
 
-    async def are_outdated(
-        self, read: Request, database: str, checks: Sequence[TransactionCheck], passed: Mapping[GroupId, Index]
+    async def try_here(
+        self, request: Request, database: str, collection: str, ids: Sequence[DocumentId], pending: bytes
     ) -> bool:
-        """Return whether a check of a query fails in one of the groups that have just answered `read`.
+        """Try the writes of a read on this node's replica. `ids` are the documents of the last ones.
 
-        `passed` has the index of each group up to which the checks are known to hold.
+        Return whether they can be done. False: only the read itself can tell, and why.
         """
-        reached = dict(read.indexes)
-        asked: dict[GroupId, list[tuple[str, bytes | None, Index]]] = {}
-        for check in checks:
-            _, condition, since = permitted_check(read, database, check).check
-            for group, index in since:
-                after = max(index, passed.get(group, 0))
-                if after < reached.get(group, 0):
-                    asked.setdefault(group, []).append((check.collection, condition, after))
-        own = self._road.own_request(read.deadline_ns)
-        answers = await together(self._road.do_in(group, OUTDATED, own, database, asked[group]) for group in asked)
-        return any(answers)
+        replicas = {self._directory.replica(database)}
+        if None in replicas:
+            replicas = {self._places.replica(request, database, collection, id) for id in ids}
+        if len(replicas) > 1 or (replica := replicas.pop()) is None:
+            return False
+        filter_of(request, Verb.READ, database, collection)
+        command, asked = permitted(request, database, pending), request.in_part(replica.group)
+        try:
+            draft = await self._reads.pinned(asked, database, DatabaseMachine.draft)
+        except (NotFound, NotHosted):
+            return False
+        with closing(draft):
+            outcome = draft.do_briefly(command) or await self._queries.aside(draft.do, command)
+        if outcome.is_ok:
+            request.take_in(asked)
+        return outcome.is_ok
+
+    async def are_outdated(
+        self,
+        request: Request,
+        database: str,
+        reads: Sequence[TransactionRead],
+        reached: Mapping[GroupId, Index],
+        passed: Mapping[GroupId, Index],
+    ) -> bool:
+        """Return whether one of these reads has changed in a group that has `reached` a later index.
+
+        `passed` has the index of each group up to which the reads are known to hold.
+        """
+        for group, index in reached.items():
+            since = [(read.check, max(own, passed.get(group, 0))) for read in reads if (own := _index(read, group))]
+            if since and await self._are_outdated_in(request, database, group, index, since):
+                return True
+        return False
+
+    async def _are_outdated_in(
+        self,
+        request: Request,
+        database: str,
+        group: GroupId,
+        index: Index,
+        since: Sequence[tuple[TransactionCheck, int]],
+    ) -> bool:
+        machine = await self._machine_here(request, database, group)
+        asked = []
+        for check, after in since:
+            if after >= (index if machine is None else machine.applied_index):
+                continue
+            if check.check[0] == CheckKind.SINCE:
+                asked.append((check.collection, permitted_check(request, database, check).check[1], after))
+            elif machine is None:
+                asked.append((check.collection, encode_json({"_id": check.id}), after))
+            elif _has_other_revision(machine, check):
+                return True
+        if not asked:
+            return False
+        own = self._road.own_request(request.deadline_ns)
+        own.barriers = request.barriers
+        return await self._road.do_in(group, OUTDATED, own, database, asked)
+
+    async def _machine_here(self, request: Request, database: str, group: GroupId) -> DatabaseMachine | None:
+        """Return the state of a group after its barrier. None: this node has no replica."""
+        replica = self._directory.replica_of(group)
+        if replica is None:
+            return None
+        if request.barriers is None or request.barriers.get(group) is not replica:
+            try:
+                replica = await self._reads.barrier(request.in_part(group), database)
+            except NotHosted:
+                return None
+        return database_machine(replica)
 
     async def _are_outdated_here(self, request: Request, database: str, reads: Sequence[Sequence[Any]]) -> bool:
         with closing(await self._reads.pinned(request, database, DatabaseMachine.draft)) as draft:
-            return await self._queries.aside(draft.has_changed, reads)
+            has_changed = draft.has_changed_briefly(reads)
+            return await self._queries.aside(draft.has_changed, reads) if has_changed is None else has_changed
+
+
+def _index(read: TransactionRead, group: GroupId) -> Index | None:
+    return next((index for each, index in read.since if each == group), None)
+
+
+def _has_other_revision(machine: DatabaseMachine, check: TransactionCheck) -> bool:
+    _, key, revision = check.check
+    try:
+        stored = machine.get(check.collection, key)
+    except NotFound:
+        stored = None
+    except Moved:
+        return False
+    return bool(revision != (0 if stored is None else stored.revision))

@@ -32,12 +32,13 @@ from raftdoc.gateway.failures import NO_SUCH_TRANSACTION, TRANSACTION_COMMITTED,
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.retries import RETENTION_MS, key_of, next_key
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.transactions import LIFE_S_MAX, Transaction, Transactions, gone, overtaken
+from raftdoc.gateway.transactions import LIFE_S_MAX, STEP_LIFE_MS, Transaction, Transactions, gone, overtaken
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.limits import NS_PER_MS
 from raftdoc.statemachine import checks
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.outcome import Idempotency
+from raftdoc.statemachine.transaction_limits import LARGE, limits_at
 
 FOLLOWED_MS: Final = 3600 * 1000
 """A node trusts for this long that a database keeps its changes."""
@@ -46,8 +47,10 @@ BURN: Final = b"burn"
 """What is done under the key of a commit: the commit itself, and what takes its place when it is lost."""
 NOBODY: Final = "nobody"
 """The owner of a transaction that no node may begin."""
-CLAIMED_MS: Final = 2 * LIFE_S_MAX * 1000
+CLAIMED_MS: Final = 2 * LIFE_S_MAX * 1000 + (LARGE.write_count + LARGE.check_count) * STEP_LIFE_MS
 """Longer than a node keeps a transaction."""
+STEPS_PER_MS: Final = 2
+"""A commit has a millisecond more for this many checks and writes."""
 TOKEN: Final = "recoveryToken"
 ASKED_AT_ONCE: Final = 64
 """Databases that are asked for a commit at the same time."""
@@ -78,6 +81,7 @@ class Commits:
         transaction.record = transaction.record or self._database.record_of(transaction.database)
         if transaction.record is None:
             raise overtaken(NotFound("database", transaction.database))
+        transaction.limits = limits_at(min(2, self._database.level))
         await self._claim(command, transaction)
 
     async def _keep_changes(self, command: Command, database: str, collection: str) -> None:
@@ -198,7 +202,7 @@ class Commits:
         if transaction.is_committed or not (transaction.writes or transaction.moment_count > 1):
             self._transactions.note_commit(transaction)
             return {"ok": 1.0}
-        request = self._short_step(command)
+        request = self._short_step(command, more_ms=transaction.step_count // STEPS_PER_MS)
         request.idempotency = _named(transaction.key, COMMIT, request)
         try:
             await self._commit(request, transaction, transaction.writes)
@@ -232,7 +236,7 @@ class Commits:
         Raises:
             CommandRefused: it is not: the driver begins again.
         """
-        if transaction.checks:
+        if transaction.reads:
             try:
                 await self._commit(command.step(), transaction, [])
             except TransactionConflict as error:
@@ -245,7 +249,7 @@ class Commits:
 
     async def _commit(self, request: Request, transaction: Transaction, writes: Sequence[TransactionWrite]) -> None:
         request.bound_to = transaction.record
-        await self._send(request, transaction.database, [*transaction.checks.values()], writes)
+        await self._send(request, transaction.database, transaction.checks, writes)
 
     async def _send(
         self,
@@ -370,11 +374,11 @@ class Commits:
                     raise OutcomeUnknown(error.detail) from None
         return False
 
-    def _short_step(self, command: Command, bound_to: DatabaseRecord | None = None) -> Request:
+    def _short_step(self, command: Command, bound_to: DatabaseRecord | None = None, *, more_ms: int = 0) -> Request:
         """Return a request with the time of a single write, so that the driver has time left to ask another node."""
         request = command.step()
         request.bound_to = bound_to
-        end_ns = self._database.now_ns() + self._settings.request_timeout_ms * NS_PER_MS
+        end_ns = self._database.now_ns() + (self._settings.request_timeout_ms + more_ms) * NS_PER_MS
         request.deadline_ns = min(request.deadline_ns, end_ns)
         return request
 

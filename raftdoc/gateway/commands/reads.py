@@ -30,7 +30,7 @@ from raftdoc.gateway.outputs import Outputs
 from raftdoc.gateway.pending import Pending
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.gateway.sizes import collection_stats
-from raftdoc.gateway.transactions import Transactions, encode_pending, seeing
+from raftdoc.gateway.transactions import Transaction, Transactions, seeing
 from raftdoc.gateway.without_input import SOURCE, run_without_collections, run_without_input, taking_nothing
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
@@ -74,7 +74,7 @@ class Reads:
         self._parser = parser
         self._converter = Converter(parser)
         self._hints = Hints(database)
-        self._pending = Pending(database, parser)
+        self._pending = Pending(database, transactions, settings.document_bytes_max)
 
     def rows(self) -> Mapping[str, Row]:
         read = (Verb.READ,)
@@ -107,9 +107,18 @@ class Reads:
             filter_, projection = variables.in_filter(filter_), variables.in_projection(projection)
         limit = command.integer("limit", 0)
         id = _id_alone(command, filter_)
-        if id is not None and "collation" not in command.body and self._transactions.around(command) is None:
+        if id is None or "collation" in command.body:
+            return self._find(command, collection, filter_, projection, limit)
+        if (transaction := self._transactions.around(command)) is None:
             return self._find_by_id(command, collection, id)
-        return self._find(command, collection, filter_, projection, limit)
+        return self._find_by_id_in(transaction, command, collection, id)
+
+    async def _find_by_id_in(self, transaction: Transaction, command: Command, collection: str, id: DocumentId) -> Body:
+        got = await self._pending.read(transaction, command, collection, id)
+        if got is None:
+            return await self._find(command, collection, {"_id": id}, None, 1)
+        documents = await self.converted(command, [] if got.text is None else [got.text])
+        return _one_batch(command.namespace(collection), documents)
 
     async def _find(
         self, command: Command, collection: str, filter_: JsonValue, projection: JsonValue, limit: int
@@ -134,7 +143,9 @@ class Reads:
         if is_single and size is None:
             size = limit or None
         first = min(size or FIRST_BATCH, limit or LIST_LIMIT_MAX, LIST_LIMIT_MAX)
-        request = await self._parse(command, partial(requests.parse_find, limit=first, bytes_max=BATCH_BYTES), body)
+        request = await self._parse(
+            command, collection, partial(requests.parse_find, limit=first, bytes_max=BATCH_BYTES), body
+        )
         found = _Found(self, command.database, collection, request, limit, is_single=is_single)
         namespace = command.namespace(collection)
         return await self._cursors.open(command, namespace, found.fetch, size, held_bytes=found.held_bytes)
@@ -170,7 +181,7 @@ class Reads:
             )
             if transaction is None:
                 return await query
-            with seeing(len(transaction.writes)):
+            with seeing():
                 return await query
         except NotFound as error:
             if error.what not in ("database", "collection"):
@@ -186,7 +197,7 @@ class Reads:
         return self._converter.convert(texts, command.request.deadline_ns)
 
     async def _parse(
-        self, command: Command, parse: Callable[[dict[str, Any]], ReadRequest[Q]], body: dict[str, Any]
+        self, command: Command, collection: str, parse: Callable[[dict[str, Any]], ReadRequest[Q]], body: dict[str, Any]
     ) -> ReadRequest[Q]:
         given = {name: value for name, value in body.items() if value is not None}
         request = await self._parser.run(
@@ -198,10 +209,7 @@ class Reads:
         transaction = self._transactions.around(command)
         if transaction is None:
             return request
-        writes = transaction.writes
-        if "filter" in given:
-            writes = await self._pending.for_filter(transaction, command, command.collection(), given["filter"])
-        return replace(request, pending=encode_pending(writes, self._bytes_max))
+        return replace(request, pending=await self._pending.for_read(transaction, command, collection, given))
 
     # Cursors --------------------------------------------------------------------------------------
 
@@ -293,7 +301,7 @@ class Reads:
 
     async def _run_pipeline(self, command: Command, collection: str, body: dict[str, Any]) -> list[bytes] | None:
         """Return the documents that a pipeline makes of a collection; None: there is no such collection."""
-        request = await self._parse(command, requests.parse_aggregate, body)
+        request = await self._parse(command, collection, requests.parse_aggregate, body)
         answer = await self.run(command, command.database, collection, request, answers.aggregate_work)
         return None if answer is None else answer.documents
 
@@ -320,7 +328,7 @@ class Reads:
         return {"n": min(n, limit) if limit else n, "ok": 1.0}
 
     async def _count(self, command: Command, collection: str, body: dict[str, Any]) -> int:
-        request = await self._parse(command, requests.parse_count, body)
+        request = await self._parse(command, collection, requests.parse_count, body)
         answer = await self.run(command, command.database, collection, request, answers.count_work)
         return 0 if answer is None else int(answer.members["count"])
 
@@ -331,7 +339,7 @@ class Reads:
             "filter": collation.filter(command.json("query")) or None,
             "hint": await self._hints.name(command, collection),
         }
-        request = await self._parse(command, requests.parse_distinct, body)
+        request = await self._parse(command, collection, requests.parse_distinct, body)
         answer = await self.run(command, command.database, collection, request, answers.distinct_work)
         values = [] if answer is None else answer.members["values"]
 
