@@ -65,6 +65,8 @@ def encode_documents(texts: Sequence[bytes]) -> list[bytes]:
     Raises:
         InvalidDocument: BSON cannot have one of them.
     """
+    if len(texts) == 1:
+        return _encode_piece(texts)
     return [document for piece in _pieces(texts) for document in _encode_piece(piece)]
 
 
