@@ -68,7 +68,7 @@ class Statement(NamedTuple):
     """As JSON: a retry asks the same."""
     wanted: Wanted
     item: BulkItem | None
-    """What does all of it at apply; None: it needs a search."""
+    """What does all of it at apply; None: it needs a search, or goes by itself."""
 
 
 Want: TypeAlias = Callable[[Body, int], Wanted]
@@ -103,7 +103,10 @@ class Statements:
         Raises:
             RaftdocError: it is about none of them, and the command may be sent again.
         """
-        read = partial(_read, given, want, first, self._database.wall_ms())
+        # A statement that goes by itself is planned where it is done. Without a database, nothing would check it there.
+        is_alone = len(given) == 1 and self._database.home_of(command.database) is not None
+        now_ms = None if is_alone or command.is_in_transaction else self._database.wall_ms()
+        read = partial(_read, given, want, first, now_ms)
         at_once = QUERY_PARSED_AT_ONCE_BYTES_MAX
         found = await self._parser.run(read, command.size, command.request.deadline_ns, at_once_bytes=at_once)
         command.makes_database |= _makes(found)
@@ -230,18 +233,18 @@ class Statements:
             return Changed()
 
 
-def _read(given: Sequence[Any], want: Want, first: int, now_ms: int) -> list[Statement | RaftdocError]:
-    """Return what the statements say, or what is wrong with them."""
+def _read(given: Sequence[Any], want: Want, first: int, now_ms: int | None) -> list[Statement | RaftdocError]:
+    """Return what the statements say, or what is wrong with them. Without `now_ms`, none gets an item."""
     return [_read_one(each, want, position, now_ms) for position, each in enumerate(given, first)]
 
 
-def _read_one(given: Any, want: Want, position: int, now_ms: int) -> Statement | RaftdocError:
+def _read_one(given: Any, want: Want, position: int, now_ms: int | None) -> Statement | RaftdocError:
     try:
         if not isinstance(given, dict):
             raise CommandRefused(f"a statement must be an object, not {shown_bson(given)}", TYPE_MISMATCH)
         asked = json_of(given)
         wanted = want(asked, position)
-        return Statement(position, asked, wanted, _item_of(wanted, asked, now_ms))
+        return Statement(position, asked, wanted, None if now_ms is None else _item_of(wanted, asked, now_ms))
     except RaftdocError as error:
         return error
 

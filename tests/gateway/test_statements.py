@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+from pymongo.errors import WriteError
 from world import World
 
 from raftdoc.gateway.command import Command, Session
@@ -22,3 +24,11 @@ async def test_the_timeout_of_a_statement_does_not_count_the_time_of_those_befor
     body: Body = {"update": "orders", "$db": "shop", "updates": [{"q": {"sku": "tea"}, "u": {"$inc": {"qty": 1}}}] * 2}
     started_ns = database.now_ns() - 2 * settings.request_timeout_ms * NS_PER_MS
     assert await writes.update(Command(body, Session(1), started_ns, 100)) == {"n": 2, "nModified": 2, "ok": 1.0}
+
+
+@pytest.mark.parametrize("existing", [None, "other", "orders"])
+async def test_a_wrong_update_by_id_is_refused_whatever_exists(client: Any, existing: str | None) -> None:
+    if existing is not None:
+        await client.shop[existing].insert_one({"_id": 1})
+    with pytest.raises(WriteError, match="unknown"):
+        await client.shop.orders.update_one({"_id": 1}, {"$unknown": {"n": 1}})

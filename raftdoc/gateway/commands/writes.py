@@ -14,7 +14,7 @@ from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import Changed
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE
 from raftdoc.gateway.collations import Collation
-from raftdoc.gateway.command import Command, Row, flag_of, integer_of
+from raftdoc.gateway.command import NO_VARIABLES, Command, Row, flag_of, integer_of
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX, changed_document
 from raftdoc.gateway.failures import MISSING_FIELD, UNKNOWN_FIELD, CommandRefused
 from raftdoc.gateway.framing import Body
@@ -22,7 +22,7 @@ from raftdoc.gateway.hints import in_order
 from raftdoc.gateway.inserts import Inserts
 from raftdoc.gateway.retries import keyed_request, object_id, timed_id
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.gateway.statements import Result, Statements, Want, describe_failure
+from raftdoc.gateway.statements import Result, Statements, Want, describe_failure, error_in
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.gateway.values import bson_of
 from raftdoc.gateway.variables import Variables, has_expression
@@ -155,6 +155,8 @@ def _check_upsert(wanted: Wanted) -> None:
 
 def _with_values(wanted: Wanted, variables: Variables) -> Wanted:
     """Return what is wanted with the values of the variables of its command in their places."""
+    if variables is NO_VARIABLES:
+        return wanted
     return replace(
         wanted,
         filter=variables.in_filter(wanted.filter),
@@ -228,7 +230,9 @@ def check_members(place: str, asked: Body, known: Collection[str], needed: Seque
 
 async def _errors_of(command: Command, results: Sequence[Result | None]) -> list[Body]:
     namespace = command.namespace(command.body[command.name])
-    found = [(position, each) for position, each in enumerate(results) if each is not None]
+    found = [
+        (position, each) for position, each in enumerate(results) if each is not None and error_in(each) is not None
+    ]
     if not found:
         return []
     told = [describe_failure(each, position, namespace) async for position, each in paced(found)]
