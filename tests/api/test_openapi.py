@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Any
 
 from openapi_core import OpenAPI
@@ -69,3 +70,21 @@ def test_every_operation_with_a_body_describes_it() -> None:
         described = describe_api()["paths"][operation.path][operation.method.lower()]
         assert ("requestBody" in described) == (operation.body is not Body.NONE)
         assert ("413" in described["responses"]) == (operation.body is not Body.NONE)
+
+
+def _objects(value: Any) -> Iterator[dict[str, Any]]:
+    if isinstance(value, dict):
+        yield value
+    if isinstance(value, dict | list):
+        for inner in value.values() if isinstance(value, dict) else value:
+            yield from _objects(inner)
+
+
+def test_no_schema_leaves_to_defaults_what_generators_of_clients_need() -> None:
+    for schema in _objects(describe_api()):
+        assert "const" not in schema
+        types = schema.get("type")
+        types = [types] if isinstance(types, str) else types if isinstance(types, list) else []
+        assert "array" not in types or "items" in schema, schema
+        assert "object" not in types or "additionalProperties" in schema, schema
+        assert not any("default" in member for member in schema.get("properties", {}).values()), schema

@@ -9,7 +9,7 @@ from typing import Any, Final
 import raftdoc
 from raftdoc import limits
 from raftdoc.api.openapi.schemas import NDJSON_LINES, PARAMETERS, SCHEMAS
-from raftdoc.api.openapi.shapes import Schema, ref
+from raftdoc.api.openapi.shapes import Schema, ref, spelled_out
 from raftdoc.api.operations.operation import (
     ANY,
     EVENTS,
@@ -203,7 +203,7 @@ def describe_api() -> dict[str, Any]:
         "paths": paths,
         "security": [{}, {"basic": []}, {"bearer": []}],
         "components": {
-            "schemas": SCHEMAS,
+            "schemas": {name: spelled_out(schema) for name, schema in SCHEMAS.items()},
             "headers": {name: _header(name) for name in RESPONSE_HEADERS},
             # Described once: with them in every operation, the whole would be three times as large.
             "responses": {
@@ -291,17 +291,17 @@ def _path_parameters(path: str) -> list[dict[str, Any]]:
 
 
 def _query(name: str) -> dict[str, Any]:
-    return {"name": name, "in": "query", "description": QUERY_PARAMETERS[name], "schema": PARAMETERS[name]}
+    return {"name": name, "in": "query", "description": QUERY_PARAMETERS[name], "schema": spelled_out(PARAMETERS[name])}
 
 
 def _request_header(name: str) -> dict[str, Any]:
     description, schema = REQUEST_HEADERS[name]
-    return {"name": name, "in": "header", "description": description, "schema": schema}
+    return {"name": name, "in": "header", "description": description, "schema": spelled_out(schema)}
 
 
 def _header(name: str) -> dict[str, Any]:
     description, schema = RESPONSE_HEADERS[name]
-    return {"description": description, "schema": schema}
+    return {"description": description, "schema": spelled_out(schema)}
 
 
 def _request_body(operation: Operation) -> dict[str, Any]:
@@ -310,7 +310,7 @@ def _request_body(operation: Operation) -> dict[str, Any]:
         return {"required": True, "content": {media: {"schema": ref(name)} for media, name in schemas.items()}}
     if operation.body is Body.FILE:
         # A file can be empty.
-        return {"required": False, "content": {ANY: {"schema": ref("Bytes")}}}
+        return {"required": False, "content": _bytes()}
     if operation.body is Body.LINES:
         return {"required": True, "content": {NDJSON: _lines(operation.request or "BulkLine")}}
     if operation.body in (Body.OBJECT, Body.OPTIONS, Body.ACCOUNT, Body.WRITES):
@@ -332,12 +332,19 @@ def _response(answer: Answer, operation: Operation) -> dict[str, Any]:
     if operation.access is Access.WRITE:
         names += ("Raftdoc-Violation",)
     described: dict[str, Any] = {"description": answer.text, "headers": _header_refs(names)}
-    if answer.schema is not None:
+    if answer.schema is not None and ANY in answer.media:
+        described["content"] = _bytes()
+    elif answer.schema is not None:
         described["content"] = {
             media: _lines(answer.schema) if media in (NDJSON, EVENTS) else {"schema": ref(answer.schema)}
             for media in answer.media
         }
     return described
+
+
+def _bytes() -> dict[str, Any]:
+    """Return the description of a body of any type. Generators need one type by its name."""
+    return {media: {"schema": ref("Bytes")} for media in ("application/octet-stream", ANY)}
 
 
 def _lines(name: str) -> dict[str, Any]:

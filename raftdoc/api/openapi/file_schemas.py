@@ -16,7 +16,7 @@ _MEMBERS: Final[dict[str, Any]] = {
 }
 
 FILE_SCHEMAS: Final[dict[str, Schema]] = {
-    "Bytes": {"description": "Any bytes."},
+    "Bytes": {"type": "string", "format": "binary", "description": "Any bytes."},
     "File": object_of(_MEMBERS),
     "Files": object_of(
         {

@@ -82,11 +82,12 @@ QUERY_SCHEMAS: Final[dict[str, Schema]] = {
             "cursor": _CURSOR,
         }
     ),
+    "PageEnd": _answer({"count": COUNT, "cursor": _CURSOR}),
     "PageLine": {
         "description": "A document; or the last line. If it is missing, the list is incomplete.",
         "anyOf": [
             {"type": "object"},
-            options_of({"$end": _answer({"count": COUNT, "cursor": _CURSOR})}, required=("$end",)),
+            options_of({"$end": ref("PageEnd")}, required=("$end",)),
             options_of({"$error": ref("ResultProblem")}, required=("$error",)),
         ],
     },

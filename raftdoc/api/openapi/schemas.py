@@ -209,7 +209,8 @@ SCHEMAS: Final[dict[str, Schema]] = {
             "created_ms": TIME_MS,
             "document_count": COUNT,
             "document_bytes": COUNT,
-            "options": {"type": "object", "properties": _COLLECTION_OPTIONS},
+            # Without a title, generators call it CollectionOptions, as the request is called.
+            "options": {"title": "StoredOptions", "type": "object", "properties": _COLLECTION_OPTIONS},
             "id": COUNT | {"description": "Never used again in this database."},
             "digest": {
                 "type": ["string", "null"],

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any, Final, TypeAlias
 
+import orjson
+
 Schema: TypeAlias = dict[str, Any]
 
 TEXT: Final[Schema] = {"type": "string"}
@@ -36,3 +38,42 @@ def options_of(properties: Schema, *, required: Collection[str] = (), descriptio
     """Return the schema of an object that may have these members. Only the required ones have to be there."""
     optional = [name for name in properties if name not in required]
     return object_of(properties, optional=optional, description=description)
+
+
+_TYPES: Final = {bool: "boolean", int: "integer", str: "string"}
+
+
+def spelled_out(schema: Schema) -> Schema:
+    """Return a schema of the same meaning that leaves nothing to the defaults of JSON Schema.
+
+    Generators of clients do not know these: they drop an operation for a `const` or an array without `items`, and take
+    an object without `additionalProperties` for one that has to be empty.
+    """
+    spelled = dict(schema)
+    if "const" in spelled:
+        spelled["enum"] = [spelled.pop("const")]
+    kinds = {type(value) for value in spelled.get("enum", ())}
+    if len(kinds) == 1:
+        spelled.setdefault("type", _TYPES[kinds.pop()])
+    types = spelled.get("type", [])
+    types = [types] if isinstance(types, str) else types
+    if "array" in types:
+        spelled.setdefault("items", {})
+    if "object" in types:
+        spelled.setdefault("additionalProperties", True)
+    for keyword in spelled.keys() & {"items", "additionalProperties", "not"}:
+        if isinstance(spelled[keyword], dict):
+            spelled[keyword] = spelled_out(spelled[keyword])
+    for keyword in spelled.keys() & {"anyOf", "oneOf", "allOf"}:
+        spelled[keyword] = [spelled_out(each) for each in spelled[keyword]]
+    if "properties" in spelled:
+        spelled["properties"] = {name: _member(spelled_out(each)) for name, each in spelled["properties"].items()}
+    return spelled
+
+
+def _member(schema: Schema) -> Schema:
+    """Return the schema of a member with its default in words: openapi-typescript requires a member that has one."""
+    if "default" not in schema:
+        return schema
+    words = f"{schema.get('description', '')} Default: {orjson.dumps(schema['default']).decode()}.".lstrip()
+    return {keyword: value for keyword, value in schema.items() if keyword != "default"} | {"description": words}

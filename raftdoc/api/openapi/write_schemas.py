@@ -47,30 +47,29 @@ def _in_a_collection(line: Schema, **more: Schema) -> Schema:
     return options_of({"collection": TEXT} | line["properties"] | more, required=("collection", *line["required"]))
 
 
+_ARGUMENTS: Final[dict[str, Schema]] = {
+    "ReplaceOne": options_of(
+        {"_id": _ID, "document": {"type": "object"}, "upsert": _UPSERT, "if_match": _TAG}, required=("_id", "document")
+    ),
+    "UpdateOne": options_of(
+        {
+            "_id": _ID,
+            "update": _UPDATE,
+            "array_filters": _ARRAY_FILTERS,
+            "filter": _FILTER,
+            "upsert": _UPSERT,
+            "if_match": _TAG,
+        },
+        required=("_id", "update"),
+    ),
+    "DeleteOne": options_of({"_id": _ID, "filter": _FILTER, "if_match": _TAG}, required=("_id",)),
+}
+"""They have names, because openapi-python-client drops a member of a union that has objects within objects."""
 _LINES: Final = (
     _line("insert", ref("Document")),
-    _line(
-        "replace",
-        options_of(
-            {"_id": _ID, "document": {"type": "object"}, "upsert": _UPSERT, "if_match": _TAG},
-            required=("_id", "document"),
-        ),
-    ),
-    _line(
-        "update",
-        options_of(
-            {
-                "_id": _ID,
-                "update": _UPDATE,
-                "array_filters": _ARRAY_FILTERS,
-                "filter": _FILTER,
-                "upsert": _UPSERT,
-                "if_match": _TAG,
-            },
-            required=("_id", "update"),
-        ),
-    ),
-    _line("delete", options_of({"_id": _ID, "filter": _FILTER, "if_match": _TAG}, required=("_id",))),
+    _line("replace", ref("ReplaceOne")),
+    _line("update", ref("UpdateOne")),
+    _line("delete", ref("DeleteOne")),
 )
 
 
@@ -150,6 +149,7 @@ WRITE_SCHEMAS: Final[dict[str, Schema]] = {
         },
         required=("matched", "modified", "upserted_id", "etag", "document"),
     ),
+    **_ARGUMENTS,
     "BulkLine": {"oneOf": list(_LINES)},
     "BulkResultsLine": options_of(
         {"_id": _ID, "status": {"type": "integer"}, "etag": _TAG, "modified": {"type": "boolean"}, "error": _PROBLEM},
