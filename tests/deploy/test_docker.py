@@ -116,3 +116,8 @@ def test_the_containers_are_one_cluster(services: dict[str, Any]) -> None:
 def test_the_image_has_the_extras_that_settings_of_a_node_need() -> None:
     (extras,) = re.findall(r'pip install .*"\.\[(.+)\]"', DOCKERFILE)
     assert {"backup", "mongo"} <= set(extras.split(","))
+
+
+def test_the_image_is_built_once_and_never_pulled(services: dict[str, Any]) -> None:
+    assert ["build" in service for service in services.values()] == [True, False, False]
+    assert {(service["image"], service["pull_policy"]) for service in services.values()} == {("raftdoc", "never")}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -25,7 +26,7 @@ from raftdoc.tls.certificates import read_certificates
 from raftdoc.tls.contexts import server_context
 from raftdoc.tls.store import Store
 
-from .deployment import documents, settings_of
+from .deployment import DEPLOY, documents, settings_of
 
 OBJECTS = {(each["kind"], each["metadata"]["name"]): each for each in documents("kubernetes/raftdoc.yaml")}
 SET = OBJECTS["StatefulSet", "raftdoc"]["spec"]
@@ -200,3 +201,47 @@ def test_a_pod_has_its_files_and_its_time() -> None:
         "http": node.http.port,
         "peer": node.peer.port,
     }
+
+
+def test_a_node_keeps_the_public_cas_for_its_backups() -> None:
+    variables = environment("raftdoc-0")
+    assert "RAFTDOC_TLS_CA" in variables
+    assert "SSL_CERT_" not in str([variables, CONTAINER["command"]])
+
+
+KUBECTL = """#!/bin/sh
+# A cluster whose pods are the files `old/POD` and `down/POD`. It knows reads, and evictions within the budget.
+case "$*" in
+*"get statefulset"*) echo "2,2,3,$((3 - $(ls old | wc -l))),$((3 - $(ls down | wc -l))),new" ;;
+*"get pods"*) ls -r old ;;
+*"create --raw"*/eviction*)
+    pod="$(grep -o 'raftdoc-[0-9]')"
+    if ls down | grep -qv "^$pod$"; then exit 1; fi
+    mv "old/$pod" down
+    echo "$pod" >> stopped ;;
+*) echo "unknown: $*" >> stopped ;;
+esac
+"""
+SLEEP = """#!/bin/sh
+# Meanwhile the pods with the new template become ready.
+for pod in $(ls down); do [ -e "old/$pod" ] || rm "down/$pod"; done
+"""
+
+
+@pytest.mark.parametrize(("down", "order"), [([], [2, 1, 0]), ([0], [0, 2, 1])])
+def test_no_pod_is_stopped_while_another_is_down(tmp_path: Path, down: list[int], order: list[int]) -> None:
+    assert SET["updateStrategy"] == {"type": "OnDelete"}, "the controller itself would not look at the budget"
+    for folder, numbers in (("old", range(3)), ("down", down)):
+        (tmp_path / folder).mkdir()
+        for number in numbers:
+            (tmp_path / folder / f"raftdoc-{number}").touch()
+    for name, program in (("kubectl", KUBECTL), ("sleep", SLEEP)):
+        (tmp_path / name).write_text(program)
+        (tmp_path / name).chmod(0o755)
+    # Only these programs can be found: a real kubectl must never be run.
+    for name in ("ls", "wc", "grep", "mv", "rm"):
+        (tmp_path / name).symlink_to(str(shutil.which(name)))
+    command = ["/bin/sh", str(DEPLOY / "kubernetes" / "roll.sh")]
+    subprocess.run(command, env={"PATH": str(tmp_path)}, cwd=tmp_path, capture_output=True, timeout=60, check=True)
+    assert (tmp_path / "stopped").read_text().split() == [f"raftdoc-{number}" for number in order]
+    assert not list((tmp_path / "down").iterdir())

@@ -4,10 +4,9 @@
 name: raftdoc
 
 x-node: &node
-  build:
-    context: ../../..
-    dockerfile: examples/deploy/docker/Dockerfile
+  # n1 builds it for all.
   image: raftdoc
+  pull_policy: never
   restart: unless-stopped
   # A node hands its leaderships over and finishes open requests first.
   stop_grace_period: 60s
@@ -31,6 +30,9 @@ x-settings: &settings
 services:
   n1:
     <<: *node
+    build:
+      context: ../../..
+      dockerfile: examples/deploy/docker/Dockerfile
     environment:
       <<: *settings
       RAFTDOC_NODE: n1

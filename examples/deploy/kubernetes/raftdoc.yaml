@@ -13,8 +13,11 @@ metadata:
 spec:
   replicas: 3
   serviceName: raftdoc-peers
-  # The cluster is created when all three have reached each other. Updates still go one by one.
+  # No node is ready without a majority, so the pods have to start together.
   podManagementPolicy: Parallel
+  # A rolling update would then stop one pod while another is down, and end the majority: it ignores the disruption
+  # budget below. Run roll.sh after each change of the template.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app: raftdoc}
   template:
@@ -50,7 +53,7 @@ spec:
             - |
               cp -f "$CA/ca.crt" "$CA/ca.key" "$CERTS"
               if [ ! -s name ]; then
-                if python -c "from urllib.request import urlopen; urlopen('$CLUSTER/readyz', timeout=5)" 2>/dev/null; then
+                if SSL_CERT_FILE="$CERTS/ca.crt" python -c "from urllib.request import urlopen; urlopen('$CLUSTER/readyz', timeout=5)" 2>/dev/null; then
                   echo "$POD-$(date +%s)" > name
                 else
                   case ",$FIRST" in
@@ -117,11 +120,10 @@ spec:
               value: /run/raftdoc/node.key
             - name: RAFTDOC_PEER_TLS_CA
               value: /run/raftdoc/ca.crt
-            # For the commands that `kubectl exec` runs here.
+            # For the commands that `kubectl exec` runs here. They trust RAFTDOC_TLS_CA too. SSL_CERT_FILE would take the
+            # place of the public CAs, which backups need for their object store.
             - name: RAFTDOC_URL
               value: https://localhost:8101
-            - name: SSL_CERT_FILE
-              value: /run/raftdoc/ca.crt
           securityContext: &locked
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -207,7 +209,7 @@ spec:
     - {name: http, port: 8101, targetPort: http}
     - {name: peer, port: 7101, targetPort: peer}
 ---
-# One of three may be away.
+# One of three may be away. It holds for evictions: those of roll.sh, and of `kubectl drain`.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
