@@ -68,9 +68,14 @@ def check_place(place: str, folder: PurePath | None) -> None:
             f"{place[:100]!r}",
             pointer="/to",
         )
-    if folder is None or not path.is_relative_to(folder):
+    if not is_allowed(place, folder):
         allowed = "to allow one, set backup_folder on each node" if folder is None else f"it must lie in {folder}"
         raise InvalidRequest(f"nodes may not write backups to {place[:100]}: {allowed}", pointer="/to")
+
+
+def is_allowed(place: str, folder: PurePath | None) -> bool:
+    """Return whether a node with this folder for backups, or with none, may write to a valid place."""
+    return "://" in place or (folder is not None and PurePosixPath(place).is_relative_to(folder))
 
 
 def _check_url(place: str) -> None:

@@ -10,10 +10,11 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from types import TracebackType
+from typing import Any, Final, NoReturn, Self
 
 import orjson
 
@@ -73,20 +74,45 @@ async def until(end: Awaitable[object], work: Coroutine[Any, Any, None]) -> NoRe
     os._exit(0)
 
 
+class _Teller:
+    """Tells the node each status, and the error that ends the work: the exit code would say nothing of that."""
+
+    def __init__(self, status: Status) -> None:
+        self.status = status
+
+    def tell(self, status: Status) -> None:
+        self.status = status
+        _tell(status)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if isinstance(error, Exception):
+            self.tell(self.status._replace(fault=f"{type(error).__name__}: {error}"))
+
+
 async def _keep(task: dict[str, Any], news: News) -> None:
-    key_file, tls_ca, status = task["key_file"], task["tls_ca"], Status(**task["status"])
+    with _Teller(Status(**task["status"])) as teller:
+        await _keep_telling(task, news, teller.status, teller.tell)
+
+
+async def _keep_telling(task: dict[str, Any], news: News, status: Status, tell: Callable[[Status], None]) -> None:
+    key_file, tls_ca = task["key_file"], task["tls_ca"]
     is_key_new = key_file is not None and not status.is_encrypted
     status = status._replace(is_encrypted=key_file is not None)
     if is_key_new:
         # Safety: the first backup may take hours, or fail, and a node without a key may become the leader meanwhile.
-        _tell(status)
+        tell(status)
     place = None
     while place is None:
         try:
             place = open_place(task["place"], None if key_file is None else Path(key_file))
         except (OSError, InvalidRequest) as error:
             status = status._replace(fault=str(error))
-            _tell(status)
+            tell(status)
             if not isinstance(error, NotADirectoryError):
                 # Only a new process gets new credentials.
                 return
@@ -94,7 +120,7 @@ async def _keep(task: dict[str, Any], news: News) -> None:
     options = ClientOptions(tls_ca=tls_ca, credentials=credentials_of(token=task["token"]))
     async with AsyncClient(task["urls"], options) as client:
         archive, schedule = Archive(place, task["database"]), Schedule(**task["schedule"])
-        await Keeping(client, archive, schedule, status, _tell, lambda: news.state, since_ms=task["since_ms"]).run()
+        await Keeping(client, archive, schedule, status, tell, lambda: news.state, since_ms=task["since_ms"]).run()
 
 
 def _tell(status: Status) -> None:

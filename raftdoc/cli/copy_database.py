@@ -8,6 +8,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftdoc.cli.commands import (
@@ -141,16 +142,36 @@ async def _copy(arguments: argparse.Namespace, progress: Progress) -> None:
         TellingClient(urls_of(there), options_of(there)) as target,
     ):
         await _check_login(target, there)
+        place = await _place_of_backups(source, arguments.database)
         new, until = NewDatabase(target, arguments.name), _until_signal if arguments.follow else None
         try:
             with new.advising():
                 count = await fill(source, arguments.database, new, progress, arguments.parts, follow_until=until)
             progress.say("")
             tell(f"{arguments.name}: {counted(count, 'document')}, as {arguments.database} was a moment ago")
+            if place is not None:
+                complain(
+                    f"{arguments.name} has no schedule of backups. That of {arguments.database} (to {place}) stays "
+                    "with that database, also if both are renamed: set one with `raftdoc backup schedule`"
+                )
         except LoginRequired:
             # The login of either cluster may have ended meanwhile.
             await _check_login(target, there)
             raise
+
+
+async def _place_of_backups(client: AsyncClient, database: str) -> str | None:
+    """Return where the scheduled backups of a database go; None: it has none, or this user is not told."""
+    from raftdoc.client.errors import RaftdocError
+    from raftdoc.client.options import CallOptions
+
+    try:
+        return (await client.call("GET", f"/v1/dbs/{database}/backup", CallOptions())).member("to", str)
+    except RaftdocError as error:
+        # A refusal that matters to the copy comes again with its first request.
+        if error.status is None or error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            raise
+        return None
 
 
 async def _check_login(client: AsyncClient, arguments: argparse.Namespace) -> None:

@@ -107,6 +107,8 @@ class NewDatabase:
         """
         self._made: set[str] = set()
         """The collections that are known to be there."""
+        self._not_spread: set[str] = set()
+        """The collections that are `whole` only here, for their unique indexes."""
         self._may_have_name = False
         """The rename was sent."""
         self.has_lifted = False
@@ -216,6 +218,7 @@ class NewDatabase:
         await self._send_note({}, above=str(index + 1))
         self._created_ms, self._has_parts = created_ms, parts > 1
         self._made.clear()
+        self._not_spread.clear()
         for collection in collections:
             await self._make_like(collection)
         await self._send_note(note)
@@ -223,6 +226,8 @@ class NewDatabase:
     async def _make_like(self, collection: StoredCollection) -> None:
         """Create a collection, if it is not there. With parts, only a `whole` one can have a unique index."""
         is_whole = self._has_parts and needs_whole(collection.indexes)
+        if is_whole and not collection.options.get("whole"):
+            self._not_spread.add(collection.name)
         await self._make(collection.name, {"whole": True} if is_whole else collection.options)
 
     async def _make(self, collection: str, options: Mapping[str, Any]) -> None:
@@ -291,6 +296,11 @@ class NewDatabase:
             self._give_way()
         self.stored_name = self.name
         self._path = f"/v1/dbs/{self.name}"
+        if self._not_spread:
+            complain(
+                f"not spread over the parts of {self.name}, but in one group, because of a unique index: "
+                f"{', '.join(sorted(self._not_spread))}"
+            )
 
     async def give_up(self) -> None:
         """Delete the database, which nobody has seen."""

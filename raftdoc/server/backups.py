@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import orjson
 
-from raftdoc.backup.schedule import Status, check_place
+from raftdoc.backup.schedule import Status, check_place, is_allowed
 from raftdoc.cluster.directory import Directory
 from raftdoc.database.chores import Chores
 from raftdoc.database.database import Database
@@ -67,6 +67,8 @@ class ScheduledBackups:
             ("database",),
         )
         self._measured: set[str] = set()
+        self._lacks: set[tuple[str, str]] = set()
+        """The databases and settings of which the log has warned."""
 
     async def run(self) -> None:
         """Start and end processes as leaders and schedules change; runs until cancelled."""
@@ -79,6 +81,7 @@ class ScheduledBackups:
                 schedules = self._directory.catalog.backups.values()
                 with self._chores.attempt("measuring backups", CATALOG_GROUP):
                     self._measure(schedules)
+                    self._warn_of_lacks(schedules)
                 led = {each._replace(status_json=NOTHING_YET) for each in schedules if self._leads(each)}
                 await self._end([task for schedule, task in self._writers.items() if schedule not in led])
                 self._writers = {schedule: self._writer(schedule) for schedule in led}
@@ -123,6 +126,13 @@ class ScheduledBackups:
             self._verified_until.drop(database=database)
         self._measured = known
 
+    def _warn_of_lacks(self, schedules: Iterable[BackupSchedule]) -> None:
+        """Warn as soon as this node has joined or a schedule is set, and not only when it leads the database."""
+        lacks = {(each.database, name) for each in schedules for name in lacking_settings(each, self._settings)}
+        for database, name in sorted(lacks - self._lacks):
+            log.warning("backups will fail while this node leads database=%s missing_setting=%s", database, name)
+        self._lacks = lacks
+
     # One database -----------------------------------------------------------------------------------
 
     async def _write(self, schedule: BackupSchedule) -> None:
@@ -145,13 +155,15 @@ class ScheduledBackups:
                     "the backups are encrypted, and this node has no key: set backup_key_file. For backups without "
                     "encryption, schedule them to another place"
                 )
-            code = await self._attend(schedule, notes)
+            code, told = await self._attend(schedule, notes)
             log.warning("the process that writes backups has ended database=%s code=%s", schedule.database, code)
             if code == 0:
                 # The process has told why it gives up.
                 return
             cause = f"signal {-code}" if code < 0 else f"exit code {code}"
             fault = f"the process that writes the backups has ended with {cause}, and is started again"
+            if told is not None:
+                fault += f". Its last fault: {told}"
         except (InvalidRequest, InvalidSettings) as error:
             fault = error.detail
         except OSError as error:
@@ -159,25 +171,30 @@ class ScheduledBackups:
             fault = f"no process can write the backups: {error}"
         await notes.take(self._known(schedule)._replace(fault=f"node {settings.node}: {fault}"))
 
-    async def _attend(self, schedule: BackupSchedule, notes: _Notes) -> int:
-        """Run one process, and return its exit code. End it if it fails and there are other credentials by now."""
+    async def _attend(self, schedule: BackupSchedule, notes: _Notes) -> tuple[int, str | None]:
+        """Run one process; return its exit code, and the fault in its last status.
+
+        End it if it fails and there are other credentials by now.
+        """
         read = partial(environment_for_backups, self._settings.backup_credentials, self._settings.data)
-        environment, is_failing = read(), False
+        environment = read()
+        fault: str | None = None
 
         async def tell(status: Status) -> None:
-            nonlocal is_failing
-            is_failing = status.fault is not None
+            nonlocal fault
+            fault = status.fault
             await notes.take(status)
 
         def is_outdated() -> bool:
             try:
                 # A process that works stays: the file may change more often than it can write all documents.
-                return is_failing and read() != environment
+                return fault is not None and read() != environment
             except InvalidSettings:
                 # The file may be half written, and the process may still do a part of its work.
                 return False
 
-        return await write_backups(self._task(schedule), environment, tell, partial(self._news, is_outdated))
+        code = await write_backups(self._task(schedule), environment, tell, partial(self._news, is_outdated))
+        return code, fault
 
     def _task(self, schedule: BackupSchedule) -> dict[str, Any]:
         settings = self._settings
@@ -241,11 +258,23 @@ class _Notes:
             log.debug("a status of backups was not noted database=%s reason=%s", self._schedule.database, error)
 
 
+def lacking_settings(schedule: BackupSchedule, settings: Settings) -> list[str]:
+    """Return the names of the settings that a node needs for a schedule, and does not have."""
+    lacking = []
+    if not is_allowed(schedule.place, settings.backup_folder):
+        lacking.append("backup_folder")
+    if schedule.is_encrypted and settings.backup_key_file is None:
+        lacking.append("backup_key_file")
+    return lacking
+
+
 def _own_url(settings: Settings) -> str:
     """Return where a process of this machine reaches the node. What it advertises may be a port outside a container."""
     # With TLS, the name has to fit the certificate.
-    if settings.tls_cert is not None or not settings.http.is_wildcard:
+    if settings.tls_cert is not None:
         return settings.http_advertise
+    if not settings.http.is_wildcard:
+        return f"http://{settings.http}"
     return f"http://{'[::1]' if settings.http.host == '::' else '127.0.0.1'}:{settings.http.port}"
 
 

@@ -13,6 +13,7 @@ from raftdoc.cluster.directory import Directory
 from raftdoc.database.diagnostics.report import Vitals
 from raftdoc.limits import NS_PER_MS
 from raftdoc.node.metrics import NodeMetrics
+from raftdoc.server.backups import lacking_settings
 from raftdoc.server.certificates import Certificates
 from raftdoc.server.memory import resident_bytes
 from raftdoc.server.settings import Settings
@@ -88,6 +89,12 @@ class Process:
             certificates_refused=self._certificates.refused_count,
             is_exposed=settings.insecure and not is_local and self._directory.is_open,
             is_unoptimised=self._is_unoptimised,
+            backup_lacks=[
+                (record.group, name)
+                for schedule in self._directory.catalog.backups.values()
+                if (record := self._directory.database(schedule.database)) is not None
+                for name in lacking_settings(schedule, settings)
+            ],
         )
 
     def _disk(self) -> tuple[int, int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import threading
 from collections.abc import Callable, Iterator
 from itertools import count
@@ -126,6 +127,22 @@ def test_one_part_becomes_several(client: Client, run: Callable[..., None], tmp_
     for name in ("notes-3", "notes-2"):
         assert _contents(client[name]) == _contents(notes)
         assert [index["name"] for index in client[name]["texts"].indexes()] == ["name_1"]
+
+
+def test_a_copy_says_that_it_is_neither_backed_up_nor_spread(
+    cluster: LocalCluster, client: Client, run: Callable[..., None], folder: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    users = client.create_database("club")["users"]
+    users.create_index({"mail": 1}, unique=True)
+    users.insert_many([{"mail": number, "text": "x" * 1000} for number in range(50)])
+    client.schedule_backup("club", str(folder))
+    run("copy", "club", "club-2", "--parts", "2")
+    told = capfd.readouterr().err
+    assert "in one group, because of a unique index: users" in told
+    assert f"club-2 has no schedule of backups. That of club (to {folder})" in told
+    with urlopen(f"{cluster.urls[0]}/v1/diagnostics/health") as answer:
+        found = {(each["code"], each["database"]) for each in json.load(answer)["findings"]}
+    assert found >= {("not_backed_up", "club-2"), ("not_spread", "club-2")}
 
 
 def test_every_moment_is_one_over_all_parts(

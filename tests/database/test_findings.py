@@ -311,3 +311,26 @@ def test_a_full_node_is_not_said_to_catch_up_by_itself() -> None:
     assert "by itself" in findings(slow)[0].help
     helps = {each.code: each.help for each in findings(full)}
     assert helps["replica_lags"] == "It cannot catch up while its disk is full."
+
+
+def test_a_node_that_could_not_write_the_backups_is_named_before_it_leads() -> None:
+    (found,) = findings(with_report(N2, backup_lacks=[(SHOP, "backup_folder")]))
+    assert (found.severity, found.code, found.node, found.database) == ("warning", "backup_unready", N2, "shop")
+    assert found.text == "The backups of shop fail whenever n2 leads: its backup_folder is missing or wrong."
+
+
+def test_a_database_without_a_schedule_is_named_where_others_have_one() -> None:
+    cluster = replace(WELL, unscheduled=(Group(GroupId(8), NODES, "blog"), Group(GroupId(9), NODES)))
+    (found,) = findings(cluster)
+    assert (found.code, found.text) == ("not_backed_up", "blog has no schedule of backups, unlike shop.")
+    assert findings(replace(cluster, backups=())) == []
+
+
+@pytest.mark.parametrize(
+    ("sizes", "is_told"), [((GIB, 0, 0), True), ((GIB, GIB, GIB), False), ((100, 0, 0), False), ((GIB, 0), False)]
+)
+def test_parts_that_have_less_than_their_home_group_are_told(sizes: tuple[int, ...], is_told: bool) -> None:
+    parts = [Group(GroupId(SHOP + part), NODES, "shop", part) for part in (1, 2)]
+    cluster = with_report(N1, document_bytes=[(SHOP + part, size) for part, size in enumerate(sizes)])
+    texts = [found.text for found in findings(replace(cluster, groups=(*WELL.groups, *parts)))]
+    assert texts == ["shop has 2 parts, but 100% of its data is in one group."] * is_told

@@ -188,3 +188,45 @@ async def test_the_users_are_encoded_once_for_all_schedules() -> None:
     assert orjson.loads(await anext(scheduled._news()))["schedules"] == [{"database": "shop", "to": "/two"}]
     node.catalog.access = AccessState(1, {"bob": UserRecord("bob", (), (), b"[]", 0, 1)})
     assert orjson.loads(await anext(scheduled._news()))["users"] == [{"name": "bob", "roles": [], "grants": []}]
+
+
+@pytest.mark.parametrize(
+    ("place", "status", "values", "lacking"),
+    [
+        ("s3://bucket", b"{}", {}, []),
+        ("/nas/shop", b'{"is_encrypted":true}', {}, ["backup_folder", "backup_key_file"]),
+        ("/nas/shop", b"{}", {"backup_folder": "/other"}, ["backup_folder"]),
+        ("/nas/shop", b'{"is_encrypted":true}', {"backup_folder": "/nas", "backup_key_file": "key"}, []),
+    ],
+)
+def test_a_node_warns_once_of_each_setting_that_a_schedule_needs(
+    caplog: pytest.LogCaptureFixture, place: str, status: bytes, values: dict[str, str], lacking: list[str]
+) -> None:
+    node: Any = None
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d", **values})
+    scheduled = ScheduledBackups(settings, node, node, Registry(), Chores(lambda: 0, Registry(), pytest.fail))
+    for _ in range(2):
+        scheduled._warn_of_lacks([BackupSchedule("shop", place, b"{}", 0, status)])
+    assert [message.rpartition("=")[2] for message in caplog.messages] == lacking
+
+
+async def test_the_fault_of_a_process_that_fails_has_its_cause(tmp_path: Path) -> None:
+    """With a real process. Another node advertises what no client takes."""
+    schedule = BackupSchedule("shop", str(tmp_path), b"{}", 0, b'{"until_ms": 7}')
+    node: Any = SimpleNamespace(
+        catalog=SimpleNamespace(backups={"shop": schedule}, access=AccessState()),
+        nodes=lambda: {"n2": SimpleNamespace(http="http://127.0.0.1:99999")},
+        access=SimpleNamespace(prove=lambda _: "rdc_x"),
+    )
+    settings = load_settings({"node": "n1", "cluster_id": "c", "data": "d", "backup_folder": str(tmp_path)})
+    scheduled = ScheduledBackups(settings, node, node, Registry(), Chores(lambda: 0, Registry(), pytest.fail))
+    noted: list[Status] = []
+
+    async def take(status: Status) -> None:
+        noted.append(status)
+
+    notes: Any = SimpleNamespace(take=take)
+    await scheduled._run_process(schedule, notes)
+    assert "exit code 1" in str(noted[-1].fault)
+    assert "an address must be" in str(noted[-1].fault)
+    assert {status.until_ms for status in noted} == {7}

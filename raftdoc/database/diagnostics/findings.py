@@ -6,8 +6,8 @@ examples/deploy have the same bounds.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple, TypeAlias
 
@@ -16,6 +16,7 @@ from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.limits import (
     CERTIFICATE_WARNING_DAYS,
     IDEMPOTENCY_KEPT_BYTES_MAX,
+    KIB,
     MIB,
     NODE_GROUPS_MAX,
     REPLICAS,
@@ -36,6 +37,8 @@ DISK_SHARE_MIN: Final = 0.1
 FSYNC_MS_MIN: Final = 50
 LOOP_LAG_MS_MIN: Final = 50
 CERTIFICATE_DAYS_MIN: Final = 7
+HOME_BYTES_MIN: Final = 16 * KIB
+"""Less in a home group is only a small table beside parts that are still empty."""
 BACKUP_LATE_MS: Final = 10 * 60 * 1000
 """Backups may be so much older than their schedule says."""
 
@@ -94,6 +97,8 @@ class Cluster:
     """Why the node that is asked has no link to another."""
     groups: tuple[Group, ...] = ()
     backups: tuple[Backup, ...] = ()
+    unscheduled: tuple[Group, ...] = ()
+    """The databases without a schedule of backups."""
     waits_for: tuple[str, ...] | None = None
     """What an upgrade waits for; None: there is none to finish."""
     node_groups_max: int = NODE_GROUPS_MAX
@@ -204,6 +209,30 @@ def _keys_fill(cluster: Cluster) -> Iterator[Finding]:
                 "idempotency_retention_ms, which holds for new keys only.",
                 group=group.id,
                 database=group.database,
+            )
+
+
+def _not_spread(cluster: Cluster) -> Iterator[Finding]:
+    """A copy or a restore into parts keeps each collection with a unique index in the home group."""
+    sizes = {group: size for report in cluster.reports.values() for group, size in report.document_bytes}
+    parts = defaultdict[str | None, list[GroupId]](list)
+    for group in cluster.groups:
+        if group.part is not None:
+            parts[group.database].append(group.id)
+    for home in cluster.groups:
+        if home.part is not None or home.database not in parts or not sizes.keys() >= {home.id, *parts[home.database]}:
+            continue
+        home_bytes, spread_bytes = sizes[home.id], sum([sizes[part] for part in parts[home.database]])
+        if home_bytes > max(spread_bytes, HOME_BYTES_MIN):
+            yield Finding(
+                "notice",
+                "not_spread",
+                f"{home.name} has {len(parts[home.database])} parts, but "
+                f"{home_bytes / (home_bytes + spread_bytes):.0%} of its data is in one group.",
+                "A collection that is whole is not spread, and one with a unique index has to be whole. To spread it, "
+                "make the unique value its _id.",
+                group=home.id,
+                database=home.database,
             )
 
 
@@ -495,6 +524,37 @@ def _backup_late(cluster: Cluster) -> Iterator[Finding]:
         )
 
 
+def _backup_unready(cluster: Cluster) -> Iterator[Finding]:
+    """Each node may become the leader, which writes the backups."""
+    groups = {group.id: group for group in cluster.groups}
+    for node, report in cluster.reports.items():
+        for setting in sorted({setting for _, setting in report.backup_lacks}):
+            lacking = [groups.get(id, Group(id, ())) for id, name in report.backup_lacks if name == setting]
+            yield Finding(
+                "warning",
+                "backup_unready",
+                f"The backups of {_some_names(lacking)} fail whenever {node} leads: its {setting} is missing or wrong.",
+                f"Start {node} with the {setting} of the other nodes.",
+                node,
+                database=None if lacking[1:] else lacking[0].database,
+            )
+
+
+def _not_backed_up(cluster: Cluster) -> Iterator[Finding]:
+    """Only where others are: a cluster without any schedule may be backed up by commands."""
+    named = [group for group in cluster.unscheduled if group.database is not None]
+    if cluster.backups and named:
+        yield Finding(
+            "notice",
+            "not_backed_up",
+            f"{_some_names(named)} {'have' if named[1:] else 'has'} no schedule of backups, unlike "
+            f"{_some_names([backup.group for backup in cluster.backups])}.",
+            "A schedule follows its database through a rename, and a copy or a restore has none. To set one: "
+            "raftdoc backup schedule --help",
+            database=None if named[1:] else named[0].database,
+        )
+
+
 def _versions_differ(cluster: Cluster) -> Iterator[Finding]:
     versions = {report.version for report in cluster.reports.values() if report.version}
     if len(versions) > 1:
@@ -518,8 +578,7 @@ def _few_replicas(cluster: Cluster) -> Iterator[Finding]:
     ]
     if few:
         copying = {node for group in few for node in _voteless(cluster, group)}
-        names = [group.name for group in few[:NAMED_MAX]]
-        named = f"{', '.join(names)} and others" if few[NAMED_MAX:] else _names(names)
+        named = _some_names(few)
         yield Finding(
             "notice",
             "few_replicas",
@@ -547,6 +606,7 @@ RULES: Final[tuple[Rule, ...]] = (
     _link_broken,
     _replica_lags,
     _backup_late,
+    _backup_unready,
     _work_fails,
     _disk_slow,
     _node_busy,
@@ -554,6 +614,8 @@ RULES: Final[tuple[Rule, ...]] = (
     _node_moves,
     _versions_differ,
     _few_replicas,
+    _not_backed_up,
+    _not_spread,
     _interpreter_slow,
 )
 """In the order in which equally serious things are told."""
@@ -562,6 +624,11 @@ RULES: Final[tuple[Rule, ...]] = (
 def _names(nodes: Iterable[str]) -> str:
     *others, last = sorted(nodes)
     return f"{', '.join(others)} and {last}" if others else last
+
+
+def _some_names(groups: Sequence[Group]) -> str:
+    names = [group.name for group in groups[:NAMED_MAX]]
+    return f"{', '.join(names)} and others" if groups[NAMED_MAX:] else _names(names)
 
 
 def _days(days: float) -> str:

@@ -79,6 +79,11 @@ class ClusterHealth:
                 for each in directory.catalog.backups.values()
                 if (record := directory.database(each.database)) is not None
             ),
+            unscheduled=tuple(
+                groups[record.group]
+                for name, record in sorted(directory.catalog.databases.items())
+                if record.state == "open" and name not in directory.catalog.backups and name not in directory.unfinished
+            ),
             waits_for=None if upgrade is None else upgrade.waits_for,
             node_groups_max=self._node_groups_max,
         )

@@ -44,6 +44,8 @@ class Vitals:
     """It is told to answer everybody who reaches it, although it speaks no TLS and there are no users."""
     is_unoptimised: bool = False
     """Its Python was built without optimisation."""
+    backup_lacks: Sequence[tuple[GroupId, str]] = ()
+    """The home groups of databases whose schedule of backups needs a setting that it does not have, and its name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +70,8 @@ class Report(Vitals):
     """Of the groups that this node leads: those that a recovery has begun anew, empty."""
     kept_keys: Sequence[tuple[GroupId, int]] = ()
     """Of the groups that this node leads: those with little room for idempotency keys, and the bytes that they keep."""
+    document_bytes: Sequence[tuple[GroupId, int]] = ()
+    """Of the groups that this node leads: the size of their documents."""
     failing: Sequence[Failing] = ()
     """Background work that has met a bug on this node recently."""
 
@@ -103,6 +107,7 @@ def report(
             for replica in led
             if (kept_bytes := replica.machine.request_usage.kept_bytes) > KEPT_BYTES_MIN
         ],
+        "document_bytes": [(replica.group, replica.machine.document_bytes) for replica in led],
         "failing": failing,
     }
 
