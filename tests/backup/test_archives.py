@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Iterable
+from itertools import groupby, product
 from pathlib import Path
 from random import Random
 
@@ -15,7 +16,7 @@ from raftdoc.backup.chains import Chain
 from raftdoc.backup.manifest import MANIFEST, SEALED, ArchiveFault, Manifest, Unread
 from raftdoc.backup.sealed import KEY_BYTES, Sealed, read_key
 from raftdoc.backup.target import Folder
-from raftdoc.backup.tidying import HOUR_MS, SPARE_MS, merge, mergeable, prune
+from raftdoc.backup.tidying import HOUR_MS, SHORT_BYTES_MAX, SPARE_MS, merge, mergeable, prune
 from raftdoc.backup.verify import verify
 from raftdoc.backup.writer import moment_name
 from raftdoc.errors import InvalidRequest
@@ -147,6 +148,21 @@ def test_short_backups_of_an_hour_become_one_and_each_moment_still_comes_back(tm
     assert prune(archive, listing, 20 * step_ms, HOUR_MS) == 0, "somebody may read the short ones now"
     assert prune(archive, listing, 20 * step_ms + SPARE_MS, HOUR_MS) == 11
     assert archive.listing()[:2] == ([shorter], [])
+
+
+def test_merged_backups_have_all_that_lies_between_their_ends(archive: SmallArchive) -> None:
+    """For any choice of large backups, which stay as they are: no merge reaches over one."""
+    base = archive.add(0, 1)
+    short = [archive.add(position, position + 1, base=base) for position in range(1, 6)]
+    for are_large in product([False, True], repeat=len(short)):
+        backups = [_as_large(each) if is_large else each for each, is_large in zip(short, are_large, strict=True)]
+        groups = [list(group) for is_short, group in groupby(backups, short.__contains__) if is_short]
+        runs = mergeable(Chain((base, *backups)), HOUR_MS)
+        assert [list(run) for run in runs] == [group for group in groups if len(group) > 1], are_large
+
+
+def _as_large(backup: Manifest) -> Manifest:
+    return backup._replace(files=(backup.files[0]._replace(byte_count=SHORT_BYTES_MAX),))
 
 
 def test_short_backups_that_became_one_go_together(archive: SmallArchive) -> None:

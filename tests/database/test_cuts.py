@@ -325,6 +325,27 @@ async def test_a_leader_that_may_have_lost_its_group_keeps_no_state(world: World
     await world.until("writes go on by themselves", lambda: not is_held(world))
 
 
+async def test_no_state_is_kept_if_its_hold_has_ended_while_the_quorum_was_asked() -> None:
+    """Writes may have come in since. Without leases, the barrier takes a round of messages."""
+    async with World(3, leases=False) as world:
+        await world.database("n1").create_database(world.request(), "bank", {"parts": 2})
+        await world.database("n1").collections(snapshot(world), "bank")
+        await world.until("nothing is kept any more", lambda: not kept_count(world))
+        group = world.processes[NodeId("n1")].directory.catalog.databases["bank"].parts[0]
+        leader = next(process for process in world.processes.values() if process.node.replicas[group].is_leader)
+        own, proposals = leader.database.cuts.holds, leader.node.replicas[group].proposals
+        asked = world.request().in_part(group)
+        await own.hold(asked, "bank", "cut", 60_000)
+        pinning = asyncio.ensure_future(own.pin(asked, "bank", "cut", 1, 1000))
+        await asyncio.sleep(0)
+        assert not pinning.done()
+        assert proposals.hold is not None
+        proposals.release(proposals.hold)
+        with pytest.raises(Unavailable, match="could not be held"):
+            await pinning
+        assert not kept_count(world)
+
+
 async def test_writes_are_not_held_again_and_again_for_a_part_without_a_leader(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -240,6 +240,20 @@ def test_a_checked_document_may_be_checked_by_others_and_written_by_nobody(runne
     assert is_sound(runner)
 
 
+@pytest.mark.parametrize("id", ["ink", "pen"], ids=["present", "absent"])
+@pytest.mark.parametrize("is_prepared", [False, True], ids=["a write", "a transaction"])
+def test_what_a_check_has_found_stays_so_until_its_transaction_ends(runner, id: str, is_prepared: bool) -> None:
+    found = runner.machine.get("stock", id_key(id))
+    check = "stock", checks.revision(id_key(id), 0 if found is None else found.revision)
+    assert runner.one(prepare(T, check, writes=[])).is_ok
+    write = commands.put("stock", id, with_id(b'{"qty":1}', id))
+    if is_prepared:
+        write = prepare(U, writes=[insert(id, qty=1) if found is None else TAKEN])
+    assert runner.one(write).code == "locked"
+    runner.one(commands.finish(T, is_committed=True))
+    assert runner.one(write).is_ok
+
+
 def since(runner: Runner, filter: Any) -> tuple[str, Check]:
     return "stock", checks.unchanged(filter, [(GroupId(7), runner.machine.applied_index)])
 
