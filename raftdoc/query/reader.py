@@ -71,6 +71,13 @@ class DocumentReader(Estimates, Protocol):
         """Yield (id key, normal JSON) for start <= id key < stop, in order."""
         ...
 
+    def keys(self, index: IndexDefinition | None, start: bytes, stop: bytes | None, count: int) -> list[bytes]:
+        """Return the first keys of a range, at most `count`: id keys, or keys that begin with the value key.
+
+        This is the fastest way to pass entries. A key with a zero appended is the start of the rest of the range.
+        """
+        ...
+
     def scan_index(
         self,
         index: IndexDefinition,

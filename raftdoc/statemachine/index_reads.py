@@ -53,6 +53,11 @@ class IndexView:
         self.definition: IndexDefinition = index.definition
 
     @property
+    def prefix(self) -> bytes:
+        """Of the keys of its entries."""
+        return self._index.prefix
+
+    @property
     def entry_count(self) -> int:
         """The exact number of entries, as of the last apply."""
         return self._index.entry_count
@@ -78,14 +83,13 @@ class IndexView:
             first, end = (first, min(place, end)) if reverse else (max(place + b"\x00", first), end)
         pairs = reader.scan(first, end, reverse=reverse)
         if index.definition.unique:
-            for key, value in pairs:
-                yield parse_entry(index, key, value)
-            return
+            return (parse_entry(index, key, value) for key, value in pairs)
         # The same as `parse_entry`, but faster: a query may read all entries of a range.
-        length = len(index.prefix)
-        for key, value in pairs:
-            stop_of_value = length + (value[0] << 8 | value[1])
-            yield IndexEntry(key[length:stop_of_value], key[stop_of_value:], value[2:])
+        length, new = len(index.prefix), tuple.__new__
+        return (
+            new(IndexEntry, (key[length : (split := length + (value[0] << 8 | value[1]))], key[split:], value[2:]))
+            for key, value in pairs
+        )
 
     def estimate(self, engine: Engine, start: bytes = b"", stop: bytes | None = None) -> int:
         """Return the number of entries with start <= value key < stop. Small numbers are exact, others estimated."""

@@ -199,6 +199,12 @@ class CollectionReader:
         for key, value in self._snapshot.scan(first, end, reverse=reverse):
             yield key[length:], value[_BODY:]
 
+    def keys(self, index: IndexDefinition | None, start: bytes, stop: bytes | None, count: int) -> list[bytes]:
+        prefix = self._collection.prefix if index is None else self._views[index.id].prefix
+        keys = self._snapshot.keys(prefix + start, prefix_stop(prefix) if stop is None else prefix + stop, count)
+        length = len(prefix)
+        return [key[length:] for key in keys]
+
     def scan_index(
         self,
         index: IndexDefinition,

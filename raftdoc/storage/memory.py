@@ -67,6 +67,11 @@ class MemorySnapshot:
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         return self._view.scan(start, stop, reverse)
 
+    def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
+        keys = self._view.keys
+        first = bisect_left(keys, start)
+        return keys[first : min(first + count, bisect_left(keys, stop))]
+
     def close(self) -> None:
         self._view = _View([], {})
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from types import TracebackType
 from typing import Self
 
@@ -32,6 +33,9 @@ class OverlaidSnapshot:
         if not keys:
             return below
         return self._merged(below, keys[::-1] if reverse else keys, reverse=reverse)
+
+    def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
+        return [key for key, _ in islice(self.scan(start, stop), count)]
 
     def _merged(
         self, below: Iterator[tuple[bytes, bytes]], keys: list[bytes], *, reverse: bool

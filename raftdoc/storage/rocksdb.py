@@ -29,7 +29,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from operator import itemgetter
 from pathlib import Path
 from struct import Struct
@@ -185,6 +185,18 @@ class RocksSnapshot:
         if start >= stop:
             return iter(())
         return self._scan_reverse(start, stop) if reverse else self._scan_forward(start, stop)
+
+    def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
+        iterator = self._open_iterator()
+        self._mover = None
+        with self._translated:
+            if start >= stop or self._seek(iterator, start, reverse=False) is None:
+                return []
+            # No Python runs for a key. Safety: `zip` takes a step only after a key; one from the end would crash.
+            keys = islice(takewhile(stop.__gt__, iter(iterator.key, None)), count)
+            found = list(map(_BEGINNING, zip(keys, iter(iterator.next, True), strict=False)))
+            iterator.status()
+            return found
 
     def _scan_forward(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         iterator = self._open_iterator()

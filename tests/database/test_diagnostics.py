@@ -15,7 +15,7 @@ from raftdoc.errors import NotFound
 from raftdoc.ids import NodeId
 from raftdoc.limits import IDEMPOTENCY_KEPT_BYTES_MAX
 from raftdoc.query.context import Budget
-from raftdoc.query.plans.execute import Counters
+from raftdoc.query.plans.counters import Counters
 from raftdoc.query.reads.answers import aggregate_work, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_aggregate, parse_find

@@ -26,7 +26,8 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import aggregate_work
-from raftdoc.query.reads.find import FindQuery, Selection, count, find
+from raftdoc.query.reads.count import count
+from raftdoc.query.reads.find import FindQuery, Selection, find
 from raftdoc.query.reads.requests import AggregateQuery
 from raftdoc.raft.messages import Entry, EntryKind
 from raftdoc.statemachine import commands

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftdoc.errors import QueryOverBudget
 from raftdoc.query.context import Context
-from raftdoc.query.plans import planner
+from raftdoc.query.plans import costs
 from raftdoc.query.reads import by_index
 from raftdoc.query.reads.asked import KINDS
 from raftdoc.query.stages import stage
@@ -130,7 +130,7 @@ def test_a_join_finds_the_same_with_an_index(
         for pipeline in pipelines:
             patch.setattr(by_index, "COST_OF_SEARCH", 0)
             # So an index costs less than to read a few documents.
-            for module in (by_index, planner):
+            for module in (by_index, costs):
                 patch.setattr(module, "COST_OF_FETCH", 0)
             by_indexes = answer(indexed, pipeline)[0]
             for name in ("matching", "equal"):

@@ -14,7 +14,8 @@ from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.portable import portable_part
 from raftdoc.query.plans.position_token import Position
-from raftdoc.query.reads.find import FindQuery, Selection, count
+from raftdoc.query.reads.count import count
+from raftdoc.query.reads.find import FindQuery, Selection
 from raftdoc.query.sort import parse_sort
 from raftdoc.query.spec_size import PORTABLE, fits
 from tests.long import examples
@@ -81,7 +82,8 @@ def test_an_equality_in_an_expression_reads_only_its_documents(expression: Any, 
     reader = collection([{"a": number} for number in range(100)], [{"fields": {"a": 1}}])
     *_, counted = count(Selection(filter=parse_filter({"$expr": expression})), reader, Context())
     assert counted is not None
-    assert (counted[0], counted[2].documents_examined) == (matches, matches)
+    assert (counted[0], counted[2].keys_examined) == (matches, matches)
+    assert counted[2].documents_examined <= matches
 
 
 @pytest.mark.parametrize("values", [list(range(5000)), [{"$binary": {"base64": "AA==", "subType": "00"}}] * 900])

@@ -22,7 +22,8 @@ from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.find import FindQuery, FoundPage, Selection, choose, count, seen
+from raftdoc.query.reads.count import count
+from raftdoc.query.reads.find import FindQuery, FoundPage, Selection, choose, seen
 from raftdoc.query.sort import parse_sort
 from raftdoc.statemachine import commands
 

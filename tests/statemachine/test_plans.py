@@ -18,15 +18,17 @@ from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
-from raftdoc.query.plans.execute import Counters
-from raftdoc.query.plans.index_order import OrderedRun
-from raftdoc.query.plans.planner import Wanted, candidates
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import run_plan
+from raftdoc.query.plans.planner import candidates
 from raftdoc.query.plans.position_token import Position
-from raftdoc.query.plans.race import Watched
+from raftdoc.query.plans.wanted import Wanted
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import aggregate_work
-from raftdoc.query.reads.find import FindQuery, FoundPage, Selection, choose, count, distinct, find
+from raftdoc.query.reads.count import count
+from raftdoc.query.reads.distinct import distinct
+from raftdoc.query.reads.find import FindQuery, FoundPage, Selection, choose, find
 from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.statemachine import commands
@@ -271,26 +273,30 @@ def test_a_scan_that_gives_way_at_a_large_document_does_not_lose_it() -> None:
         assert [orjson.loads(body)["_id"] for body in found.documents] == [*range(300, 600)], large
 
 
-class WithLarge(Watched):
+class WithLarge:
     """A collection in which one document has a long text."""
 
     def __init__(self, reader: DocumentReader, key: bytes) -> None:
-        super().__init__(reader)
+        self._reader = reader
         self._key = key
 
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._reader, name)
+
     def scan(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        for key, body in super().scan(start, stop, reverse=reverse):
+        for key, body in self._reader.scan(start, stop, reverse=reverse):
             yield key, body + b" " * LARGE_DOCUMENT_BYTES if key == self._key else body
 
 
-def test_an_index_is_read_again_for_ids_that_could_not_be_held() -> None:
+def test_an_index_is_read_again_for_ids_that_could_not_be_held(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftdoc.query.plans.sorted_ids.RUN_IDS", 4)
     reader = collection([{"a": 99 - n, "b": n % 2} for n in range(100)], INDEXES[:1])
     wanted = Wanted(parse_filter({"a": {"$gte": 10}}), hint="a")
     (plan,) = candidates(wanted, reader)
-    run = OrderedRun(plan, reader, None, Counters(), sort=None, row_count=7)
-    keys = [row.position.id_key for row in run.rows(None) if row is not None]
-    assert keys == sorted(keys)
-    assert len(keys) == 90
+    counters = Counters()
+    keys = [row.position.id_key for row in run_plan(plan, reader, None, counters, row_count=7) if row is not None]
+    assert keys == sorted(set(keys))
+    assert len(keys) == 90 < counters.keys_examined
 
 
 def test_a_budget_of_documents_is_for_what_an_index_narrows() -> None:
@@ -397,7 +403,8 @@ def test_a_document_is_read_once_for_all_elements_of_its_array(b: int, found: in
 
 
 def test_documents_that_a_run_cannot_remember_are_given_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftdoc.query.plans.execute.SEEN_IDS_PER_BYTE", 1)
+    for name in ("SEEN_IDS_MAX", "SEEN_IDS_PER_BYTE"):
+        monkeypatch.setattr(f"raftdoc.query.plans.first_entries.{name}", 1)
     reader = collection([{"a": [n % 7, 9]} for n in range(60)], INDEXES[:2])
     check(reader, {"a": {"$gte": 0}}, {"a": -1}, 50)
 

@@ -25,7 +25,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.keys import IndexKeyMaker
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
-from raftdoc.query.plans.execute import Counters
+from raftdoc.query.plans.counters import Counters
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.find import FindQuery, FoundPage, Selection, find, rows_of
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument

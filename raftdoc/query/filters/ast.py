@@ -168,6 +168,8 @@ class ExprMatch:
     expression: Expression
     implied: tuple[In, ...] = ()
     """Each document that matches the expression matches these too."""
+    spec: JsonValue = None
+    """What the expression was parsed from. The planner takes ranges from it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,10 +37,11 @@ def _one_of(field: Any, operands: Sequence[Any]) -> dict[str, list[JsonValue]]:
         return {}
     values = [each.get("$literal", each) if isinstance(each, dict) else each for each in operands]
     # A path through arrays gives an array that the document does not have. An object may be another expression.
-    return {field[1:]: values} if all(map(_is_scalar, values)) else {}
+    return {field[1:]: values} if all(map(is_scalar, values)) else {}
 
 
-def _is_scalar(value: JsonValue) -> bool:
+def is_scalar(value: JsonValue) -> bool:
+    """Return whether a value is no array or object, and has a key."""
     if not isinstance(value, dict) or tag_of(value) is None:
         return not isinstance(value, dict | list)
     try:

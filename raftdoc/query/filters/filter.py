@@ -116,10 +116,6 @@ class Filter:
             return self
         return Filter(outer.root if self.is_everything else And((outer.root, self.root)), placing=self._placing)
 
-    def without_equalities(self) -> Filter:
-        """Return a filter for the same documents, whose expressions give no ranges to a plan."""
-        return Filter(_without_equalities(self.root), self._fault, placing=self._placing)
-
     @property
     def own(self) -> Node:
         """The conditions without those that `within` has added."""
@@ -133,12 +129,6 @@ class Filter:
 
 def _ignored(_count: int) -> None:
     """Count nothing: a position that is requested once takes no longer than the match."""
-
-
-def _without_equalities(node: Node) -> Node:
-    if isinstance(node, And):
-        return And(tuple(map(_without_equalities, node.children)))
-    return ExprMatch(node.expression) if isinstance(node, ExprMatch) else node
 
 
 def _uses_expressions(node: Node) -> bool:

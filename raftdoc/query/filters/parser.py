@@ -92,7 +92,7 @@ class FilterParser:
             self._reading = Reading()
         expression = parse_expression(value, pointer, variables=self._variables, reading=self._reading)
         implied = [In(split_path(path, pointer), tuple(values)) for path, values in equalities(value).items()]
-        return ExprMatch(expression, tuple(implied))
+        return ExprMatch(expression, tuple(implied), value)
 
     def _list(
         self, make: Callable[[tuple[Node, ...]], Node], value: JsonValue, pointer: str, depth: int, *, is_root: bool

@@ -1,23 +1,20 @@
-"""Turns a filter into intervals for its paths: the ranges of an index that have to be read.
+"""Turns the conditions of a filter into intervals for their paths: the ranges of an index that have to be read.
 
-Only the conjunction at the top of a filter is used. The intervals of a condition contain the key of at least one entry
-of each matching document. They may contain other keys, because the filter tests every document again. Different
-elements of an array may match the conditions on one path. The planner decides whether their intervals may be
-intersected, because it knows where arrays are. Here, only conditions that `$elemMatch` binds to one plain value are
-intersected. An `$or` in that conjunction restricts the paths that all its branches restrict.
+The intervals of a condition contain the key of at least one entry of each matching document. They may contain other
+keys, if the filter tests every document again. Different elements of an array may match the conditions on one path. The
+planner decides whether their intervals may be intersected, because it knows where arrays are. Here, only conditions
+that `$elemMatch` binds to one plain value are intersected.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from itertools import islice
-from typing import Final, NamedTuple
+from functools import reduce
+from typing import Final, Literal, NamedTuple
 
 from raftdoc.document.path import Path, is_index
 from raftdoc.document.value import JsonValue
-from raftdoc.query.filters.ast import All, And, Compare, ElemMatch, Exists, ExprMatch, In, Node, Not, Or, Regex, TypeIs
-from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.ast import All, And, Compare, ElemMatch, Exists, ExprMatch, In, Node, Not, Regex, TypeIs
 from raftdoc.query.plans.intervals import (
     EMPTY_ARRAY,
     EVERYTHING,
@@ -25,12 +22,15 @@ from raftdoc.query.plans.intervals import (
     Interval,
     Intervals,
     above,
+    are_points,
     around,
     beginning,
     below,
+    complement,
     contains,
     intersection,
     point,
+    points,
     union,
 )
 
@@ -49,10 +49,6 @@ _TYPE_TAGS: Final = {
     "date": b"\x78",
 }
 _PREFIX: Final = re.compile(r"(?:\^|\\A)([^\x00-\x1f#$()*+.?\[\\\]^`{|}\x7f\U00010000-\U0010ffff]+)")
-LISTS_MAX: Final = 8
-SHORT_LIST: Final = 8
-"""After this many conditions, a longer list is left to the filter, because each of its values would have to be
-encoded."""
 _AFTER_OPTIONAL: Final = ("*", "?", "{", "(?", r"\Q", r"\E")
 """The character before these may be missing: a quantifier also reaches over a comment, flags or an empty quotation."""
 
@@ -64,6 +60,9 @@ class Condition(NamedTuple):
     """If there is no array on the path, the intervals contain exactly the matching values."""
     implies_presence: bool
     """Only documents with a value at the path match it."""
+    with_arrays: Literal["exact", "wider", "wrong"] = "wider"
+    """If there are arrays on the path: exactly the matching documents have an entry in the intervals; others may have
+    one too; or a matching document may have none."""
     is_of_branches: bool = False
     """It follows from an `$or`."""
 
@@ -74,49 +73,39 @@ class Conjunction(NamedTuple):
     """Whether the conditions are equivalent to the whole filter."""
 
 
+UNKNOWN: Final = Conjunction((), False)
+
+
 def conjunction_of(root: Node) -> Conjunction:
-    """Return the conditions of a filter."""
+    """Return the conditions that hold for every document that a filter matches, with arrays or without."""
     conditions: list[Condition] = []
     is_whole = _collect(root, conditions)
     return Conjunction(tuple(conditions), is_whole)
 
 
-def conjunction_with_branches(filter: Filter) -> Conjunction:
-    """Return the conditions of a filter, and then those that follow from its first LISTS_MAX `$or`s.
-
-    The `$or` of a user's grants does not count. It can be long, and a brief query is planned on the loop.
-    """
-    plain = conjunction_of(filter.root)
-    common = [condition for node in islice(_ors(filter.own), LISTS_MAX) for condition in _common(node)]
-    return Conjunction((*plain.conditions, *common), plain.is_whole)
+def negation_of(node: Node) -> Conjunction:
+    """Return the condition for the documents that a node does not match, if the node restricts only one path."""
+    if isinstance(node, Exists):
+        return conjunction_of(Not(node))
+    conditions, is_whole = conjunction_of(node)
+    if not is_whole or len({each.path for each in conditions}) != 1:
+        return UNKNOWN
+    first, *others = conditions
+    matched = reduce(intersection, [each.intervals for each in conditions])
+    # No element of an array matches the node then, so all entries of the document are outside its intervals.
+    holds_for_arrays = not others and first.with_arrays == "exact"
+    # What is missing equals null. A longer path may end in an empty array, where nothing equals null.
+    implies_presence = len(first.path) == 1 and contains(matched, (NULL,))
+    negated = Condition(
+        first.path, complement(matched), True, implies_presence, "wider" if holds_for_arrays else "wrong"
+    )
+    return Conjunction((negated,), True)
 
 
 def width(condition: Condition) -> tuple[bool, bool, int]:
     """Return a key that sorts the conditions first that probably match few values."""
     intervals = condition.intervals
-    return intervals == (EVERYTHING,), not all(interval.is_point for interval in intervals), len(intervals)
-
-
-def _ors(node: Node) -> Iterator[Or]:
-    if isinstance(node, Or):
-        yield node
-    elif isinstance(node, And):
-        for child in node.children:
-            yield from _ors(child)
-
-
-def _common(node: Or) -> Iterator[Condition]:
-    """Yield a condition for each path that all branches restrict."""
-    by_path: dict[Path, list[Condition]] = {}
-    for child in node.children:
-        # Safety: different elements may meet the conditions on one path, so only the narrowest one counts.
-        own = {each.path: each for each in sorted(conjunction_of(child).conditions, key=width, reverse=True)}
-        for path, condition in own.items():
-            by_path.setdefault(path, []).append(condition)
-    for path, found in by_path.items():
-        if len(found) == len(node.children):
-            intervals = union([interval for each in found for interval in each.intervals])
-            yield Condition(path, intervals, False, all(each.implies_presence for each in found), is_of_branches=True)
+    return intervals == (EVERYTHING,), not are_points(intervals), len(intervals)
 
 
 def _collect(node: Node, conditions: list[Condition]) -> bool:
@@ -138,8 +127,6 @@ def _collect(node: Node, conditions: list[Condition]) -> bool:
             if not is_index(inner.path[0])
         ]
         return False
-    if isinstance(node, In) and len(node.values) > SHORT_LIST and len(conditions) >= LISTS_MAX:
-        return False
     condition = _condition(node)
     if condition is not None:
         conditions.append(condition)
@@ -148,14 +135,18 @@ def _collect(node: Node, conditions: list[Condition]) -> bool:
 
 def _condition(node: Node) -> Condition | None:
     match node:
-        case Compare(path):
+        case Compare(path, op, value):
             intervals = _compared(node, is_element=False)
-            is_exact = not isinstance(node.value, list)
-            return Condition(path, intervals, is_exact, not contains(intervals, (NULL,)))
+            has_null = value is None and op in ("$eq", "$gte", "$lte")
+            if isinstance(value, list):
+                return Condition(path, intervals, False, not contains(intervals, (NULL,)))
+            return _exact(path, intervals, has_null=has_null)
         case In(path, values):
+            kinds = set(map(type, values))
+            if list not in kinds:
+                return _exact(path, points(values), has_null=type(None) in kinds)
             intervals = union([interval for value in values for interval in _equal(value, is_element=False)])
-            is_exact = not any(isinstance(value, list) for value in values)
-            return Condition(path, intervals, is_exact, not contains(intervals, (NULL,)))
+            return Condition(path, intervals, False, not contains(intervals, (NULL,)))
         case Exists(path):
             return Condition(path, (EVERYTHING,), False, True)
         case Not(Exists(path)):
@@ -167,6 +158,12 @@ def _condition(node: Node) -> Condition | None:
         case ElemMatch(path, child, True):
             return Condition(path, _element_intervals(child), False, True)
     return None
+
+
+def _exact(path: Path, intervals: Intervals, *, has_null: bool) -> Condition:
+    # An index has null for an element without the path, and takes a number for a position in other cases than a filter.
+    is_same_with_arrays = not has_null and not any(map(is_index, path))
+    return Condition(path, intervals, True, not has_null, "exact" if is_same_with_arrays else "wider")
 
 
 def _element_intervals(child: Node) -> Intervals:
@@ -198,7 +195,7 @@ def _compared(node: Compare, *, is_element: bool) -> Intervals:
 
 def _equal(value: JsonValue, *, is_element: bool) -> Intervals:
     if not isinstance(value, list) or is_element:
-        return (point(value),)
+        return points([value])
     # The index has the array as a whole under its first element, but an array within an array under its own key.
     return union([point(value[0]) if value else EMPTY_ARRAY, point(value)])
 

@@ -1,16 +1,13 @@
 """Runs a plan: yields the rows that match the filter, and None whenever the caller may give the loop back.
 
-An index with arrays may have several entries for a document. Its row is yielded at the first of these entries within
-the ranges, in the direction of reading. This follows from the document, so a page can begin anywhere. A run also
-remembers ids, but only to save work: otherwise it would make all keys of an array again for each of its elements.
+Entries are chosen, put in order and skipped first (`entries`, `index_order`). Only then are documents fetched.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
-from itertools import islice
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain
 from typing import Final, NamedTuple, TypeAlias
 
 import orjson
@@ -19,64 +16,30 @@ from raftdoc.document import decode_key
 from raftdoc.document.key import STRING
 from raftdoc.document.path import MISSING
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidCursor, QueryOverBudget
+from raftdoc.errors import InvalidCursor
 from raftdoc.limits import SCAN_SLICE_BYTES
-from raftdoc.query.context import BURST_STEPS_MAX, Budget
-from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.indexes.keys import IndexKeyMaker, decode_values
+from raftdoc.query.context import BURST_STEPS_MAX
+from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
-from raftdoc.query.plans.plan import KeyRange, Plan
-from raftdoc.query.plans.position_token import Kind, Position
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.entries import Chunks, EntryScan
+from raftdoc.query.plans.first_entries import first_entries
+from raftdoc.query.plans.index_order import ordered_entries
+from raftdoc.query.plans.intervals import KeyRange, behind
+from raftdoc.query.plans.key_fields import clipped
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Kind, Position
+from raftdoc.query.plans.sorted_ids import NOT_KEPT
 from raftdoc.query.reader import DocumentReader, IndexEntry
 
 Document: TypeAlias = dict[str, JsonValue]
 Predicate: TypeAlias = Callable[[Document], bool]
 
 PAUSE_ROWS: Final = 16
-CHUNK_FIRST: Final = 16
-CHUNK_MAX: Final = 128
-SEEN_IDS_PER_BYTE: Final = 16
-"""A run remembers an id only while it holds fewer ids than this number times the size of that document. This limits
-the memory for short documents, and leaves room for those with long arrays."""
-MAX_DOCUMENTS_EXCEEDED: Final = 50
-
-
-@dataclass(slots=True)
-class Counters:
-    """The counters of a query. `documents_max` is its budget."""
-
-    documents_examined: int = 0
-    keys_examined: int = 0
-    documents_max: int | None = None
-    budget: Budget = field(default_factory=Budget)
-    """The loop steps for expressions in the filter, and in the consumer of the rows."""
-    plan: Plan | None = None
-    """The first that was run, or the one that has overtaken it."""
-
-    def begin(self, plan: Plan) -> None:
-        """Note that a plan is run, for those who look at the request meanwhile."""
-        if self.plan is None:
-            self.plan = plan
-            self.budget.costs = self.budget.costs or self
-
-    def examine(self) -> None:
-        """Count a document.
-
-        Raises:
-            QueryOverBudget: the query may not examine any more documents.
-        """
-        self.documents_examined += 1
-        if self.documents_max is not None and self.documents_examined > self.documents_max:
-            raise over_documents_max(self.documents_max)
-
-
-def over_documents_max(documents_max: int) -> QueryOverBudget:
-    """Return the error of a query that may not examine any more documents."""
-    return QueryOverBudget(
-        f"the query would examine more than {documents_max} documents",
-        pointer="/max_docs_examined",
-        mongo_code=MAX_DOCUMENTS_EXCEEDED,
-    )
+CHUNK_ROWS: Final = 4
+"""To read a chunk of entries counts as this many rows."""
+_NOTHING: Final = ((b"", None),)
+"""Stands for a range or an id that was looked at: there may be thousands without a document."""
 
 
 class Row(NamedTuple):
@@ -98,6 +61,30 @@ class Row(NamedTuple):
 Rows: TypeAlias = Iterator[Row | None]
 
 
+@dataclass(slots=True)
+class Skip:
+    """The first matches, which are left out. A plan that knows its matches by their keys does not fetch them."""
+
+    left: int = 0
+    last_id_key: bytes | None = None
+
+    def entries(self, chunks: Chunks) -> Chunks:
+        """Yield the entries that are not skipped."""
+        for chunk in chunks:
+            count = min(self.left, len(chunk))
+            if count:
+                self.left, self.last_id_key = self.left - count, chunk[count - 1].id_key
+            yield chunk[count:]
+
+    def rows(self, rows: Rows) -> Rows:
+        """Yield the rows that are not skipped. What makes them may skip some itself."""
+        for row in rows:
+            if row is None or not self.left:
+                yield row
+            else:
+                self.left, self.last_id_key = self.left - 1, row.position.id_key
+
+
 def run_plan(
     plan: Plan,
     reader: DocumentReader,
@@ -106,199 +93,153 @@ def run_plan(
     after: Position | None = None,
     *,
     row_count: int | None = None,
+    skip: Skip | None = None,
 ) -> Rows:
-    """Yield the rows of a plan after a position. Without a predicate, every document matches.
+    """Yield the rows of a plan after a position, in its order. Without a predicate, every document matches.
 
-    `row_count` is the number of rows that the caller probably needs.
+    `row_count` is the number of rows that the caller probably needs. The caller has to pass the rows through
+    `skip.rows`.
 
     Raises:
         QueryOverBudget: there are too many documents.
         InvalidCursor: the position does not belong to this plan.
     """
+    if not plan.is_by_id:
+        return fetched(entries_of(plan, reader, counters, after, row_count), plan, reader, predicate, counters, skip)
     counters.begin(plan)
-    if plan.is_exact:
-        predicate = None
-    if plan.index is None:
-        return _by_id(plan, reader, predicate, counters, after)
-    # One more entry tells whether there are more rows.
-    first = CHUNK_FIRST if row_count is None or predicate is not None else min(CHUNK_FIRST, row_count + 1)
-    return _IndexRun(plan, plan.index, reader, predicate, counters).rows(after, first)
+    return _by_id(plan, reader, predicate if plan.needs_predicate else None, counters, after, skip or Skip())
 
 
-def _by_id(
-    plan: Plan, reader: DocumentReader, predicate: Predicate | None, counters: Counters, after: Position | None
-) -> Rows:
-    kind: Kind = "q" if plan.reverse else "p"
-    if after is not None and after.kind not in (kind, "s"):
+def entries_of(
+    plan: Plan, reader: DocumentReader, counters: Counters, after: Position | None = None, row_count: int | None = None
+) -> Chunks:
+    """Yield one entry for each document that the ranges and the key filter of a plan leave. Raises as `run_plan`."""
+    counters.begin(plan)
+    for name in {branch.index_name for branch in plan.branches} - {plan.index_name}:
+        if name is not None:
+            counters.budget.joined_by.add((reader.life, name))
+    is_of_index = after is not None and after.kind in KINDS_OF_INDEXES
+    if plan.branches or (plan.order is not None and not is_of_index):
+        return ordered_entries(plan, reader, counters, after, row_count)
+    if after is not None and (plan.index is None or (after.kind, after.origin) != (_kind(plan), plan.index.id)):
         raise InvalidCursor("the cursor belongs to a query with another order")
-    byte_count, row_count, budget = 0, 0, counters.budget
-    for start, stop in _remaining(plan, None if after is None else after.id_key):
-        for key, body in reader.scan(start, stop, reverse=plan.reverse):
-            counters.examine()
-            if len(body) > LARGE_DOCUMENT_BYTES and budget.on_loop:
-                budget.on_loop = False
-                yield None
-            if predicate is None:
-                yield Row(Position(kind, 0, b"", key), body, None)
-            elif predicate(document := orjson.loads(body)):
-                yield Row(Position(kind, 0, b"", key), body, document)
-            byte_count += len(body)
+    place = None if after is None else (after.first, after.id_key)
+    chunks = EntryScan(plan, reader, counters).chunks(plan.ranges, reverse=plan.reverse, after=place)
+    if plan.index is None or not plan.index.is_multikey or (plan.are_points and len(plan.ranges) == 1):
+        return chunks
+    return first_entries(chunks, plan, reader, counters, is_from_start=after is None)
+
+
+def fetched(
+    chunks: Chunks,
+    plan: Plan,
+    reader: DocumentReader,
+    predicate: Predicate | None,
+    counters: Counters,
+    skip: Skip | None = None,
+) -> Rows:
+    """Yield the rows of a plan's entries that match."""
+    if not plan.needs_predicate:
+        predicate = None
+        chunks = skip.entries(chunks) if skip is not None and skip.left else chunks
+    kind, origin = _kind(plan), 0 if plan.index is None else plan.index.id
+    get, budget, is_covered = reader.get, counters.budget, plan.is_covered
+    row_count = byte_count = 0
+    for chunk in chunks:
+        row_count += CHUNK_ROWS if chunk else PAUSE_ROWS
+        for entry in chunk:
+            position = Position(kind, origin, entry[0], entry[1])
+            if is_covered and (document := _covered(entry, plan)) is not None:
+                yield Row(position, None, document)
+            else:
+                body = get(entry[1])
+                assert body is not None, (plan.name, entry)
+                counters.examine()
+                if len(body) > LARGE_DOCUMENT_BYTES and budget.on_loop:
+                    budget.on_loop = False
+                    yield None
+                if predicate is None:
+                    yield Row(position, body, None)
+                elif predicate(document := orjson.loads(body)):
+                    yield Row(position, body, document)
+                byte_count += len(body)
             row_count += 1
             if budget.burst_left < BURST_STEPS_MAX:
                 row_count += PAUSE_ROWS * budget.rest()
             if row_count >= PAUSE_ROWS or byte_count >= SCAN_SLICE_BYTES:
                 byte_count = row_count = 0
                 yield None
-        # There may be thousands of empty ranges.
-        row_count += 1
         if row_count >= PAUSE_ROWS:
             byte_count = row_count = 0
             yield None
 
 
-def _remaining(plan: Plan, after: bytes | None) -> Iterator[KeyRange]:
-    """Yield the ranges in the direction of reading, from after the key `after` on."""
-    ranges = reversed(plan.ranges) if plan.reverse else iter(plan.ranges)
-    for start, stop in ranges:
-        if after is None:
-            yield start, stop
-        elif plan.reverse:
-            if start < after:
-                yield start, after if stop is None else min(stop, after)
-        elif stop is None or after < stop:
-            yield max(start, after + b"\x00"), stop
+def _kind(plan: Plan) -> Kind:
+    if plan.index is None:
+        return "q" if plan.reverse else "p"
+    return "r" if plan.reverse else "i"
 
 
-class _IndexRun:
-    """One run over an index."""
+def _covered(entry: IndexEntry, plan: Plan) -> Document | None:
+    """Return what an entry has of its document. None: that is too little."""
+    document: Document = {}
+    if plan.needs_id:
+        # Other keys do not show how the id is written.
+        if entry.id_key[0] != STRING:
+            return None
+        document["_id"] = decode_key(entry.id_key)[0]
+    if plan.index is None or plan.sorts_ids:
+        return document
+    if entry.exact == NOT_KEPT:
+        return None
+    values = decode_values(entry.value_key, entry.exact)
+    for (name, _), is_multikey, value in zip(plan.index.fields, plan.index.multikey_paths, values, strict=True):
+        if value is not MISSING and not is_multikey and "." not in name:
+            document[name] = value
+    return document
 
-    def __init__(
-        self,
-        plan: Plan,
-        index: IndexDefinition,
-        reader: DocumentReader,
-        predicate: Predicate | None,
-        counters: Counters,
-    ) -> None:
-        self._plan = plan
-        self._index = index
-        self._reader = reader
-        self._predicate = predicate
-        self._counters = counters
-        self._kind: Kind = "r" if plan.reverse else "i"
-        self._maker = IndexKeyMaker(index) if index.is_multikey else None
-        self._names = [path for path, _ in index.fields]
-        self._starts = [start for start, _ in plan.ranges]
-        self._seen: set[bytes] = set()
-        """The ids of some documents whose first entry this run has passed."""
 
-    def rows(self, after: Position | None, size: int) -> Rows:
-        """Yield the rows after a position. `size` is the number of entries to read first."""
-        if after is not None and (after.kind != self._kind or after.origin != self._index.id):
+def _by_id(
+    plan: Plan,
+    reader: DocumentReader,
+    predicate: Predicate | None,
+    counters: Counters,
+    after: Position | None,
+    skip: Skip,
+) -> Rows:
+    kind = _kind(plan)
+    ranges = plan.ranges
+    if after is not None:
+        if after.kind not in (kind, "s"):
             raise InvalidCursor("the cursor belongs to a query with another order")
-        for range_count, (start, stop, place) in enumerate(self._ranges(after), 1):
-            entries = self._reader.scan_index(self._index, start, stop, after=place, reverse=self._plan.reverse)
-            # Read the entries first and then their documents. Both use one iterator, which moves less often this way.
-            while chunk := list(islice(entries, size)):
-                yield from self._chunk(chunk)
-                size = min(size * 2, CHUNK_MAX)
-            if range_count % PAUSE_ROWS == 0:
-                yield None
-
-    def _ranges(self, after: Position | None) -> Iterator[tuple[bytes, bytes | None, tuple[bytes, bytes] | None]]:
-        ranges = list(self._plan.ranges)
-        if self._plan.reverse:
-            ranges.reverse()
-        for start, stop in ranges:
-            if after is None:
-                yield start, stop, None
-                continue
-            key = after.first
-            if self._plan.reverse:
-                if start <= key:
-                    yield start, stop, (key, after.id_key) if stop is None or key < stop else None
-            elif stop is None or key < stop:
-                yield start, stop, (key, after.id_key) if start <= key else None
-
-    def _chunk(self, entries: list[IndexEntry]) -> Rows:
-        byte_count, budget = 0, self._counters.budget
-        for count, entry in enumerate(entries, 1):
-            self._counters.keys_examined += 1
-            if self._seen and entry.id_key in self._seen:
-                if count % PAUSE_ROWS == 0:
-                    yield None
-                continue
-            row = self._covered(entry) if self._plan.is_covered else None
-            if row is None:
-                body = self._read(entry)
+        ranges = clipped(ranges, b"", after.id_key) if plan.reverse else clipped(ranges, behind(after.id_key), None)
+    byte_count, row_count, budget = 0, 0, counters.budget
+    for key, body in _bodies(plan, ranges[::-1] if plan.reverse else ranges, reader):
+        row_count += 1
+        if body is not None:
+            byte_count += len(body)
+            if predicate is None and skip.left:
+                skip.left, skip.last_id_key = skip.left - 1, key
+            else:
+                counters.examine()
                 if len(body) > LARGE_DOCUMENT_BYTES and budget.on_loop:
                     budget.on_loop = False
                     yield None
-                row = self._row(entry, body)
-                byte_count += len(body)
-            judged = self._judge(row, entry)
-            if judged is not None:
-                yield judged
-            is_due = budget.burst_left < BURST_STEPS_MAX and budget.rest()
-            if is_due or count % PAUSE_ROWS == 0 or byte_count >= SCAN_SLICE_BYTES:
-                byte_count = 0
-                yield None
-
-    def _judge(self, row: Row, entry: IndexEntry) -> Row | None:
-        """Return the row if it matches, and if this is its entry."""
-        document = row.document
-        if document is None:
-            return row
-        if self._predicate is not None and not self._predicate(document):
-            return None
-        return row if self._maker is None or entry.value_key == self._first_key(document) else None
-
-    def _read(self, entry: IndexEntry) -> bytes:
-        body = self._reader.get(entry.id_key)
-        assert body is not None, (self._index.name, entry)
-        self._counters.examine()
-        if self._maker is not None and len(self._seen) < SEEN_IDS_PER_BYTE * len(body):
-            self._seen.add(entry.id_key)
-        return body
-
-    def _row(self, entry: IndexEntry, body: bytes) -> Row:
-        document = orjson.loads(body) if self._predicate is not None or self._maker is not None else None
-        return Row(Position(self._kind, self._index.id, entry.value_key, entry.id_key), body, document)
-
-    def _covered(self, entry: IndexEntry) -> Row | None:
-        """Return a row made from the entry alone. None: the key of the id does not show how the id is written."""
-        if entry.id_key[0] != STRING:
-            return None
-        document: Document = {"_id": decode_key(entry.id_key)[0]}
-        for name, value in zip(self._names, decode_values(entry.value_key, entry.exact), strict=True):
-            if value is not MISSING and "." not in name:
-                document[name] = value
-        return Row(Position(self._kind, self._index.id, entry.value_key, entry.id_key), None, document)
-
-    def _first_key(self, document: Document) -> bytes:
-        assert self._maker is not None
-        keys = [key for key in self._maker.entries(document).entries if self._is_in_ranges(key)]
-        return max(keys) if self._plan.reverse else min(keys)
-
-    def _is_in_ranges(self, key: bytes) -> bool:
-        # Ranges are in order and do not overlap.
-        at = bisect_right(self._starts, key) - 1
-        if at < 0:
-            return False
-        stop = self._plan.ranges[at][1]
-        return stop is None or key < stop
-
-
-def count_entries(plan: Plan, reader: DocumentReader, counters: Counters) -> Iterator[int | None]:
-    """Yield None as pauses, and at last the number of entries in the ranges of an exact plan."""
-    assert plan.index is not None, plan.name
-    assert plan.is_exact, plan.name
-    counters.begin(plan)
-    total = 0
-    for start, stop in plan.ranges:
-        entries = reader.scan_index(plan.index, start, stop)
-        while found := sum(1 for _ in islice(entries, CHUNK_MAX)):
-            total += found
-            counters.keys_examined += found
+                if predicate is None:
+                    yield Row(Position(kind, 0, b"", key), body, None)
+                elif predicate(document := orjson.loads(body)):
+                    yield Row(Position(kind, 0, b"", key), body, document)
+                if budget.burst_left < BURST_STEPS_MAX:
+                    row_count += PAUSE_ROWS * budget.rest()
+            counters.scanned_to = key
+        if row_count >= PAUSE_ROWS or byte_count >= SCAN_SLICE_BYTES:
+            byte_count = row_count = 0
             yield None
-    yield total
+
+
+def _bodies(plan: Plan, ranges: Sequence[KeyRange], reader: DocumentReader) -> Iterator[tuple[bytes, bytes | None]]:
+    if plan.are_points:
+        get = reader.get
+        return ((key, get(key)) for key, _ in ranges)
+    scans = (reader.scan(start, stop, reverse=plan.reverse) for start, stop in ranges)
+    return chain.from_iterable(chain(scan, _NOTHING) for scan in scans)

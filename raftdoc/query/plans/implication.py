@@ -65,6 +65,7 @@ class Implication:
         return limit.is_exact and any(
             condition.is_exact and bool(condition.intervals) and contains(limit.intervals, condition.intervals)
             for condition in conditions
+            if condition.with_arrays != "wrong"
         )
 
     def _may_compare(self, count: int) -> bool:

@@ -1,229 +1,191 @@
-"""Yields rows of an index in the promised order: by the sort, and documents with equal sort keys by their ids.
+"""Yields the entries of a plan in the promised order, each document once. `orders` has the terms.
 
-Entries are in the order of their value keys, and entries with the same key in the order of ids. So whole keys that are
-read forwards give the promised order. Otherwise, documents that are equal in the first fields (`Plan.group` of them)
-form a *group*:
-
-- With one key, read backwards: the group is read forwards.
-- With several keys: the ids of all its entries are sorted before the first document is looked up, a large number of
-  them at a time. Without a sort, everything that is read is one group.
-
-A position is a place in the promised order, from which every plan can continue: the sort key, and the id.
+A *run* is the ranges of an index that have one value in the fixed fields. A plan with several runs, or with branches,
+merges them. A position is a place in the promised order, from which every run can continue: the sort key, and the id.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
-from itertools import islice
+import heapq
+from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
+from itertools import groupby
+from operator import itemgetter
 from typing import Final
 
-import orjson
-
-from raftdoc.document import decode_key
 from raftdoc.document.key import INVERTED
-from raftdoc.limits import SCAN_SLICE_BYTES
-from raftdoc.query.context import BURST_STEPS_MAX
-from raftdoc.query.indexes.definition import IndexDefinition
-from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING
-from raftdoc.query.plans.execute import PAUSE_ROWS, Counters, Predicate, Row, Rows, run_plan
-from raftdoc.query.plans.intervals import behind
-from raftdoc.query.plans.plan import KeyRange, Plan
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.entries import CHUNK_FIRST, CHUNK_MAX, Chunks, EntryScan
+from raftdoc.query.plans.intervals import KeyRange
+from raftdoc.query.plans.key_fields import beyond, first_fields, from_prefix, split_fields, within
+from raftdoc.query.plans.orders import ID_FIELDS, fields_of
+from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import Position
-from raftdoc.query.reader import DocumentReader
-from raftdoc.query.sort import Sort
-from raftdoc.query.sorter import Sorter
+from raftdoc.query.plans.sorted_ids import IDS_MAX, sorted_ids
+from raftdoc.query.reader import DocumentReader, IndexEntry
 
-IDS_MAX: Final = 50_000
-"""The maximal number of ids in memory for one group. If it has more, its entries are read again for the next ones."""
-ID_BYTES: Final = 100
-"""The approximate memory for an id besides its key."""
-PAUSE_ENTRIES: Final = 32
-"""This is as much work as a scan does between its pauses."""
+TURNED_MAX: Final = 16
+"""A larger group that is read in the opposite order of its ids is read again from its other end."""
+SORTED_MAX: Final = 512
+"""Of a larger group whose ids have to be sorted, only the ids are held."""
+RUN_IDS_MIN: Final = 1000
+"""The runs of a merge share the memory for ids, but each may hold this many."""
+
+_ID = itemgetter(1)
+_PLACE = itemgetter(0)
 
 
-class OrderedRun:
-    """One run over an index."""
+def ordered_entries(
+    plan: Plan, reader: DocumentReader, counters: Counters, after: Position | None, row_count: int | None
+) -> Chunks:
+    """Yield the entries after a position. The caller probably needs `row_count` documents; None: all."""
+    parts = [(each, ranges) for each in plan.branches or (plan,) for ranges in _runs_of(each)]
+    ids_max = max(RUN_IDS_MIN, IDS_MAX // max(1, len(parts)))
+    # One more entry tells whether there are more rows.
+    wanted = None if row_count is None else row_count + 1
+    ids_first = ids_max if wanted is None or plan.needs_predicate else min(ids_max, wanted)
+    share = wanted if wanted is None or len(parts) <= 1 else wanted // len(parts) + 2
+    runs = [_Run(each, ranges, EntryScan(each, reader, counters, share), ids_first, ids_max) for each, ranges in parts]
+    return runs[0].chunks(after) if len(runs) == 1 else _merged(runs, after, wanted)
 
-    def __init__(
-        self,
-        plan: Plan,
-        reader: DocumentReader,
-        predicate: Predicate | None,
-        counters: Counters,
-        *,
-        sort: Sort | None,
-        row_count: int | None,
-    ) -> None:
-        """`row_count` is the number of wanted rows. None: all."""
-        assert plan.index is not None, plan.name
-        self._plan = plan
-        self._index: IndexDefinition = plan.index
-        self._reader = reader
-        self._predicate = None if plan.is_exact else predicate
-        self._counters = counters
-        self._sort = sort
-        self._row_count = row_count
-        self._group = len(plan.index.fields) if plan.group is None else plan.group
-        # One more row than wanted tells whether there are more.
-        self._ids_max = IDS_MAX if row_count is None or not plan.is_exact else min(IDS_MAX, row_count + 1)
 
-    def rows(self, after: Position | None) -> Rows:
-        """Yield the rows after a position in the promised order."""
-        plan = self._plan
-        if not plan.ranges:
-            return
-        if plan.group is None:
-            position = None
-            if after is not None:
-                position = Position("r" if plan.reverse else "i", self._index.id, self._prefix_at(after), after.id_key)
-            yield from run_plan(
-                plan, self._reader, self._predicate, self._counters, position, row_count=self._row_count
+def _runs_of(plan: Plan) -> list[Sequence[KeyRange]]:
+    if plan.run_count == 1:
+        return [plan.ranges] if plan.ranges else []
+    assert plan.order is not None, plan.name
+    fixed = plan.order.fixed
+    return [list(ranges) for _, ranges in groupby(plan.ranges, lambda bounds: first_fields(bounds[0], fixed))]
+
+
+def _merged(runs: list[_Run], after: Position | None, wanted: int | None) -> Chunks:
+    found: list[IndexEntry] = []
+    last, work, size = None, 0, min(wanted or CHUNK_FIRST, CHUNK_MAX)
+    for place, entry in heapq.merge(*[run.placed(after) for run in runs], key=_PLACE):
+        work += CHUNK_FIRST if entry is None else 1
+        # The entries of one document have the same place.
+        if entry is not None and place != last:
+            last = place
+            found.append(entry)
+        if len(found) >= size or work >= 2 * CHUNK_MAX:
+            yield found
+            found, work, size = (
+                [],
+                0,
+                CHUNK_FIRST if wanted is not None and wanted <= size else min(2 * size, CHUNK_MAX),
             )
-            return
-        ranges: Sequence[KeyRange] = plan.ranges
+    if found:
+        yield found
+
+
+class _Run:
+    def __init__(self, plan: Plan, ranges: Sequence[KeyRange], scan: EntryScan, ids_first: int, ids_max: int) -> None:
+        """`ids_first` and `ids_max`: see `sorted_ids`."""
+        assert plan.order is not None, plan.name
+        self._order = plan.order
+        self._fields = ID_FIELDS if plan.index is None else fields_of(plan.index)
+        self._has_ids_in_keys = plan.index is not None and not plan.index.unique
+        self._ranges = ranges
+        self._scan = scan
+        self._id_counts = ids_first, ids_max
+
+    def chunks(self, after: Position | None) -> Chunks:
+        """Yield the entries after a position."""
+        order, ranges = self._order, self._ranges
         if after is not None:
-            prefix = self._prefix_at(after)
-            yield from self._rows_of_group(prefix, after.id_key)
-            ranges = _beyond(ranges, prefix, reverse=plan.reverse)
-        elif not self._group:
-            yield from self._rows_of_group(b"", None)
-            return
-        while ranges:
-            group = None
-            for row in run_plan(replace(plan, ranges=tuple(ranges)), self._reader, self._predicate, self._counters):
-                group = None if row is None else self._group_of(row)
-                if group is not None:
-                    break
-                yield row
-            if group is None:
-                return
-            yield from self._rows_of_group(group, None)
-            ranges = _beyond(ranges, group, reverse=plan.reverse)
+            prefix, side = self._locate(after)
+            if side == 0:
+                yield from self._group(prefix, after.id_key)
+            ranges = (from_prefix if side > 0 else beyond)(ranges, prefix, reverse=order.reverse)
+        if order.groups == "read":
+            yield from self._scan.chunks(ranges, reverse=order.reverse)
+        elif ranges and order.tied == order.fixed:
+            yield from self._group(first_fields(ranges[0][0], order.fixed), None)
+        else:
+            while ranges and (large := (yield from self._small_groups(ranges))) is not None:
+                yield from self._group(large, None)
+                ranges = beyond(ranges, large, reverse=order.reverse)
 
-    def _group_of(self, row: Row) -> bytes | None:
-        """Return the key of the fields that a row's group has in common. None: the row is alone in its group."""
-        key, offset = row.position.first, 0
-        for _ in range(self._group):
-            offset = _end(key, offset)
-        prefix = key[:offset]
-        entries = self._reader.scan_index(self._index, prefix, behind(prefix))
-        return prefix if len(list(islice(entries, 2))) > 1 else None
+    def placed(self, after: Position | None) -> Iterator[tuple[bytes, IndexEntry | None]]:
+        """Yield the same entries with their places in the order. Before each chunk is a pause, with the least place."""
+        yield b"", None
+        place_of = self._placing()
+        for chunk in self.chunks(after):
+            yield from zip(map(place_of, chunk), chunk, strict=True)
+            yield b"", None
 
-    def _prefix_at(self, after: Position) -> bytes:
-        """Return the same key for the group that contains a position."""
-        return b"".join(_keys_at(self._plan, self._sort, after, self._group))
+    def _small_groups(self, ranges: Sequence[KeyRange]) -> Generator[list[IndexEntry], None, bytes | None]:
+        """Yield entries up to the first large group, and return the prefix of its keys. None: there is none."""
+        order, scan = self._order, self._scan
+        is_whole, size_max = order.tied == len(self._fields), TURNED_MAX if order.groups == "turn" else SORTED_MAX
+        group: list[IndexEntry] = []
+        prefix = b""
+        for chunk in scan.chunks(ranges, reverse=order.reverse):
+            found: list[IndexEntry] = []
+            for entry in chunk:
+                if group and entry[0].startswith(prefix):
+                    group.append(entry)
+                    continue
+                found += group if len(group) < 2 else self._by_ids(group)
+                group = [entry]
+                prefix = entry[0] if is_whole else first_fields(entry[0], order.tied)
+            if group and not scan.last_key.startswith(prefix):
+                found, group = found + self._by_ids(group), []
+            yield found
+            if len(group) > size_max:
+                return prefix
+        if group:
+            yield self._by_ids(group)
+        return None
 
-    def _rows_of_group(self, prefix: bytes, after: bytes | None) -> Rows:
-        """Yield the rows of a group in the order of their ids, after the id key `after`."""
-        ranges = _within(self._plan.ranges, prefix)
-        if self._group < len(self._index.fields):
-            return self._by_ids(ranges, after)
-        plan = replace(self._plan, ranges=ranges, reverse=False)
-        position = None if after is None else Position("i", self._index.id, prefix, after)
-        return run_plan(plan, self._reader, self._predicate, self._counters, position)
+    def _by_ids(self, group: list[IndexEntry]) -> list[IndexEntry]:
+        # A document with an array has several entries.
+        return sorted({entry.id_key: entry for entry in group}.values(), key=_ID, reverse=self._order.ids_descend)
 
-    def _by_ids(self, ranges: Sequence[KeyRange], after: bytes | None) -> Rows:
-        self._counters.begin(self._plan)
-        sorter = self.sorter()
-        yield from self.collect(sorter, ranges, after)
-        yield from self.looked_up(sorter, ranges, after)
+    def _group(self, prefix: bytes, after: bytes | None) -> Chunks:
+        """Yield the entries of a group in the order of their ids, after the id key `after`."""
+        ranges, descending = within(self._ranges, prefix), self._order.ids_descend
+        if self._order.tied == len(self._fields) and self._has_ids_in_keys:
+            return self._scan.chunks(ranges, reverse=descending, after=None if after is None else (prefix, after))
+        read = partial(self._scan.chunks, ranges)
+        return sorted_ids(read, prefix, after, *self._id_counts, descending=descending)
 
-    def sorter(self) -> Sorter:
-        """Return a sorter for as many ids as fit in memory at a time."""
-        return Sorter(self._ids_max, "/filter")
+    def _locate(self, after: Position) -> tuple[bytes, int]:
+        """Return the beginning of the keys of the entries that are nearest to a position, and on which side they are.
 
-    def collect(self, sorter: Sorter, ranges: Sequence[KeyRange], after: bytes | None) -> Iterator[None]:
-        """Put the first ids after `after` within the ranges into the sorter. Yields only pauses."""
-        for start, stop in ranges:
-            entries = self._reader.scan_index(self._index, start, stop)
-            while chunk := list(islice(entries, PAUSE_ENTRIES)):
-                self._counters.keys_examined += len(chunk)
-                for entry in chunk:
-                    key = entry.id_key
-                    if (after is None or key > after) and sorter.takes(key):
-                        sorter.add(key, None, ID_BYTES)
-                yield from sorter.settle()
-                yield None
+        Above 0: after it. Below 0: before it. 0: they are its group.
+        """
+        order = self._order
+        own = split_fields(self._ranges[0][0], order.fixed)
+        constant = {
+            field.path: (key, field.is_descending)
+            for field, key in zip(self._fields, own, strict=False)
+            if not field.is_multikey
+        }
+        id_key = after.id_key.translate(INVERTED) if order.ids_descend else after.id_key
+        for asked, key in zip(order.keys, [*split_fields(after.first, len(order.keys) - 1), id_key], strict=True):
+            if asked.path in constant:
+                # Another run, or a document with an array in another part, may have another value here.
+                mine, is_descending = constant[asked.path]
+                mine = mine if is_descending == asked.is_descending else mine.translate(INVERTED)
+                if mine != key:
+                    return b"".join(own), 1 if mine > key else -1
+            elif len(own) < order.tied:
+                is_alike = self._fields[len(own)].is_descending == asked.is_descending
+                own.append(key if is_alike else key.translate(INVERTED))
+        return b"".join(own), 0
 
-    def looked_up(self, sorter: Sorter, ranges: Sequence[KeyRange], after: bytes | None) -> Rows:
-        """Yield the rows of the ids after `after`: first those in the sorter, then those for which it had no room."""
-        while True:
-            count, byte_count, budget = 0, 0, self._counters.budget
-            for count, (key, _) in enumerate(sorter.rows(), 1):
-                # A document with an array has several entries.
-                if after is None or key > after:
-                    after = key
-                    row = self._fetched(key)
-                    byte_count += len(row.body or b"")
-                    if self._predicate is None or self._predicate(row.decoded()):
-                        yield row
-                is_due = budget.burst_left < BURST_STEPS_MAX and budget.rest()
-                if is_due or count % PAUSE_ROWS == 0 or byte_count >= SCAN_SLICE_BYTES:
-                    byte_count = 0
-                    yield None
-            if count < self._ids_max:
-                return
-            sorter = self.sorter()
-            yield from self.collect(sorter, ranges, after)
+    def _placing(self) -> Callable[[IndexEntry], bytes]:
+        """Return the function that gives an entry's place: the keys of the sort, which end with the id."""
+        *keys, last = self._order.keys
+        if not keys:
+            return (lambda entry: entry[1].translate(INVERTED)) if last.is_descending else _ID
+        places = {field.path: place for place, field in enumerate(self._fields) if not field.is_multikey}
+        steps = [(places[key.path], self._fields[places[key.path]].is_descending != key.is_descending) for key in keys]
+        count = max(steps)[0] + 1
 
-    def _fetched(self, id_key: bytes) -> Row:
-        body = self._reader.get(id_key)
-        assert body is not None, (self._index.name, id_key)
-        self._counters.examine()
-        document = None if self._predicate is None else orjson.loads(body)
-        return Row(Position("p", 0, b"", id_key), body, document)
+        def place_of(entry: IndexEntry) -> bytes:
+            parts = split_fields(entry[0], count)
+            sort_key = b"".join([parts[at].translate(INVERTED) if is_turned else parts[at] for at, is_turned in steps])
+            return sort_key + (entry[1].translate(INVERTED) if last.is_descending else entry[1])
 
-
-def can_seek(plan: Plan, sort: Sort | None, after: Position) -> bool:
-    """Return whether a position has the values that a plan fixes. Only then it has a place in the order of the entries.
-
-    A document with `[1, 5]` matches 5, but sorts as 1. The index of another part knows nothing of this array.
-    """
-    if not plan.point_count or not plan.ranges or after.kind != "s":
-        return True
-    return plan.ranges[0][0].startswith(b"".join(_keys_at(plan, sort, after, plan.point_count)))
-
-
-def _keys_at(plan: Plan, sort: Sort | None, after: Position, field_count: int) -> Iterator[bytes]:
-    """Yield the keys that a position has in the first fields of the index."""
-    assert plan.index is not None, plan.name
-    parts: dict[str, tuple[bytes, bool]] = {}
-    offset = 0
-    for path, is_descending in () if sort is None else sort.fields:
-        stop = _end(after.first, offset)
-        parts[".".join(path)] = after.first[offset:stop], is_descending
-        offset = stop
-    # Only one value is read of the other fields, so every range begins with the same keys.
-    start = plan.ranges[0][0]
-    for place, (name, direction) in enumerate(plan.index.fields[:field_count]):
-        length = _end(start, 0) if place < plan.point_count else 0
-        key, is_descending = parts.get(name, (start[:length], direction < 0))
-        yield key if is_descending == (direction < 0) else key.translate(INVERTED)
-        start = start[length:]
-
-
-def _end(keys: bytes, offset: int) -> int:
-    """Return the offset after the key that begins at offset."""
-    is_empty_array = keys[offset : offset + 1] in (EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING)
-    return offset + 1 if is_empty_array else decode_key(keys, offset)[1]
-
-
-def _within(ranges: Sequence[KeyRange], prefix: bytes) -> tuple[KeyRange, ...]:
-    """Return the parts of the ranges that begin with a prefix."""
-    if not prefix:
-        return tuple(ranges)
-    last = behind(prefix)
-    clipped = [(max(start, prefix), last if stop is None else min(stop, last)) for start, stop in ranges]
-    return tuple([(start, stop) for start, stop in clipped if start < stop])
-
-
-def _beyond(ranges: Sequence[KeyRange], prefix: bytes, *, reverse: bool) -> Sequence[KeyRange]:
-    """Return the parts of the ranges after all keys that begin with a prefix, in the direction of reading."""
-    if not prefix:
-        return ()
-    if reverse:
-        below = [(start, prefix if stop is None else min(stop, prefix)) for start, stop in ranges]
-        return [(start, stop) for start, stop in below if start < stop]
-    above = [(max(start, behind(prefix)), stop) for start, stop in ranges]
-    return [(start, stop) for start, stop in above if stop is None or start < stop]
+        return place_of

@@ -6,13 +6,17 @@ So only the value itself begins with its own key, and the keys that begin with a
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterable
-from typing import Final, NamedTuple
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple, TypeAlias, overload
 
 from raftdoc.document import encode_key
 from raftdoc.document.key import INVERTED
 from raftdoc.document.value import JsonValue
+
+KeyRange: TypeAlias = tuple[bytes, bytes | None]
+"""The keys with start <= key < stop. None: to the end."""
 
 
 class Edge(NamedTuple):
@@ -61,8 +65,52 @@ NULL: Final = around(b"\x10")
 EMPTY_ARRAY: Final = around(b"\x08")
 EVERYTHING: Final = Interval(Edge(b"\x01", False), Edge(b"\x7f", True))
 
-Intervals = tuple[Interval, ...]
+Intervals: TypeAlias = Sequence[Interval]
 """The intervals, in order and without overlap."""
+
+
+class Points(Sequence[Interval]):
+    """The intervals of single values. Only their keys are kept, because a filter may list 100,000."""
+
+    __slots__ = ("keys",)
+
+    def __init__(self, keys: Sequence[bytes]) -> None:
+        """`keys` are in order, and different."""
+        self.keys = keys
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def __iter__(self) -> Iterator[Interval]:
+        return map(around, self.keys)
+
+    @overload
+    def __getitem__(self, place: int) -> Interval: ...
+
+    @overload
+    def __getitem__(self, place: slice) -> Points: ...
+
+    def __getitem__(self, place: int | slice) -> Interval | Points:
+        return Points(self.keys[place]) if isinstance(place, slice) else around(self.keys[place])
+
+
+def points(values: Iterable[JsonValue]) -> Points:
+    """Return the intervals of these values."""
+    return Points(sorted(dict.fromkeys(map(encode_key, values))))
+
+
+def are_points(intervals: Intervals) -> bool:
+    """Return whether each interval has a single value."""
+    return type(intervals) is Points or all(interval.is_point for interval in intervals)
+
+
+def ranges_of(intervals: Intervals, *, is_descending: bool) -> list[tuple[bytes, bytes]]:
+    """Return the (start, stop) of the keys of intervals, in order, for a field with this direction."""
+    if type(intervals) is Points:
+        keys = [key.translate(INVERTED) for key in reversed(intervals.keys)] if is_descending else intervals.keys
+        return [(key, behind(key)) for key in keys]
+    ranges = [interval.range(is_descending=is_descending) for interval in intervals]
+    return ranges[::-1] if is_descending else ranges
 
 
 def point(value: JsonValue) -> Interval:
@@ -98,12 +146,31 @@ def union(intervals: Iterable[Interval]) -> Intervals:
     return tuple(merged)
 
 
+def union_of(sets: Sequence[Intervals]) -> Intervals:
+    """Return the values that are in any of the sets."""
+    listed = [each.keys for each in sets if type(each) is Points]
+    if len(listed) == len(sets):
+        return Points(sorted({key for keys in listed for key in keys}))
+    return union([interval for each in sets for interval in each])
+
+
+def complement(intervals: Intervals) -> Intervals:
+    """Return the values that are not in a set."""
+    first, last = Interval(EVERYTHING.low, EVERYTHING.low), Interval(EVERYTHING.high, EVERYTHING.high)
+    gaps = [Interval(before.high, after.low) for before, after in pairwise([first, *intervals, last])]
+    return tuple([gap for gap in gaps if gap.low.place() < gap.high.place()])
+
+
 def _places(interval: Interval) -> tuple[bytes, bytes]:
     return interval.low.place(), interval.high.place()
 
 
 def intersection(left: Intervals, right: Intervals) -> Intervals:
     """Return the values that are in both sets, in one pass over the two."""
+    if type(left) is Points:
+        return _points_within(left, right)
+    if type(right) is Points:
+        return _points_within(right, left)
     found = []
     at_left = at_right = 0
     while at_left < len(left) and at_right < len(right):
@@ -117,6 +184,14 @@ def intersection(left: Intervals, right: Intervals) -> Intervals:
         else:
             at_right += 1
     return tuple(found)
+
+
+def _points_within(some: Points, others: Intervals) -> Points:
+    if type(others) is Points:
+        return Points(sorted(set(some.keys).intersection(others.keys)))
+    keys = some.keys
+    bounds = [(bisect_left(keys, start), bisect_left(keys, stop)) for start, stop in map(_places, others)]
+    return Points([key for start, stop in bounds for key in keys[start:stop]])
 
 
 def contains(outer: Intervals, inner: Intervals) -> bool:

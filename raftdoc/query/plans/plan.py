@@ -2,29 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 from raftdoc.document import decode_key
 from raftdoc.errors import StateCorrupt
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
-
-KeyRange: TypeAlias = tuple[bytes, bytes | None]
-"""The keys with start <= key < stop. None: to the end."""
+from raftdoc.query.plans.intervals import KeyRange
+from raftdoc.query.plans.key_filter import KeyFilter
+from raftdoc.query.plans.orders import Order
 
 SortKind = Literal["none", "index", "ids", "memory"]
 """Not needed; given by the order of reading; the same, but with equal documents sorted by id; or sorted in memory."""
 
-SHOWN_RANGES_MAX = 20
-SHOWN_KEY_BYTES_MAX = 200
+SHOWN_RANGES_MAX: Final = 20
+SHOWN_KEY_BYTES_MAX: Final = 200
 """The maximal length of one end of a range when it is shown. There may be many, with values of any size."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Plan:
+    """Only the planner changes a plan, when it adds the estimates."""
+
     index: IndexDefinition | None
-    """The index. None: the documents themselves are read, in the order of their ids."""
-    ranges: tuple[KeyRange, ...]
+    """The index. None: the documents themselves are read in the order of their ids, or the plan has branches."""
+    ranges: Sequence[KeyRange]
     """In ascending order, without overlap. They are ranges of value keys, or of id keys if there is no index."""
     is_bounded: bool
     """Whether the ranges exclude anything."""
@@ -33,48 +36,73 @@ class Plan:
     is_covered: bool
     """Whether the index contains everything that the query needs."""
     is_exact: bool
-    """Whether the ranges contain exactly the matching documents, so that the filter need not run."""
-    estimated_keys: int
-    cost: float
+    """Whether the ranges contain exactly the matching documents."""
+    estimated_keys: int = 0
+    cost: float = 0.0
     """The approximate cost, in documents read and tested. It is only for comparisons."""
-    group: int | None = None
-    """Documents that are equal in this many first fields have to be sorted by their ids, or read in that order.
-
-    None: the plan already reads in the requested order. 0: the order of reading has no meaning.
-    """
-    point_count: int = 0
-    """Only one value is read of this many first fields of the index."""
+    order: Order | None = None
+    """How the entries are put in order. None: they are taken as they come."""
+    run_count: int = 1
+    """With more than one, the ranges differ in the fields that the order takes for fixed, and are merged."""
+    are_points: bool = False
+    """Whether each range is one whole key."""
+    key_filter: KeyFilter | None = None
+    needs_predicate: bool = True
+    """Whether the ranges and the key filter leave documents that do not match."""
+    needs_id: bool = True
+    """Whether the rows of a covered plan must have their `_id`."""
+    values_field: int | None = None
+    """The field of the index that has the different values which the request asks for."""
+    branches: tuple[Plan, ...] = ()
+    """The plans for the branches of an `$or`. They have one order, in which they are merged."""
 
     @property
     def name(self) -> str:
-        return ID_INDEX_NAME if self.index is None else self.index.name
+        return self.index_name or ID_INDEX_NAME
 
     @property
     def index_name(self) -> str | None:
-        return None if self.index is None else self.index.name
+        """The index, or the first one of the branches."""
+        if self.index is not None:
+            return self.index.name
+        return next((branch.index.name for branch in self.branches if branch.index is not None), None)
+
+    @property
+    def is_by_id(self) -> bool:
+        """Whether the documents themselves are read."""
+        return self.index is None and not self.branches
 
     @property
     def is_full_scan(self) -> bool:
         """Whether all documents of the collection are read."""
         return self.index is None and not self.is_bounded
 
+    @property
+    def sorts_ids(self) -> bool:
+        """Whether all entries of an index have to be read before the first document is known."""
+        return (self.order is not None and self.order.sorts_all) or any(each.sorts_ids for each in self.branches)
+
     def describe(self) -> dict[str, Any]:
         """Return the plan in the form of `explain`."""
         shown = [_shown(bounds) for bounds in self.ranges[:SHOWN_RANGES_MAX]] if self.is_bounded else []
         stage = ("count" if self.is_exact else "covered") if self.is_covered else "fetch"
-        access = "scan" if self.is_full_scan else "ids" if self.index is None else "index"
-        return {
+        access = "scan" if self.is_full_scan else "ids" if self.index_name is None else "index"
+        described = {
             "access": access,
             "index": None if self.is_full_scan else self.name,
             "direction": "backward" if self.reverse else "forward",
-            "range_count": len(self.ranges),
+            "range_count": sum(len(each.ranges) for each in self.branches or (self,)),
             "ranges": shown,
             "sort": self.sort,
             "documents": stage,
             "filter_is_in_ranges": self.is_exact,
+            "filters_keys": any(each.key_filter is not None for each in self.branches or (self,)),
             "estimated_keys": self.estimated_keys,
             "cost": round(self.cost, 1),
         }
+        if self.branches:
+            described["branches"] = [branch.describe() for branch in self.branches[:SHOWN_RANGES_MAX]]
+        return described
 
 
 def _shown(bounds: KeyRange) -> dict[str, Any]:

@@ -18,10 +18,12 @@ from raftdoc.errors import InvalidQuery, NotIndexable
 from raftdoc.limits import MIB
 from raftdoc.query.indexes.definition import IndexDefinition, parse_index_definition
 from raftdoc.query.indexes.keys import IndexKeyMaker
-from raftdoc.query.plans.bounds import conjunction_with_branches
-from raftdoc.query.plans.intervals import EVERYTHING
+from raftdoc.query.plans.conjuncts import conditions_of, conjuncts_of
+from raftdoc.query.plans.intervals import EVERYTHING, are_points
+from raftdoc.query.plans.orders import ID_PATH
 from raftdoc.query.plans.plan import Plan
-from raftdoc.query.plans.planner import ID_PATH, Wanted, candidates
+from raftdoc.query.plans.planner import candidates
+from raftdoc.query.plans.wanted import Wanted
 from raftdoc.query.reader import DocumentReader
 
 SAMPLE: Final = 1024
@@ -112,10 +114,10 @@ def _worth_trying(wanted: Wanted) -> Iterable[Fields]:
     """Yield the fields of indexes that may help: those with one value, then those of the order, then one of a range."""
     conditions = [
         condition
-        for condition in conjunction_with_branches(wanted.filter).conditions
+        for condition in conditions_of(conjuncts_of(wanted.filter, wanted.context))
         if condition.path != ID_PATH and condition.intervals != (EVERYTHING,)
     ]
-    points = _ascending(c.path for c in conditions if all(interval.is_point for interval in c.intervals))
+    points = _ascending(c.path for c in conditions if are_points(c.intervals))
     ranges = _ascending(c.path for c in conditions if ".".join(c.path) not in points)
     sort = () if wanted.sort is None else wanted.sort.fields
     order = {".".join(field.path): -1 if field.is_descending else 1 for field in sort if field.path != ID_PATH}
@@ -138,7 +140,7 @@ def _expected(wanted: Wanted, reader: DocumentReader, fields: Fields, documents:
         return None
     plans = candidates(wanted._replace(hint=None), trial)
     plan = next((plan for plan in plans if plan.index is not None), None)
-    return None if plan is None or plan != plans[0] else trial.examined(plan, wanted)
+    return None if plan is None or plan is not plans[0] else trial.examined(plan, wanted)
 
 
 class _Trial:
@@ -169,7 +171,7 @@ class _Trial:
     def examined(self, plan: Plan, wanted: Wanted) -> int:
         """Return about how many documents a plan reads: where it gives the order, no more than it needs."""
         keys = max(1, plan.estimated_keys)
-        if wanted.row_count is None or plan.sort == "memory" or plan.group == 0:
+        if wanted.row_count is None or plan.sort == "memory" or plan.sorts_ids:
             return keys
         matching = sum(wanted.filter.matches(document) for document in self._documents)
         share = matching * self._reader.document_count / max(1, len(self._documents)) / keys

@@ -17,18 +17,19 @@ from raftdoc.limits import DOCUMENT_ROOM_BYTES, LIST_BYTES_MAX, SCAN_SLICE_BYTES
 from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
-from raftdoc.query.plans.execute import Counters, Document, Rows
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import Document, Rows
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import Position
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.advice import advise
+from raftdoc.query.reads.count import count
+from raftdoc.query.reads.distinct import distinct
 from raftdoc.query.reads.find import (
     FindQuery,
     Selection,
     check_origin,
     choose,
-    count,
-    distinct,
     find,
     run_by_id,
     seen,
@@ -53,7 +54,7 @@ class Stats(NamedTuple):
 
     @classmethod
     def of(cls, plan: Plan, counters: Counters) -> Stats:
-        return cls(counters.documents_examined, counters.keys_examined, None if plan.index is None else plan.index.name)
+        return cls(counters.documents_examined, counters.keys_examined, plan.index_name)
 
 
 class FindAnswer(NamedTuple):
@@ -270,7 +271,7 @@ def explain_work(query: FindQuery | AggregateQuery) -> Work[ValuesAnswer]:
 
     def work(reader: DocumentReader, context: Context) -> Steps[ValuesAnswer]:
         selected = seen(selection, reader)
-        plans = choose(selected, reader)
+        plans = choose(selected, reader, None, context, explains=True)
         for step in run(reader, context):
             if step is None:
                 yield None

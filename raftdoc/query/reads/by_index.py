@@ -17,8 +17,9 @@ from raftdoc.errors import InvalidQuery
 from raftdoc.limits import PIPELINE_BYTES_MAX
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.filters.filter import Filter, parse_filter
-from raftdoc.query.plans.execute import Counters, Document, Rows
-from raftdoc.query.plans.planner import COST_OF_FETCH
+from raftdoc.query.plans.costs import COST_OF_FETCH
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import Document, Rows
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.find import Selection, run_by_id, seen
 

@@ -14,8 +14,9 @@ from functools import partial
 from typing import NamedTuple
 
 from raftdoc.query.context import Context
-from raftdoc.query.plans.execute import Counters
+from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import Row as Found
+from raftdoc.query.plans.execute import Skip
 from raftdoc.query.plans.position_token import Position, decode_position
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import FindAnswer, Stats, Steps
@@ -87,17 +88,14 @@ def find_share(
     def work(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
         counters = Counters(documents_max=query.documents_max, budget=context.budget)
         selected = seen(query, reader)
-        run, rows = ordered_rows(plans.choose(selected, reader), selected, reader, context, counters)
+        skip, chosen = Skip(passed), plans.choose(selected, reader, None, context)
+        run, rows = ordered_rows(chosen, selected, reader, context, counters, skip)
         packer = Packer("/skip" if uncounted else "/limit")
         row_count = byte_count = largest = share_bytes = 0
-        to_pass, last_passed = passed, None
         is_full = False
         for row in rows:
             if row is None:
                 yield None
-                continue
-            if to_pass:
-                to_pass, last_passed = to_pass - 1, row
                 continue
             sort_key, id_key = _place(row, query)
             document = projected(row, query, context)
@@ -112,8 +110,8 @@ def find_share(
             is_full = row_count >= limit or byte_count >= share_bytes
             if is_full:
                 break
-        passed_to = b"" if last_passed is None else b"".join(_place(last_passed, query))
-        sent = Sent(row_count, counters.documents_examined, passed - to_pass, passed_to, reader.life)
+        passed_to = b"" if skip.last_id_key is None else _place_of_id(skip.last_id_key, query, reader)
+        sent = Sent(row_count, counters.documents_examined, passed - skip.left, passed_to, reader.life)
         # Documents that are examined from here on do not count for the query.
         counters.documents_max = None
         is_end = not is_full or not may_go_on(rows)
@@ -128,6 +126,11 @@ def _place(row: Found, query: FindQuery) -> tuple[bytes, bytes]:
     if query.sort is None:
         return b"", position.id_key
     return position.first if position.kind == "s" else query.sort.key(row.decoded()), position.id_key
+
+
+def _place_of_id(id_key: bytes, query: FindQuery, reader: DocumentReader) -> bytes:
+    """Return the place of a document that was skipped, and perhaps not fetched."""
+    return b"".join(_place(Found(Position("p", 0, b"", id_key), reader.get(id_key), None), query))
 
 
 def _merge(query: FindQuery, answers: Answers, context: Context) -> Steps[FindAnswer | Again]:

@@ -27,7 +27,8 @@ import orjson
 from raftdoc.query.aggregate import Pipeline, needed
 from raftdoc.query.context import Context
 from raftdoc.query.external_sort import ExternalSorter
-from raftdoc.query.plans.execute import Counters, Rows
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import Rows
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, check_result_size, whole_answer
 from raftdoc.query.reads.find import may_go_on, run_by_id, seen

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from raftdoc.document.path import Path
+from raftdoc.query.context import Context
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.reader import DocumentReader
@@ -38,10 +39,12 @@ class PlansOfParts:
     def __init__(self) -> None:
         self._known: _Known | None = None
 
-    def choose(self, query: Selection, reader: DocumentReader, paths: tuple[Path, ...] | None = None) -> Plans:
+    def choose(
+        self, query: Selection, reader: DocumentReader, paths: tuple[Path, ...] | None, context: Context
+    ) -> Plans:
         """Return the plans for a part. Raises as `find.choose` does."""
         known = self._known
         if known is None or not known.is_for(reader):
-            plans = choose(query, reader, paths)
+            plans = choose(query, reader, paths, context)
             known = self._known = _Known(plans, reader.indexes, reader.sight, reader.document_count)
         return known.plans

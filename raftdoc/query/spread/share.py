@@ -8,7 +8,7 @@ from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from raftdoc.document.value import JsonValue
 from raftdoc.query.context import Context
-from raftdoc.query.plans.execute import over_documents_max
+from raftdoc.query.plans.counters import over_documents_max
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import Stats, Steps
 

@@ -153,7 +153,7 @@ def split(shared: Shared, parts: Parts) -> Spread[Any]:
 def _with_plans(selection: Selection, work: ShareWork) -> ShareWork:
     def explained(reader: DocumentReader, context: Context) -> Steps[ShareAnswer]:
         selected = seen(selection, reader)
-        plans = choose(selected, reader)
+        plans = choose(selected, reader, None, context, explains=True)
         told = {"plan": plans.chosen.describe(), "rejected": [plan.describe() for plan in plans.rejected]}
         for answer in work(reader, context):
             if answer is None:

@@ -7,8 +7,10 @@ from functools import partial
 from raftdoc.query.context import Context
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import Stats, Steps, ValuesAnswer
-from raftdoc.query.reads.find import DistinctValues, Selection, count, distinct, seen
+from raftdoc.query.reads.count import count
+from raftdoc.query.reads.distinct import DistinctValues, distinct
 from raftdoc.query.reads.requests import DistinctQuery
+from raftdoc.query.reads.selection import Selection, seen
 from raftdoc.query.spread.plans import PlansOfParts
 from raftdoc.query.spread.rows import PAUSE_ROWS, Packer, merged, rows_of
 from raftdoc.query.spread.share import (
@@ -78,7 +80,6 @@ def _merge_distinct(query: Selection, answers: Answers, context: Context) -> Ste
         if row is None:
             yield None
             continue
-        values.add(row[1])
-        values.check()
+        values.add_all([row[1]])
     for found in values.in_order():
         yield None if found is None else ValuesAnswer({"values": found}, stats)

@@ -1,0 +1,33 @@
+"""The members of a document that an expression reads, judged by its specification alone."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+_UNKNOWN: Final = frozenset({"$rand", "$getField", "$meta"})
+"""Operators that draw by chance, or read the document without a field path."""
+_DOCUMENT: Final = frozenset({"$$ROOT", "$$CURRENT"})
+
+
+def fields_read(spec: Any) -> set[str] | None:
+    """Return the names at the top of a document on which the value of a valid expression depends.
+
+    None: it may depend on the whole document, or on chance.
+    """
+    names: set[str] = set()
+    left = [spec]
+    while left:
+        node = left.pop()
+        if isinstance(node, list):
+            left += node
+        elif isinstance(node, dict):
+            if not _UNKNOWN.isdisjoint(node):
+                return None
+            left += [member for name, member in node.items() if name != "$literal"]
+        elif isinstance(node, str) and node.startswith("$"):
+            first = node.partition(".")[0]
+            if first in _DOCUMENT:
+                return None
+            if not first.startswith("$$"):
+                names.add(first[1:])
+    return names

@@ -1,0 +1,286 @@
+"""The ways to read the documents that match some conjuncts: by their ids, or by one index. Nothing is estimated here.
+
+Rules that make a plan correct, not only fast:
+1. If any document had an array on a field's path, only one condition gives its bounds, because another element may
+   match the next condition. For the same reason, two fields below the same array are never bounded together.
+2. A sparse or partial index is used only if the filter implies that the index has all matching documents.
+3. A field with arrays never stands in for the document: it neither filters keys nor covers a query.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import reduce
+from heapq import nsmallest
+from math import prod
+from typing import Final, NamedTuple
+
+from raftdoc.document.path import Path, is_index
+from raftdoc.query.filters.ast import And, Node
+from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
+from raftdoc.query.plans.bounds import Condition, Conjunction, width
+from raftdoc.query.plans.conjuncts import Conjunct, Conjuncts, conditions_of
+from raftdoc.query.plans.implication import Implication
+from raftdoc.query.plans.intervals import EVERYTHING, Intervals, KeyRange, are_points, intersection, ranges_of
+from raftdoc.query.plans.key_filter import KeyFilter, can_decide
+from raftdoc.query.plans.orders import ID_FIELDS, ID_PATH, Field, Order, fields_of, order_of, with_id
+from raftdoc.query.plans.plan import Plan, SortKind
+from raftdoc.query.plans.wanted import Wanted
+
+RANGES_MAX: Final = 4096
+"""Further fields of an index multiply its ranges up to this number. Beyond it, they filter the keys."""
+RUNS_MAX: Final = 4096
+"""The maximal number of ranges that are merged for an order."""
+CONDITIONS_MAX: Final = 16
+"""The maximal number of conditions on one path whose intervals are intersected."""
+
+_ALL_KEYS: Final[Sequence[KeyRange]] = ((b"", None),)
+
+
+class _Bounds(NamedTuple):
+    """Of one field that the filter restricts."""
+
+    intervals: Intervals
+    are_points: bool
+    decided: list[Condition]
+    """The conditions that hold for every entry in the intervals."""
+
+
+class Ways:
+    """The plans for a request, or for one branch of its `$or`."""
+
+    def __init__(self, wanted: Wanted, conjuncts: Conjuncts) -> None:
+        self._wanted = wanted
+        self._conjuncts = conjuncts
+        self._keys = with_id(() if wanted.sort is None else wanted.sort.fields)
+        self._by_path: dict[Path, list[Condition]] = {}
+        for condition in conditions_of(conjuncts):
+            self._by_path.setdefault(condition.path, []).append(condition)
+        self._known_bounds: dict[tuple[Path, bool], _Bounds | None] = {}
+        self._known_ranges: dict[Field, list[tuple[bytes, bytes]]] = {}
+        """Many indexes may have the same field."""
+        self._implication: Implication | None = None
+        """Made when the first sparse or partial index is examined."""
+
+    def plans(self, indexes: Sequence[IndexDefinition]) -> list[Plan]:
+        """Return the plan by ids and those of each index that can answer and is of use; with a hint, only its plans."""
+        hint = self._wanted.hint
+        plans = [self.by_id()] if hint in (None, ID_INDEX_NAME) else []
+        for index in indexes:
+            if hint in (None, index.name):
+                plans += self.by_index(index)
+        return plans
+
+    def by_id(self) -> Plan:
+        """Return the plan that reads the documents in the order of their ids."""
+        (field,) = ID_FIELDS
+        bounds = self._bounds(field)
+        is_exact = not self._undecided([] if bounds is None else bounds.decided)
+        order = None
+        if self._wanted.is_ordered and len(self._keys) == 1:
+            order = order_of(ID_FIELDS, 0, self._keys, is_unique=True)
+        return Plan(
+            None,
+            _ALL_KEYS if bounds is None else self._ranges_of(field, bounds),
+            bounds is not None,
+            order is not None and order.reverse,
+            self._sort_kind(order),
+            False,
+            is_exact,
+            order=order,
+            are_points=bounds is not None and bounds.are_points,
+            needs_predicate=not is_exact,
+        )
+
+    def by_index(self, index: IndexDefinition) -> list[Plan]:
+        """Return the plans of an index. There are two if its ranges can be merged, or else sorted in memory."""
+        wanted, fields = self._wanted, fields_of(index)
+        is_chosen = wanted.hint is not None or index.sparse or index.partial_root is not None
+        may_help = is_chosen or fields[0].path in self._by_path or (wanted.paths and wanted.paths != (ID_PATH,))
+        if not may_help and not (wanted.is_ordered and len(self._keys) > 1 and fields[0].path == self._keys[0].path):
+            return []
+        if not self._has_all(index):
+            return []
+        bounds = self._ranged(fields)
+        decided = [condition for each in bounds for condition in each.decided]
+        is_exact = not self._undecided(decided)
+        key_filter, needs_predicate = (None, False) if is_exact else self._key_filter(fields, len(bounds), decided)
+        values_field = None if needs_predicate else self._values_field(fields)
+        ranges = self._ranges(fields, bounds)
+        plans = []
+        for order, run_count in self._orders(index, fields, bounds):
+            is_covered = not needs_predicate and self._is_covered(fields, order)
+            gives_order = order is not None and not order.sorts_all
+            is_narrower = bool(bounds) or is_chosen or fields[0].path in self._by_path
+            if is_narrower or gives_order or is_covered or values_field is not None:
+                plan = Plan(
+                    index,
+                    ranges,
+                    bool(bounds),
+                    order is not None and order.reverse,
+                    self._sort_kind(order),
+                    is_covered,
+                    is_exact,
+                    order=order,
+                    run_count=run_count,
+                    are_points=len(bounds) == len(fields) and bounds[-1].are_points,
+                    key_filter=key_filter,
+                    needs_predicate=needs_predicate,
+                    needs_id=ID_PATH in self._paths_needed(),
+                    values_field=values_field,
+                )
+                plans.append(plan)
+        return plans
+
+    def _has_all(self, index: IndexDefinition) -> bool:
+        """Return whether the index has every document that the request needs."""
+        wanted = self._wanted
+        if index.sparse and wanted.is_distinct and any((each.path,) == wanted.paths for each in fields_of(index)):
+            # A document without the field has no value to add.
+            index = index._replace(sparse=False)
+        if not index.sparse and index.partial_root is None:
+            return True
+        if self._implication is None:
+            nodes = And(tuple([each.node for each in self._conjuncts if each.node is not None]))
+            self._implication = Implication(nodes, Conjunction(tuple(conditions_of(self._conjuncts)), False))
+        return self._implication.stays_in(index)
+
+    # Ranges ---------------------------------------------------------------------------------------
+
+    def _ranged(self, fields: tuple[Field, ...]) -> list[_Bounds]:
+        """Return the bounds of the first fields that make the ranges: points, and then one that may be wider."""
+        found: list[_Bounds] = []
+        arrays: set[str] = set()
+        count = 1
+        for field in fields:
+            bounds = None if field.is_multikey and field.path[0] in arrays else self._bounds(field)
+            if bounds is None:
+                break
+            length = len(bounds.intervals)
+            if count > 1 and length > 1 and count * length > RANGES_MAX:
+                break
+            count *= length
+            found.append(bounds)
+            if field.is_multikey:
+                arrays.add(field.path[0])
+            if not bounds.are_points:
+                break
+        return found
+
+    def _bounds(self, field: Field) -> _Bounds | None:
+        """Return the bounds for the values of a field. None: it can have any."""
+        if field.path not in self._by_path:
+            return None
+        key = field.path, field.is_multikey
+        if key not in self._known_bounds:
+            self._known_bounds[key] = _bounds_of(self._by_path[field.path], is_multikey=field.is_multikey)
+        return self._known_bounds[key]
+
+    def _ranges_of(self, field: Field, bounds: _Bounds) -> list[tuple[bytes, bytes]]:
+        if field not in self._known_ranges:
+            self._known_ranges[field] = ranges_of(bounds.intervals, is_descending=field.is_descending)
+        return self._known_ranges[field]
+
+    def _ranges(self, fields: tuple[Field, ...], bounds: list[_Bounds]) -> Sequence[KeyRange]:
+        """Return the ranges of whole value keys."""
+        if not bounds:
+            return _ALL_KEYS
+        ranges = self._ranges_of(fields[0], bounds[0])
+        for field, each in zip(fields[1:], bounds[1:], strict=False):
+            # The range of a point begins with the key of its value.
+            own = self._ranges_of(field, each)
+            ranges = [(prefix + start, prefix + stop) for prefix, _ in ranges for start, stop in own]
+        return ranges
+
+    # What is left of the filter -------------------------------------------------------------------
+
+    def _undecided(self, decided: list[Condition]) -> list[Conjunct]:
+        """Return the conjuncts that have to be tested, if some conditions are known to hold."""
+        known = set(map(id, decided))
+        return [
+            each
+            for each in self._conjuncts
+            if not each.conjunction.is_whole or not known.issuperset(map(id, each.conjunction.conditions))
+        ]
+
+    def _key_filter(
+        self, fields: tuple[Field, ...], ranged: int, decided: list[Condition]
+    ) -> tuple[KeyFilter | None, bool]:
+        """Return what keys decide beyond the ranges of `ranged` fields, and whether documents need a test as well."""
+        ranges: list[list[tuple[bytes, bytes]] | None] = [None] * ranged
+        for field in fields[ranged:]:
+            bounds = None if field.is_multikey else self._bounds(field)
+            ranges.append(None if bounds is None else self._ranges_of(field, bounds))
+            decided = decided if bounds is None else decided + bounds.decided
+        while ranges and ranges[-1] is None:
+            ranges.pop()
+        left = self._undecided(decided)
+        nodes: list[Node] = [each.node for each in left if each.node is not None and can_decide(fields, each.node)]
+        node = None if not nodes else nodes[0] if len(nodes) == 1 else And(tuple(nodes))
+        return KeyFilter(fields, tuple(ranges), node) if ranges or nodes else None, len(nodes) < len(left)
+
+    # Order and values -----------------------------------------------------------------------------
+
+    def _orders(
+        self, index: IndexDefinition, fields: tuple[Field, ...], bounds: list[_Bounds]
+    ) -> list[tuple[Order | None, int]]:
+        """Return the ways to order the entries, each with the number of runs that are merged for it."""
+        if not self._wanted.is_ordered:
+            return [(None, 1)]
+        counts = [len(each.intervals) for each in bounds if each.are_points]
+        fixed = next((place for place, count in enumerate(counts) if count != 1), len(counts))
+        order = order_of(fields, fixed, self._keys, is_unique=index.unique)
+        if (order is None or order.sorts_all) and 1 < prod(counts) <= RUNS_MAX:
+            merged = order_of(fields, len(counts), self._keys, is_unique=index.unique)
+            if merged is not None and not merged.sorts_all:
+                return [(order, 1), (merged, prod(counts))]
+        return [(order, 1)]
+
+    def _sort_kind(self, order: Order | None) -> SortKind:
+        if order is None:
+            return "memory" if self._wanted.is_ordered else "none"
+        if order.groups == "sort":
+            return "ids"
+        return "none" if self._wanted.sort is None else "index"
+
+    def _paths_needed(self) -> tuple[Path, ...]:
+        sort = self._wanted.sort
+        return *(self._wanted.paths or ()), *(() if sort is None else [field.path for field in sort.fields])
+
+    def _is_covered(self, fields: tuple[Field, ...], order: Order | None) -> bool:
+        """Return whether the entries have all that is needed of a document: whole fields at its top."""
+        if self._wanted.paths is None:
+            return False
+        known = {ID_PATH}
+        # Of entries that are sorted, only the ids are kept.
+        if order is None or not order.sorts_all:
+            known |= {field.path for field in fields if len(field.path) == 1 and not field.is_multikey}
+        return known.issuperset(self._paths_needed())
+
+    def _values_field(self, fields: tuple[Field, ...]) -> int | None:
+        """Return the field whose keys are the different values that the request asks for."""
+        if not self._wanted.is_distinct:
+            return None
+        for place, field in enumerate(fields):
+            if (field.path,) != self._wanted.paths:
+                continue
+            # A condition on an array selects some entries of a document, but all its elements are values.
+            is_selected = any(each.is_multikey and each.path in self._by_path for each in fields)
+            return None if field.is_multikey and (is_selected or any(map(is_index, field.path))) else place
+        return None
+
+
+def _bounds_of(conditions: list[Condition], *, is_multikey: bool) -> _Bounds | None:
+    if is_multikey:
+        conditions = [each for each in conditions if each.with_arrays != "wrong"]
+        # The width is only a guess, so an `$or` displaces no range that the filter states itself.
+        stated = [each for each in conditions if not each.is_of_branches and each.intervals != (EVERYTHING,)]
+        conditions = nsmallest(1, stated or conditions, key=width)
+    elif len(conditions) > CONDITIONS_MAX:
+        # The filter tests the other conditions.
+        conditions = nsmallest(CONDITIONS_MAX, conditions, key=width)
+    intervals = reduce(intersection, [each.intervals for each in conditions] or [(EVERYTHING,)])
+    if intervals == (EVERYTHING,):
+        return None
+    decided = [each for each in conditions if each.is_exact and (not is_multikey or each.with_arrays == "exact")]
+    return _Bounds(intervals, are_points(intervals), decided)

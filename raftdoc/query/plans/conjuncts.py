@@ -1,0 +1,119 @@
+"""A filter as the planner sees it: conjuncts that all have to hold, each with the intervals that follow from it.
+
+An `$or` is one conjunct. It restricts the paths that all its branches restrict, and each branch has conjuncts of its
+own, for a plan that reads the branches one by one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from raftdoc.document.path import Path
+from raftdoc.query.context import Context
+from raftdoc.query.filters.ast import Always, And, ExprMatch, In, Node, Nor, Not, Or
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.plans.bounds import UNKNOWN, Condition, Conjunction, conjunction_of, negation_of, width
+from raftdoc.query.plans.expr_bounds import comparison_of
+from raftdoc.query.plans.intervals import union_of
+
+PLAIN_VALUES_MAX: Final = 4096
+"""Of a list that `plain_conjuncts` encodes."""
+
+
+class Conjunct(NamedTuple):
+    node: Node | None
+    """What tests it. None: it is a piece of an expression."""
+    conjunction: Conjunction
+    branches: tuple[Conjuncts, ...] = ()
+    """Of an `$or`."""
+
+
+Conjuncts: TypeAlias = Sequence[Conjunct]
+
+
+def conjuncts_of(filter: Filter, context: Context | None = None) -> Conjuncts:
+    """Return the conjuncts of a filter. `context` has the values of the variables in `$expr`.
+
+    What a user's grants add is taken plainly. It can be long, and a brief query is planned on the loop.
+    """
+    if filter.own is filter.root:
+        return _of_node(filter.root, context)
+    own = set(map(id, flattened(filter.own)))
+    granted = [Conjunct(node, conjunction_of(node)) for node in flattened(filter.root) if id(node) not in own]
+    return [*granted, *_of_node(filter.own, context)]
+
+
+def plain_conjuncts(filter: Filter) -> Conjuncts:
+    """Return the conjuncts with the intervals that release 0.1.0 knew. This takes little time for any filter."""
+    return [Conjunct(node, conjunction_of(node) if _is_plain(node) else UNKNOWN) for node in flattened(filter.root)]
+
+
+def conditions_of(conjuncts: Conjuncts) -> list[Condition]:
+    """Return the conditions of all conjuncts."""
+    return [condition for conjunct in conjuncts for condition in conjunct.conjunction.conditions]
+
+
+def flattened(node: Node) -> Iterator[Node]:
+    """Yield the nodes that all have to match."""
+    if isinstance(node, And):
+        for child in node.children:
+            yield from flattened(child)
+    elif not isinstance(node, Always) or not node.result:
+        yield node
+
+
+def _is_plain(node: Node) -> bool:
+    return len(node.values) <= PLAIN_VALUES_MAX if isinstance(node, In) else not isinstance(node, ExprMatch)
+
+
+def _of_node(root: Node, context: Context | None) -> list[Conjunct]:
+    conjuncts: list[Conjunct] = []
+    for node in flattened(root):
+        if isinstance(node, Or):
+            conjuncts.append(_any_of(node, [_of_node(child, context) for child in node.children]))
+        elif isinstance(node, Not):
+            conjuncts.append(Conjunct(node, negation_of(node.child)))
+        elif isinstance(node, Nor):
+            conjuncts += [Conjunct(Not(child), negation_of(child)) for child in node.children]
+        elif isinstance(node, ExprMatch):
+            conjuncts += _of_expression(node.spec, context)
+        else:
+            conjuncts.append(Conjunct(node, conjunction_of(node)))
+    return conjuncts
+
+
+def _of_expression(spec: Any, context: Context | None) -> list[Conjunct]:
+    match spec:
+        case {"$and": [*operands]}:
+            return [conjunct for operand in operands for conjunct in _of_expression(operand, context)]
+        case {"$or": [_, *_] as operands}:
+            return [_any_of(None, [_of_expression(operand, context) for operand in operands])]
+    condition = comparison_of(spec, context)
+    return [Conjunct(None, UNKNOWN if condition is None else Conjunction((condition,), condition.is_exact))]
+
+
+def _any_of(node: Node | None, branches: list[list[Conjunct]]) -> Conjunct:
+    """Return the conjunct of an `$or`, with a condition for each path that all branches restrict."""
+    by_path: dict[Path, list[Condition]] = {}
+    is_whole = True
+    for branch in branches:
+        conditions = conditions_of(branch)
+        is_whole &= len(conditions) == 1 and all(conjunct.conjunction.is_whole for conjunct in branch)
+        # Safety: different elements may meet the conditions on one path, so only the narrowest one counts.
+        for path, condition in {each.path: each for each in sorted(conditions, key=width, reverse=True)}.items():
+            by_path.setdefault(path, []).append(condition)
+    is_whole &= len(by_path) == 1
+    common = [_joined(found, is_exact=is_whole) for found in by_path.values() if len(found) == len(branches)]
+    return Conjunct(node, Conjunction(tuple(common), is_whole), tuple(branches))
+
+
+def _joined(conditions: list[Condition], *, is_exact: bool) -> Condition:
+    return Condition(
+        conditions[0].path,
+        union_of([each.intervals for each in conditions]),
+        is_exact,
+        all(each.implies_presence for each in conditions),
+        "wrong" if any(each.with_arrays == "wrong" for each in conditions) else "wider",
+        is_of_branches=True,
+    )

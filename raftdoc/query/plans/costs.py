@@ -1,0 +1,104 @@
+"""What plans cost, by estimates of the entries in their ranges. Reading and testing a document in order costs 1."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.plans.conjuncts import Conjuncts, conditions_of
+from raftdoc.query.plans.orders import fields_of
+from raftdoc.query.plans.paths_read import paths_of
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.wanted import Wanted
+
+RANGES_ESTIMATED_MAX: Final = 64
+"""Ranges often differ in size. So many of them are estimated, as long as they are small."""
+LARGE_RANGES_ESTIMATED_MAX: Final = 4
+LARGE_RANGE_KEYS: Final = 256
+COST_OF_KEY: Final = 0.3
+COST_OF_KEY_FILTER: Final = 0.2
+COST_OF_FETCH: Final = 4.0
+COST_OF_SORT: Final = 0.5
+COST_OF_ID: Final = 0.6
+"""The cost of sorting the id of an entry."""
+COST_OF_GROUP: Final = 0.2
+"""The cost of checking whether the next entry is of the same group."""
+COST_OF_RUN: Final = 3.0
+"""The cost of beginning one of the ranges that are merged."""
+MATCHED_SHARE: Final = 0.1
+"""The share of documents that match a filter, if there is no better estimate."""
+
+Estimate: TypeAlias = Callable[[IndexDefinition | None, bytes, bytes | None], int]
+"""See `reader.Estimates`."""
+
+
+def estimated_keys(plan: Plan, estimate: Estimate) -> int:
+    """Return about how many entries there are in the ranges of a plan without branches."""
+    if plan.are_points and (plan.index is None or plan.index.unique):
+        return len(plan.ranges)
+    keys_left = LARGE_RANGES_ESTIMATED_MAX * LARGE_RANGE_KEYS
+    counts: list[int] = []
+    for start, stop in plan.ranges[:RANGES_ESTIMATED_MAX]:
+        counts.append(estimate(plan.index, start, stop))
+        keys_left -= min(counts[-1], LARGE_RANGE_KEYS)
+        if keys_left <= 0:
+            break
+    total = sum(counts) * len(plan.ranges) // max(len(counts), 1)
+    return total if len(counts) == len(plan.ranges) else min(total, estimate(plan.index, b"", None))
+
+
+def set_costs(plans: list[Plan], wanted: Wanted, conjuncts: Conjuncts) -> None:
+    """Give estimated plans their costs. The narrowest plan limits the number of documents that can match."""
+    matches = min(plan.estimated_keys for plan in plans)
+    for plan in plans:
+        keys, share = plan.estimated_keys, 1.0
+        if plan.sort != "memory" and wanted.row_count is not None and keys:
+            matched = 1.0
+            if not plan.is_exact:
+                matched_max = 1.0 if _is_next_page(plan, wanted, conjuncts) else MATCHED_SHARE
+                matched = max(min(matched_max, matches / keys), 1 / keys)
+            share = min(1.0, wanted.row_count / matched / keys)
+        parts = plan.branches or (plan,)
+        reading = sum([_cost_of_keys(part, share) for part in parts]) + COST_OF_RUN * len(plan.branches)
+        kept = sum(map(_kept, parts))
+        fetched = kept * share
+        if plan.sort != "memory" and not plan.needs_predicate:
+            fetched = max(0.0, fetched - wanted.skip)
+        fetches = not (plan.is_by_id or plan.is_covered or plan.values_field is not None)
+        plan.cost = reading + fetches * fetched * COST_OF_FETCH
+        if plan.sort == "memory":
+            plan.cost += kept * COST_OF_SORT
+
+
+def _kept(plan: Plan) -> float:
+    """Return about how many entries pass the key filter."""
+    return plan.estimated_keys * (1.0 if plan.key_filter is None else MATCHED_SHARE)
+
+
+def _cost_of_keys(plan: Plan, share: float) -> float:
+    """Return the cost of finding a share of the entries of a plan without branches, in their order."""
+    keys = plan.estimated_keys
+    if plan.index is None:
+        return keys * share
+    per_key = COST_OF_KEY if plan.key_filter is None else COST_OF_KEY + COST_OF_KEY_FILTER
+    if plan.sorts_ids:
+        return keys * per_key + _kept(plan) * COST_OF_ID
+    if plan.order is not None and plan.order.groups != "read":
+        per_key += COST_OF_GROUP
+    return keys * share * per_key + COST_OF_RUN * (plan.run_count - 1)
+
+
+def _is_next_page(plan: Plan, wanted: Wanted, conjuncts: Conjuncts) -> bool:
+    """Return whether the filter seems only to say where in the order of an index a page begins.
+
+    That is `a > x or (a == x and _id > y)`. Nearly all entries in its ranges match. A wrong guess costs only time.
+    """
+    if plan.index is None or plan.order is None or wanted.sort is None:
+        return False
+    fixed = [field.path for field in fields_of(plan.index)[: plan.order.fixed]]
+    ordered = [field.path for field in wanted.sort.fields if field.path not in fixed]
+    if not any(each.is_of_branches and each.path in ordered[:1] for each in conditions_of(conjuncts)):
+        return False
+    paths = paths_of(wanted.filter.root)
+    return paths is not None and {*fixed, *ordered}.issuperset(paths)

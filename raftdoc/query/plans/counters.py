@@ -1,0 +1,52 @@
+"""What a query has read, and how much it may read."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftdoc.errors import QueryOverBudget
+from raftdoc.query.context import Budget
+from raftdoc.query.plans.plan import Plan
+
+MAX_DOCUMENTS_EXCEEDED: Final = 50
+
+
+@dataclass(slots=True)
+class Counters:
+    """The counters of a query. `documents_max` is its budget."""
+
+    documents_examined: int = 0
+    keys_examined: int = 0
+    documents_max: int | None = None
+    budget: Budget = field(default_factory=Budget)
+    """The loop steps for expressions in the filter, and in the consumer of the rows."""
+    plan: Plan | None = None
+    """The first that was run, or the one that has overtaken it."""
+    scanned_to: bytes | None = None
+    """The id key of the last document that a scan has judged."""
+
+    def begin(self, plan: Plan) -> None:
+        """Note that a plan is run, for those who look at the request meanwhile."""
+        if self.plan is None:
+            self.plan = plan
+            self.budget.costs = self.budget.costs or self
+
+    def examine(self) -> None:
+        """Count a document.
+
+        Raises:
+            QueryOverBudget: the query may not examine any more documents.
+        """
+        self.documents_examined += 1
+        if self.documents_max is not None and self.documents_examined > self.documents_max:
+            raise over_documents_max(self.documents_max)
+
+
+def over_documents_max(documents_max: int) -> QueryOverBudget:
+    """Return the error of a query that may not examine any more documents."""
+    return QueryOverBudget(
+        f"the query would examine more than {documents_max} documents",
+        pointer="/max_docs_examined",
+        mongo_code=MAX_DOCUMENTS_EXCEEDED,
+    )

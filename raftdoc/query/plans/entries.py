@@ -1,0 +1,107 @@
+"""Reads the entries in the ranges of a plan that pass its key filter.
+
+Entries travel in chunks, so that merging, skipping and counting cost little for each. The work for one chunk is short,
+and a chunk may be empty: its reader can pause after each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Final, TypeAlias
+
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.intervals import KeyRange
+from raftdoc.query.plans.key_filter import KeyTest
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.reader import DocumentReader, IndexEntry
+
+Chunks: TypeAlias = Iterator[list[IndexEntry]]
+
+CHUNK_FIRST: Final = 8
+CHUNK_MAX: Final = 64
+
+
+class EntryScan:
+    """One reader of a plan without branches. Without an index, an entry has only the id of a document."""
+
+    def __init__(self, plan: Plan, reader: DocumentReader, counters: Counters, wanted: int | None = None) -> None:
+        """`wanted` is the number of entries that the caller probably needs."""
+        self._index = plan.index
+        self._reader = reader
+        self._counters = counters
+        self._test = None if plan.key_filter is None else KeyTest(plan.key_filter)
+        self._wanted = wanted or 0
+        self._size = CHUNK_FIRST
+        self._edge: bytes | None = None
+        self.last_key = b""
+        """The value key of the last entry that was read, whether it passed or not."""
+
+    def leap(self, edge: bytes, size: int) -> None:
+        """Go on at a value key: a start, or backwards a stop. Read `size` entries there at first."""
+        self._edge, self._size, self._wanted = edge, size, 0
+
+    def chunks(
+        self, ranges: Sequence[KeyRange], *, reverse: bool = False, after: tuple[bytes, bytes] | None = None
+    ) -> Chunks:
+        """Yield the entries of some ranges, after the (value key, id key) `after`."""
+        found: list[IndexEntry] = []
+        left, edge = self._next_size(), None
+        # It was meant for an earlier reading.
+        self._take_edge()
+        for bounds in reversed(ranges) if reverse else ranges:
+            entries = self._entries(bounds, edge, after, reverse=reverse)
+            while True:
+                read = list(islice(entries, left))
+                is_end = len(read) < left
+                found += self._passing(read, reverse=reverse)
+                # There may be thousands of empty ranges.
+                left -= len(read) or 1
+                if not left:
+                    yield found
+                    found, left = [], self._next_size()
+                if (further := self._take_edge()) is not None:
+                    edge = further
+                    entries = self._entries(bounds, edge, after, reverse=reverse)
+                if is_end:
+                    break
+        if found:
+            yield found
+
+    def _take_edge(self) -> bytes | None:
+        edge, self._edge = self._edge, None
+        return edge
+
+    def _entries(
+        self, bounds: KeyRange, edge: bytes | None, after: tuple[bytes, bytes] | None, *, reverse: bool
+    ) -> Iterator[IndexEntry]:
+        start, stop = bounds
+        if edge is not None:
+            start, stop = (start, edge if stop is None else min(stop, edge)) if reverse else (max(start, edge), stop)
+        if self._index is None:
+            return (IndexEntry(key, key, b"") for key, _ in self._reader.scan(start, stop, reverse=reverse))
+        return self._reader.scan_index(self._index, start, stop, after=after, reverse=reverse)
+
+    def _passing(self, read: list[IndexEntry], *, reverse: bool) -> list[IndexEntry]:
+        if not read:
+            return read
+        self._counters.keys_examined += len(read)
+        self.last_key = read[-1].value_key
+        test = self._test
+        if test is None:
+            return read
+        passing = list(filter(test.passes, read))
+        if not passing and len(read) > 1:
+            # A seek pays if one stretch of refused entries has filled a whole chunk.
+            edge = test.next_edge(read[-1], reverse=reverse)
+            if edge is not None and edge == test.next_edge(read[0], reverse=reverse):
+                self.leap(edge, CHUNK_FIRST)
+        return passing
+
+    def _next_size(self) -> int:
+        if self._wanted > 0:
+            size = min(self._wanted, CHUNK_MAX)
+            self._wanted -= size
+            return size
+        size, self._size = self._size, min(2 * self._size, CHUNK_MAX)
+        return size

@@ -1,0 +1,79 @@
+"""Intervals for a comparison in `$expr` of a field with a value that is the same for all documents.
+
+    {"$eq": ["$sku", "ink"]}        {"$lt": ["$at", "$$since"]}        {"$in": ["$_id", "$$ids"]}
+
+An expression compares values of all types with each other, takes an array as a whole, and tells null from missing.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final
+
+from raftdoc.document import encode_key
+from raftdoc.document.path import MISSING, Path
+from raftdoc.errors import InvalidQuery
+from raftdoc.query.context import Context
+from raftdoc.query.expressions.expression import evaluate, parse_expression
+from raftdoc.query.expressions.fields_read import fields_read
+from raftdoc.query.filters.equalities import is_scalar
+from raftdoc.query.plans.bounds import Condition
+from raftdoc.query.plans.intervals import EVERYTHING, Edge, Interval, points
+
+_TURNED: Final = {"$eq": "$eq", "$gt": "$lt", "$gte": "$lte", "$lt": "$gt", "$lte": "$gte"}
+"""The operator that says the same with its operands exchanged."""
+_VARIES: Final = object()
+
+
+def comparison_of(spec: Any, context: Context | None) -> Condition | None:
+    """Return the condition of a valid expression. Without a context, variables have no known value."""
+    if not isinstance(spec, dict) or len(spec) != 1:
+        return None
+    ((op, operands),) = spec.items()
+    if (op not in _TURNED and op != "$in") or not isinstance(operands, list) or len(operands) != 2:
+        return None
+    field, operand = operands
+    if op in _TURNED and not _is_field(field):
+        field, operand, op = operand, field, _TURNED[op]
+    if not _is_field(field):
+        return None
+    path, value = tuple(field[1:].split(".")), _value_of(operand, context)
+    if op == "$in":
+        return _one_of(path, value) if isinstance(value, list) else None
+    return _one_of(path, [value]) if op == "$eq" else _beyond(path, op, value)
+
+
+def _is_field(operand: Any) -> bool:
+    return isinstance(operand, str) and operand.startswith("$") and not operand.startswith("$$")
+
+
+def _value_of(operand: Any, context: Context | None) -> Any:
+    if not isinstance(operand, dict | list | str):
+        return operand
+    if fields_read(operand) == set():
+        # The filter raises the same error, if it comes to a document.
+        with suppress(InvalidQuery):
+            expression = parse_expression(operand, "", variables=() if context is None else context.variables)
+            if expression.is_constant:
+                return expression.constant
+            if context is not None:
+                return evaluate(expression, {}, context)
+    return _VARIES
+
+
+def _one_of(path: Path, values: list[Any]) -> Condition | None:
+    # A path through arrays gives an array that the document does not have.
+    if not all(value is MISSING or (value is not _VARIES and is_scalar(value)) for value in values):
+        return None
+    values = [None if value is MISSING else value for value in values]
+    has_null = any(value is None for value in values)
+    return Condition(path, points(values), not has_null, not has_null)
+
+
+def _beyond(path: Path, op: str, value: Any) -> Condition | None:
+    if value is None or value is MISSING or value is _VARIES or not is_scalar(value):
+        return None
+    edge = Edge(encode_key(value), op in ("$gt", "$lte"))
+    is_above = op in ("$gt", "$gte")
+    interval = Interval(edge, EVERYTHING.high) if is_above else Interval(EVERYTHING.low, edge)
+    return Condition(path, (interval,), True, is_above and len(path) == 1, "wrong")

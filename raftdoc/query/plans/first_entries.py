@@ -1,0 +1,61 @@
+"""An index with arrays may have several entries for a document. Only the first one within the ranges counts.
+
+A run remembers the ids that it has passed. Beyond the memory for that, and where a page begins in the middle, the
+document itself tells which of its entries is the first.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from operator import itemgetter
+from typing import Final
+
+import orjson
+
+from raftdoc.query.indexes.keys import IndexKeyMaker
+from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.entries import Chunks
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.reader import DocumentReader
+
+SEEN_IDS_MAX: Final = 200_000
+SEEN_IDS_PER_BYTE: Final = 16
+"""Beyond SEEN_IDS_MAX, an id is remembered only while there are fewer than this many for each byte of its document.
+That leaves room for those with long arrays, whose keys would be made again for each element."""
+
+
+def first_entries(
+    chunks: Chunks, plan: Plan, reader: DocumentReader, counters: Counters, *, is_from_start: bool
+) -> Chunks:
+    """Yield the first entry of each document, in the direction of reading."""
+    assert plan.index is not None, plan.name
+    seen: set[bytes] = set()
+    maker, budget = IndexKeyMaker(plan.index), counters.budget
+    for chunk in chunks:
+        if is_from_start and len(seen) < SEEN_IDS_MAX:
+            first = {entry.id_key: entry for entry in chunk if entry.id_key not in seen}
+            seen.update(first)
+            yield list(first.values())
+            continue
+        yield []
+        for entry in chunk:
+            if entry.id_key in seen:
+                continue
+            body = reader.get(entry.id_key)
+            assert body is not None, (plan.name, entry)
+            if len(body) > LARGE_DOCUMENT_BYTES and budget.on_loop:
+                budget.on_loop = False
+                yield []
+            if len(seen) < SEEN_IDS_PER_BYTE * len(body):
+                seen.add(entry.id_key)
+            keys = [key for key in maker.entries(orjson.loads(body)).entries if _is_in_ranges(key, plan)]
+            yield [entry] if entry.value_key == (max(keys) if plan.reverse else min(keys)) else []
+
+
+def _is_in_ranges(key: bytes, plan: Plan) -> bool:
+    place = bisect_right(plan.ranges, key, key=itemgetter(0))
+    if not place:
+        return False
+    stop = plan.ranges[place - 1][1]
+    return stop is None or key < stop

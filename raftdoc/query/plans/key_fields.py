@@ -1,0 +1,82 @@
+"""The fields in the key of an entry or of a sort, and ranges of keys that begin with some fields."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from operator import itemgetter
+from typing import Final
+
+from raftdoc.document import decode_key
+from raftdoc.document.key import BOOLEAN, DATE, NULL, NUMBER, OBJECT_ID, STRING
+from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY
+from raftdoc.query.plans.intervals import KeyRange, behind
+
+_ASCENDING_LENGTHS: Final = {EMPTY_ARRAY_KEY[0]: 1, NULL: 1, BOOLEAN: 2, DATE: 9, OBJECT_ID: 13}
+_LENGTHS: Final = _ASCENDING_LENGTHS | {0xFF - tag: length for tag, length in _ASCENDING_LENGTHS.items()}
+"""Of the keys that have one length, by their first byte."""
+_DOUBLE_BYTES: Final = 10
+
+
+def field_end(keys: bytes, offset: int) -> int:
+    """Return the offset after the key that begins at offset."""
+    tag = keys[offset]
+    length = _LENGTHS.get(tag)
+    if length is not None:
+        return offset + length
+    # A text and a number that is a double end with a zero, which is inverted with them.
+    zero = 0 if tag < 0x80 else 0xFF
+    if tag ^ zero == STRING:
+        return keys.index(zero, offset) + 1
+    if tag ^ zero == NUMBER and keys[offset + _DOUBLE_BYTES - 1] == zero:
+        return offset + _DOUBLE_BYTES
+    return decode_key(keys, offset)[1]
+
+
+def first_fields(keys: bytes, count: int, offset: int = 0) -> bytes:
+    """Return the keys up to the end of `count` fields from an offset on."""
+    for _ in range(count):
+        offset = field_end(keys, offset)
+    return keys[:offset]
+
+
+def split_fields(keys: bytes, count: int) -> list[bytes]:
+    """Return the keys of the first `count` fields."""
+    parts, start = [], 0
+    for _ in range(count):
+        stop = field_end(keys, start)
+        parts.append(keys[start:stop])
+        start = stop
+    return parts
+
+
+def within(ranges: Sequence[KeyRange], prefix: bytes) -> Sequence[KeyRange]:
+    """Return the parts of the ranges that begin with a prefix."""
+    return clipped(ranges, prefix, behind(prefix)) if prefix else ranges
+
+
+def from_prefix(ranges: Sequence[KeyRange], prefix: bytes, *, reverse: bool) -> Sequence[KeyRange]:
+    """Return the parts of the ranges from the keys with a prefix on, in the direction of reading."""
+    if not prefix:
+        return ranges
+    return clipped(ranges, b"", behind(prefix)) if reverse else clipped(ranges, prefix, None)
+
+
+def beyond(ranges: Sequence[KeyRange], prefix: bytes, *, reverse: bool) -> Sequence[KeyRange]:
+    """Return the parts of the ranges after all keys with a prefix, in the direction of reading."""
+    if not prefix:
+        return ()
+    return clipped(ranges, b"", prefix) if reverse else clipped(ranges, behind(prefix), None)
+
+
+def clipped(ranges: Sequence[KeyRange], start: bytes, stop: bytes | None) -> Sequence[KeyRange]:
+    """Return the parts of the ranges with start <= key < stop."""
+    first = bisect_left(ranges, True, key=lambda bounds: bounds[1] is None or start < bounds[1])
+    end = len(ranges) if stop is None else bisect_left(ranges, stop, key=itemgetter(0))
+    kept = list(ranges[first:end])
+    if kept:
+        kept[0] = max(start, kept[0][0]), kept[0][1]
+        low, high = kept[-1]
+        if stop is not None and (high is None or stop < high):
+            kept[-1] = low, stop
+    return kept

@@ -1,0 +1,114 @@
+"""The conditions that the key of an entry decides, so that no document is fetched in order to be refused.
+
+Only fields without arrays take part: each entry of a document has their whole values.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+from raftdoc.document import decode_key
+from raftdoc.document.path import MISSING, Path
+from raftdoc.query.filters.ast import And, Compare, In, Node, Nor, Not, Or, Regex
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.indexes.keys import decode_values
+from raftdoc.query.plans.intervals import behind
+from raftdoc.query.plans.key_fields import field_end
+from raftdoc.query.plans.orders import ID_PATH, Field
+from raftdoc.query.plans.paths_read import paths_of
+from raftdoc.query.reader import IndexEntry
+
+_START = itemgetter(0)
+
+
+class KeyFilter(NamedTuple):
+    fields: tuple[Field, ...]
+    ranges: tuple[Sequence[tuple[bytes, bytes]] | None, ...]
+    """For the first fields, the ranges in which their own keys must be. None: any key."""
+    node: Node | None
+    """What their values must match besides."""
+
+
+def can_decide(fields: tuple[Field, ...], node: Node) -> bool:
+    """Return whether an entry of an index has all that a node reads."""
+    paths = paths_of(node)
+    if paths is None:
+        return False
+    known = [field.path for field in fields if not field.is_multikey and not _is_above(ID_PATH, field.path)]
+    others = [path for path in paths if not any(path[: len(field)] == field for field in known)]
+    # The key of an id does not tell 1 from 1.0.
+    return not others or (all(path[:1] == ID_PATH for path in others) and _is_by_value(node))
+
+
+def _is_by_value(node: Node) -> bool:
+    """Return whether a node judges all values alike that have the same key."""
+    if isinstance(node, And | Or | Nor):
+        return all(map(_is_by_value, node.children))
+    return _is_by_value(node.child) if isinstance(node, Not) else isinstance(node, Compare | In | Regex)
+
+
+class KeyTest:
+    """Runs a KeyFilter."""
+
+    def __init__(self, key_filter: KeyFilter) -> None:
+        fields, self._ranges, node = key_filter
+        self._matches: Callable[[Any], bool] | None = None if node is None else Filter(node).bind(None)
+        self._reads_id = node is not None and any(path[:1] == ID_PATH for path in paths_of(node) or ())
+        self._is_by_key = node is None or (_is_by_value(node) and not self._reads_id)
+        """Whether all entries with one value key get the same verdict."""
+        plain = [field.path for field in fields if not field.is_multikey]
+        self._paths = [
+            (place, field.path)
+            for place, field in enumerate(fields)
+            if not field.is_multikey and not any(_is_above(other, field.path) for other in plain)
+        ]
+
+    def passes(self, entry: IndexEntry) -> bool:
+        if self._ranges and self._outside(entry.value_key) is not None:
+            return False
+        return self._matches is None or self._matches(self._document(entry))
+
+    def next_edge(self, refused: IndexEntry, *, reverse: bool) -> bytes | None:
+        """Return where entries can pass again after one that did not: a start, or backwards a stop. None: unknown."""
+        key = refused.value_key
+        outside = self._outside(key)
+        if outside is None:
+            return (key if reverse else behind(key)) if self._is_by_key else None
+        prefix, ranges, place = outside
+        if reverse:
+            return prefix + ranges[place - 1][1] if place else prefix
+        return prefix + ranges[place][0] if place < len(ranges) else behind(prefix)
+
+    def _outside(self, key: bytes) -> tuple[bytes, Sequence[tuple[bytes, bytes]], int] | None:
+        """Return the keys before the first field that is outside its ranges, these ranges, and the next one's place."""
+        start = 0
+        for ranges in self._ranges:
+            stop = field_end(key, start)
+            if ranges is not None:
+                own = key[start:stop]
+                place = bisect_right(ranges, own, key=_START)
+                if not place or own >= ranges[place - 1][1]:
+                    return key[:start], ranges, place
+            start = stop
+        return None
+
+    def _document(self, entry: IndexEntry) -> dict[str, Any]:
+        """Return a document that has the same values in the fields as that of the entry."""
+        values = decode_values(entry.value_key, entry.exact)
+        document: dict[str, Any] = {}
+        for place, path in self._paths:
+            if values[place] is not MISSING:
+                parent = document
+                for name in path[:-1]:
+                    parent = parent.setdefault(name, {})
+                parent[path[-1]] = values[place]
+        if self._reads_id and not any(path == ID_PATH for _, path in self._paths):
+            document["_id"] = decode_key(entry.id_key)[0]
+        return document
+
+
+def _is_above(parent: Path, path: Path) -> bool:
+    return len(parent) < len(path) and path[: len(parent)] == parent

@@ -1,0 +1,107 @@
+"""How an index gives the promised order: by the sort, and documents with equal sort keys by their ids.
+
+Entries are in the order of their value keys, and entries with the same key in the order of ids. The answer depends only
+on the shape of a query, not on its values, so it is cached.
+
+An index gives an order only by fields without arrays. An array sorts by its least or greatest element, but each of its
+elements has an entry.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final, Literal, NamedTuple
+
+from raftdoc.document.path import Path
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.sort import SortField
+
+ID_PATH: Final[Path] = ("_id",)
+SHAPES_MAX: Final = 4096
+
+
+class Field(NamedTuple):
+    """One field of an index."""
+
+    path: Path
+    is_descending: bool
+    is_multikey: bool
+
+
+ID_FIELDS: Final = (Field(ID_PATH, False, False),)
+"""The documents themselves are a unique index of these fields."""
+
+
+class Order(NamedTuple):
+    """How entries are read for a sort."""
+
+    keys: tuple[SortField, ...]
+    """The sort. It ends with the id."""
+    fixed: int
+    """The entries that are read together have one value in this many first fields."""
+    tied: int
+    """Documents that only their ids tell apart are equal in this many first fields. Their entries are a *group*."""
+    reverse: bool
+    groups: Literal["read", "turn", "sort"]
+    """A group is read in the order of its ids; it is read in the opposite order; or its ids have to be sorted."""
+
+    @property
+    def ids_descend(self) -> bool:
+        return self.keys[-1].is_descending
+
+    @property
+    def sorts_all(self) -> bool:
+        """Whether all entries have to be read before the first document is known."""
+        return self.groups == "sort" and self.tied == self.fixed
+
+    def turned(self) -> Order:
+        """Return the opposite order."""
+        keys = tuple([SortField(key.path, not key.is_descending) for key in self.keys])
+        return self._replace(keys=keys, reverse=not self.reverse)
+
+
+def fields_of(index: IndexDefinition) -> tuple[Field, ...]:
+    """Return the fields of an index."""
+    return _fields_of(index.fields, index.multikey_paths)
+
+
+@lru_cache(SHAPES_MAX)
+def _fields_of(fields: tuple[tuple[str, int], ...], multikey_paths: tuple[bool, ...]) -> tuple[Field, ...]:
+    return tuple(
+        [
+            Field(tuple(path.split(".")), direction < 0, is_multikey)
+            for (path, direction), is_multikey in zip(fields, multikey_paths, strict=True)
+        ]
+    )
+
+
+def with_id(sort: tuple[SortField, ...]) -> tuple[SortField, ...]:
+    """Return the fields of the promised order: the last one is the id."""
+    return sort if sort and sort[-1].path == ID_PATH else (*sort, SortField(ID_PATH, False))
+
+
+@lru_cache(SHAPES_MAX)
+def order_of(fields: tuple[Field, ...], fixed: int, keys: tuple[SortField, ...], *, is_unique: bool) -> Order | None:
+    """Return how entries with one value in `fixed` first fields give a sort of `with_id`. None: they do not."""
+    if any(key.path == ID_PATH for key in keys[:-1]):
+        return None
+    # A field with one value does not matter for the order, wherever it is in the sort.
+    constant = {field.path for field in fields[:fixed] if not field.is_multikey}
+    tied, reverse, has_id = fixed, None, ID_PATH in constant
+    for key in keys:
+        if key.path in constant:
+            continue
+        field = fields[tied] if tied < len(fields) else None
+        is_next = field is not None and field.path == key.path and not field.is_multikey
+        if field is not None and is_next and reverse in (None, key.is_descending != field.is_descending):
+            tied, reverse = tied + 1, key.is_descending != field.is_descending
+            has_id |= key.path == ID_PATH
+        elif key.path != ID_PATH:
+            return None
+    ids_descend = keys[-1].is_descending
+    reverse = ids_descend if reverse is None else reverse
+    if has_id and not any(field.is_multikey for field in fields[tied:]):
+        return Order(keys, fixed, tied, reverse, "read")
+    if tied < len(fields):
+        return Order(keys, fixed, tied, reverse, "sort")
+    return Order(keys, fixed, tied, reverse, "read" if is_unique or reverse == ids_descend else "turn")

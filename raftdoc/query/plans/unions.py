@@ -1,0 +1,125 @@
+"""Plans for an `$or` whose branches each have an index: the entries of all branches are merged, each document once.
+
+A branch is planned together with the conjuncts beside the `$or`. If each branch can give the requested order, the merge
+gives it too, and reads no more than a page needs. Otherwise the branches are merged in the order of ids.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Final
+
+from raftdoc.document.path import Path
+from raftdoc.query.indexes.definition import IndexDefinition
+from raftdoc.query.plans.access import Ways
+from raftdoc.query.plans.conjuncts import Conjuncts, conditions_of
+from raftdoc.query.plans.costs import Estimate, estimated_keys, set_costs
+from raftdoc.query.plans.orders import ID_FIELDS, fields_of, with_id
+from raftdoc.query.plans.plan import Plan, SortKind
+from raftdoc.query.plans.wanted import Wanted
+
+ORS_MAX: Final = 4
+"""The number of `$or`s in one conjunction that are tried."""
+BRANCHES_ESTIMATED_MAX: Final = 16
+"""After this many branches, one with the same paths as an earlier one takes its index and its estimate."""
+WORK_MAX: Final = 500_000
+"""The ranges, and the conjuncts of all branches, after which a union is given up: each branch repeats those beside
+it."""
+
+
+def unions(
+    wanted: Wanted, conjuncts: Conjuncts, indexes: Sequence[IndexDefinition], estimate: Estimate
+) -> Iterator[Plan]:
+    """Yield the plans that read the branches of an `$or`, with their estimates."""
+    is_sorted = wanted.is_ordered and wanted.sort is not None and len(with_id(wanted.sort.fields)) > 1
+    ways: list[tuple[Wanted, SortKind | None]] = [(wanted, None)] if wanted.is_ordered else []
+    if is_sorted or not wanted.is_ordered:
+        by_ids = wanted._replace(sort=None, row_count=None, skip=0, is_ordered=True, is_distinct=False)
+        ways.append((by_ids, "memory" if is_sorted else "none"))
+    for place in _ors(conjuncts):
+        for way, sort in ways:
+            branches = _Branches(way._replace(paths=None), indexes, estimate).of(conjuncts, place)
+            if branches is not None:
+                yield _union(branches, sort, needs_documents=wanted.paths != () or wanted.sort is not None)
+
+
+def _ors(conjuncts: Conjuncts) -> Iterator[int]:
+    return islice((place for place, each in enumerate(conjuncts) if each.branches), ORS_MAX)
+
+
+def _union(branches: list[Plan], sort: SortKind | None, *, needs_documents: bool) -> Plan:
+    needs_predicate = any(branch.needs_predicate for branch in branches)
+    return Plan(
+        None,
+        (),
+        True,
+        False,
+        sort or ("ids" if any(branch.sort == "ids" for branch in branches) else branches[0].sort),
+        not needs_predicate and not needs_documents,
+        all(branch.is_exact for branch in branches),
+        sum(branch.estimated_keys for branch in branches),
+        needs_predicate=needs_predicate,
+        needs_id=False,
+        branches=tuple(branches),
+    )
+
+
+class _Branches:
+    """Plans the branches of one union."""
+
+    def __init__(self, wanted: Wanted, indexes: Sequence[IndexDefinition], estimate: Estimate) -> None:
+        self._wanted = wanted
+        self._indexes = indexes
+        self._estimate = estimate
+        self._count = 0
+        self._work_left = WORK_MAX
+        self._alike: dict[frozenset[Path], Plan] = {}
+
+    def of(self, conjuncts: Conjuncts, place: int, beside: Conjuncts = ()) -> list[Plan] | None:
+        """Return plans in the wanted order for the `$or` at a place of the conjuncts. None: a branch has none."""
+        others = [*beside, *conjuncts[:place], *conjuncts[place + 1 :]]
+        plans: list[Plan] = []
+        for branch in conjuncts[place].branches:
+            found = self._of_branch(branch, others)
+            if found is None:
+                return None
+            plans += found
+        return plans
+
+    def _of_branch(self, branch: Conjuncts, others: Conjuncts) -> list[Plan] | None:
+        self._work_left -= len(branch) + len(others)
+        if self._work_left < 0:
+            return None
+        plan = self._best([*others, *branch], frozenset([each.path for each in conditions_of(branch)]))
+        if plan is not None:
+            return [plan]
+        nested = (self.of(branch, place, others) for place in _ors(branch))
+        return next((plans for plans in nested if plans is not None), None)
+
+    def _best(self, conjuncts: Conjuncts, own: frozenset[Path]) -> Plan | None:
+        """Return the cheapest plan that a condition of the branch itself narrows. `own`: the paths of these."""
+        self._count += 1
+        ways = Ways(self._wanted, conjuncts)
+        alike = self._alike.get(own) if self._count > BRANCHES_ESTIMATED_MAX else None
+        if alike is not None:
+            plans = self._usable([ways.by_id()] if alike.index is None else ways.by_index(alike.index), own)
+            if plans:
+                plans[0].estimated_keys = alike.estimated_keys
+                return plans[0]
+        plans = self._usable(ways.plans(self._indexes), own)
+        if not plans:
+            return None
+        for plan in plans:
+            plan.estimated_keys = estimated_keys(plan, self._estimate)
+        set_costs(plans, self._wanted, conjuncts)
+        best = self._alike[own] = min(plans, key=lambda plan: (plan.cost, plan.name))
+        return best
+
+    def _usable(self, plans: list[Plan], own: frozenset[Path]) -> list[Plan]:
+        self._work_left -= sum(len(plan.ranges) for plan in plans)
+        return [plan for plan in plans if plan.order is not None and plan.is_bounded and _has_one_of(plan, own)]
+
+
+def _has_one_of(plan: Plan, paths: frozenset[Path]) -> bool:
+    return any(field.path in paths for field in (ID_FIELDS if plan.index is None else fields_of(plan.index)))

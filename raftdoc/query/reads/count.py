@@ -1,0 +1,79 @@
+"""The number of documents that a request selects. It yields None as pauses."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from typing import Final
+
+from raftdoc.query.context import Context
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import entries_of
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.find import Choose, choose
+from raftdoc.query.reads.selection import Plans, Run, Selection
+
+COUNTED_KEYS: Final = 512
+"""Between two pauses: some 0.4 ms."""
+RANGE_KEYS: Final = 8
+"""To begin a range takes as long as to count this many keys."""
+
+
+def count(
+    query: Selection, reader: DocumentReader, context: Context, choose: Choose = choose
+) -> Iterator[tuple[int, Plan, Counters] | None]:
+    """Yield None as pauses, and at last the number of selected documents, without reading them if an index has it."""
+    counters = Counters(documents_max=query.documents_max, budget=context.budget)
+    plans = choose(query, reader, (), context)
+    total = yield from counted(plans, query, reader, context, counters)
+    yield total, plans.chosen, counters
+
+
+def counted(
+    plans: Plans,
+    query: Selection,
+    reader: DocumentReader,
+    context: Context,
+    counters: Counters,
+    most: int | None = None,
+) -> Generator[None, None, int]:
+    """Return the number of documents that a plan without an order finds. From `most` on, it may stop counting."""
+    plan, total = plans.chosen, 0
+    if query.filter.is_everything:
+        return reader.document_count
+    steps: Iterator[int]
+    if _has_one_key_for_each(plan):
+        steps = _key_counts(plan, reader, counters)
+    elif plan.needs_predicate:
+        steps = (row is not None for row in Run(plans, query, reader, context, counters).rows(None))
+    else:
+        steps = map(len, entries_of(plan, reader, counters))
+    for found in steps:
+        total += found
+        if most is not None and total >= most:
+            break
+        if not (found and plan.needs_predicate):
+            yield
+    return total
+
+
+def _has_one_key_for_each(plan: Plan) -> bool:
+    if not plan.is_exact or plan.branches:
+        return False
+    return plan.index is None or not plan.index.is_multikey or (plan.are_points and len(plan.ranges) == 1)
+
+
+def _key_counts(plan: Plan, reader: DocumentReader, counters: Counters) -> Iterator[int]:
+    counters.begin(plan)
+    count = work = 0
+    for first, stop in plan.ranges:
+        start: bytes | None = first
+        while start is not None:
+            keys = reader.keys(plan.index, start, stop, COUNTED_KEYS)
+            start = keys[-1] + b"\0" if len(keys) == COUNTED_KEYS else None
+            counters.keys_examined += len(keys)
+            count, work = count + len(keys), work + len(keys) + RANGE_KEYS
+            if work >= COUNTED_KEYS:
+                yield count
+                count = work = 0
+    yield count

@@ -1,0 +1,185 @@
+"""The different values at a path. It yields None as pauses.
+
+An index that has the path is read from value to value. Of equal values, such as 1 and 1.0, the shortest is answered. So
+the entries of a value are only left out once its shortest form is known.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any, Final
+
+import orjson
+
+from raftdoc.document.path import MISSING, Path, values_at
+from raftdoc.document.tagged import tag_of
+from raftdoc.document.value import JsonValue, sort_key
+from raftdoc.errors import QueryOverBudget
+from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
+from raftdoc.limits import DISTINCT_BYTES_MAX
+from raftdoc.query.context import Context
+from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING, decode_values
+from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.entries import EntryScan
+from raftdoc.query.plans.execute import Document, Rows
+from raftdoc.query.plans.intervals import behind
+from raftdoc.query.plans.key_fields import first_fields
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.selection import Run, Selection, plans_for
+from raftdoc.query.values.extent import encode_result
+
+RUN_KEYS: Final = 256
+VALUE_BYTES: Final = 32
+"""The additional size of each different value, besides its JSON: it needs some hundred bytes of memory."""
+SHORT_INTEGER: Final = 10**15
+"""Below it, a double that equals an integer is written with all its digits."""
+
+
+def distinct(
+    query: Selection, path: Path, reader: DocumentReader, context: Context
+) -> Iterator[tuple[list[JsonValue], Plan, Counters] | None]:
+    """Yield None as pauses, and at last the different values at a path, with the elements of arrays one by one.
+
+    Raises:
+        QueryOverBudget: they are larger than DISTINCT_BYTES_MAX.
+    """
+    wanted = Wanted(query.filter, paths=(path,), hint=query.hint, is_ordered=False, is_distinct=True, context=context)
+    plans = plans_for(query, reader, wanted)
+    counters = Counters(documents_max=query.documents_max, budget=context.budget)
+    values = DistinctValues()
+    if plans.chosen.values_field is None:
+        yield from _add_rows(values, Run(plans, query, reader, context, counters).rows(None), path)
+    else:
+        yield from _add_entries(values, plans.chosen, path, reader, counters)
+    for found in values.in_order():
+        yield None if found is None else (found, plans.chosen, counters)
+
+
+def _add_rows(values: DistinctValues, rows: Rows, path: Path) -> Iterator[None]:
+    for row in rows:
+        if row is None:
+            yield
+        else:
+            values.add_all(_elements(row.decoded(), path))
+
+
+def _add_entries(
+    values: DistinctValues, plan: Plan, path: Path, reader: DocumentReader, counters: Counters
+) -> Iterator[None]:
+    """Add the values of a plan's `values_field`."""
+    place = plan.values_field
+    assert plan.index is not None, plan.name
+    assert place is not None, plan.name
+    counters.begin(plan)
+    scan = EntryScan(plan, reader, counters, 2)
+    done: bytes | None = None
+    for chunk in scan.chunks(plan.ranges):
+        is_repeated = False
+        for key, id_key, exact in chunk:
+            is_repeated = done is not None and key.startswith(done)
+            if is_repeated:
+                continue
+            value, start = decode_values(key, exact)[place], len(first_fields(key, place))
+            if key[start : start + 1] in (EMPTY_ARRAY_KEY, EMPTY_ARRAY_KEY_DESCENDING):
+                done = key[: start + 1]
+            elif _is_shortest(value):
+                values.add_all([value])
+                done = first_fields(key, 1, start)
+            elif plan.index.multikey_paths[place] and (value is not MISSING or len(path) > 1):
+                # Equal elements of an array have one entry, with the form of the first.
+                yield from _add_document(values, id_key, path, reader, counters)
+            elif value is not MISSING:
+                values.add_all([value])
+        if is_repeated and done is not None and scan.last_key.startswith(done):
+            scan.leap(behind(done), 2)
+        yield
+
+
+def _add_document(
+    values: DistinctValues, id_key: bytes, path: Path, reader: DocumentReader, counters: Counters
+) -> Iterator[None]:
+    body = reader.get(id_key)
+    assert body is not None, id_key
+    counters.examine()
+    counters.budget.on_loop &= len(body) <= LARGE_DOCUMENT_BYTES
+    yield
+    values.add_all(_elements(orjson.loads(body), path))
+
+
+def _is_shortest(value: Any) -> bool:
+    """Return whether no equal value has a shorter form. The spellings of a date, an id or a binary count as one."""
+    if type(value) is dict:
+        return tag_of(value) not in (None, "$numberDecimal")
+    if type(value) is int:
+        return abs(value) < SHORT_INTEGER
+    return not value.is_integer() if type(value) is float else value is not MISSING and type(value) is not list
+
+
+class DistinctValues:
+    """Different values: each once, in its shortest form."""
+
+    def __init__(self) -> None:
+        self._values: dict[tuple[object, ...], JsonValue] = {}
+        self._byte_count = 0
+
+    def _add(self, value: JsonValue) -> None:
+        key = sort_key(value)
+        known = self._values.get(key, MISSING)
+        if known is MISSING:
+            self._values[key] = value
+            self._byte_count += len(encode_result(value)) + VALUE_BYTES
+        elif type(value) is not type(known) or type(value) is dict or type(value) is list:
+            self._values[key] = _plainer(known, value)
+
+    def add_all(self, values: Iterable[JsonValue]) -> None:
+        """Add the values of one document.
+
+        Raises:
+            QueryOverBudget: the values are larger than DISTINCT_BYTES_MAX.
+        """
+        for value in values:
+            self._add(value)
+        if self._byte_count > DISTINCT_BYTES_MAX:
+            raise QueryOverBudget(
+                f"the values are more than {DISTINCT_BYTES_MAX} bytes", pointer="/field", mongo_code=NO_DISK_USE_ALLOWED
+            )
+
+    def in_order(self) -> Iterator[list[JsonValue] | None]:
+        """Yield None as pauses, and at last the values in their order."""
+        ordered: list[JsonValue] = []
+        for found in _in_order(self._values):
+            if found is None:
+                yield None
+            else:
+                ordered.append(self._values[found])
+        yield ordered
+
+
+def _plainer(left: JsonValue, right: JsonValue) -> JsonValue:
+    """Return the shorter form of two equal values: 1, not 1.0, whichever a plan finds first."""
+    return min(left, right, key=lambda value: (len(written := encode_result(value)), written))
+
+
+def _in_order(keys: Iterable[tuple[object, ...]]) -> Iterator[tuple[object, ...] | None]:
+    """Yield the keys in their order, and None as pauses. Never sort many at once."""
+    runs, left = [], iter(keys)
+    while run := sorted(islice(left, RUN_KEYS)):
+        runs.append(run)
+        yield None
+    for count, key in enumerate(heapq.merge(*runs), 1):
+        yield key
+        if count % RUN_KEYS == 0:
+            yield None
+
+
+def _elements(document: Document, path: Path) -> Iterator[JsonValue]:
+    for reached in values_at(document, path, expand_leaf=False):
+        if isinstance(reached, list):
+            yield from reached
+        elif reached is not MISSING:
+            yield reached

@@ -1,0 +1,133 @@
+"""The documents that a request selects: the plan for them, and its run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple, TypeVar
+
+from raftdoc.errors import IndexRequired
+from raftdoc.query.context import Context
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.plans.costs import LARGE_RANGE_KEYS
+from raftdoc.query.plans.counters import Counters
+from raftdoc.query.plans.execute import Rows, Skip, run_plan
+from raftdoc.query.plans.plan import Plan
+from raftdoc.query.plans.planner import best, candidates
+from raftdoc.query.plans.position_token import KINDS_OF_INDEXES, Position
+from raftdoc.query.plans.race import race
+from raftdoc.query.plans.wanted import Wanted
+from raftdoc.query.reader import DocumentReader
+
+NO_PLAN: Final = 291
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Selection:
+    """The documents that a request selects, and the limits for answering it."""
+
+    filter: Filter
+    hint: str | None = None
+    require_index: bool = False
+    documents_max: int | None = None
+
+
+Query = TypeVar("Query", bound=Selection)
+
+
+def seen(query: Query, reader: DocumentReader) -> Query:
+    """Return the selection of a request, restricted to the documents that it may see."""
+    return query if reader.sight is None else replace(query, filter=query.filter.within(reader.sight))
+
+
+class Plans(NamedTuple):
+    chosen: Plan
+    rejected: tuple[Plan, ...]
+
+
+def plans_for(
+    query: Selection,
+    reader: DocumentReader,
+    wanted: Wanted,
+    *,
+    explains: bool = False,
+    usable: Callable[[list[Plan]], list[Plan]] | None = None,
+) -> Plans:
+    """Return the plan for a selection, and more expensive ones: all of them, with their costs, only if it `explains`.
+
+    `usable` returns the plans that the caller can take, the best first.
+
+    Raises:
+        IndexRequired: it would read the whole collection, although the request does not allow that.
+        InvalidQuery: the hint names no index that can answer the request.
+    """
+    avoids_scan = query.require_index or (query.documents_max is not None and wanted.sort is None)
+    plans = candidates(wanted, reader) if explains or avoids_scan else best(wanted, reader)
+    if avoids_scan:
+        # The cost of a scan is an estimate, but the range of an index is known.
+        plans.sort(key=lambda plan: plan.is_full_scan)
+    chosen, *rejected = plans if usable is None else usable(plans)
+    if query.require_index and chosen.is_full_scan and not query.filter.is_everything:
+        raise IndexRequired(
+            "require_index is set, but no index can be used for this query",
+            pointer="/require_index",
+            mongo_code=NO_PLAN,
+        )
+    return Plans(chosen, tuple(rejected))
+
+
+class Run:
+    """Reads as a plan says: in the promised order, unless the plan leaves that to a sort in memory."""
+
+    def __init__(
+        self,
+        plans: Plans,
+        query: Selection,
+        reader: DocumentReader,
+        context: Context,
+        counters: Counters,
+        *,
+        row_count: int | None = None,
+    ) -> None:
+        """`row_count` is the number of rows that the caller needs, with those that it skips. None: all."""
+        self._plan = plan = plans.chosen
+        self._reader = reader
+        self._counters = counters
+        self._row_count = row_count
+        # A budget for documents only makes sense if an index restricts them.
+        may_race = plans.rejected and row_count is not None and query.documents_max is None
+        self._rivals = _rivals(plans) if may_race else None
+        self._predicate = query.filter.bind(context) if plan.needs_predicate or self._rivals else None
+
+    @property
+    def plan(self) -> Plan:
+        """The plan that gave the last rows."""
+        return (self._rivals and self._counters.plan) or self._plan
+
+    def rows(self, after: Position | None, skip: Skip | None = None) -> Rows:
+        """Yield the rows of the plan after a position, without those that are skipped."""
+        reading = self._reader, self._predicate, self._counters, after
+        skip = skip or Skip()
+        is_of_index = after is not None and after.kind in KINDS_OF_INDEXES
+        if self._rivals is not None and self._row_count is not None and not is_of_index:
+            scan, index = self._rivals
+            rows = race(scan, index, *reading, row_count=self._row_count, skip=skip)
+        else:
+            rows = run_plan(self._plan, *reading, row_count=self._row_count, skip=skip)
+        return skip.rows(rows) if skip.left else rows
+
+
+def _rivals(plans: Plans) -> tuple[Plan, Plan] | None:
+    """Return a plan in the order of ids and one by an index, if either may find the first rows faster."""
+    known = (plans.chosen, *plans.rejected)
+    scan = next((plan for plan in known if plan.is_by_id and plan.order is not None), None)
+    index = next((plan for plan in known if plan.sorts_ids and plan.is_bounded and plan.sort != "memory"), None)
+    if scan is None or index is None or (plans.chosen is not scan and plans.chosen is not index):
+        return None
+    return (scan, index) if min(scan.estimated_keys, index.estimated_keys) >= LARGE_RANGE_KEYS else None
+
+
+def rows_of(query: Selection, reader: DocumentReader, context: Context, counters: Counters) -> tuple[Plan, Rows]:
+    """Return the plan of a request and its rows in any order, for updates of all matching documents."""
+    plans = plans_for(query, reader, Wanted(query.filter, hint=query.hint, is_ordered=False, context=context))
+    return plans.chosen, Run(plans, query, reader, context, counters).rows(None)
