@@ -126,7 +126,9 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
             release="0.3.0",
             disk_format=3,
             wire_version=3,
-            brings=(),
+            brings=(
+                "updates: a command does the statements of a driver up to the first that is refused (`Mode.PREFIX`)",
+            ),
         ),
     }
 )

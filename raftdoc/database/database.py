@@ -141,7 +141,7 @@ class Database:
         self._changes = ChangeSettings(directory, places, road, self._reads, self._writes, home)
         self._queries = Queries(node, self._reads, diagnostics.indexes.uses, breaker, spill)
         self.finish_steps, self.aside_if_large = self._queries.finish, self._queries.aside_if_large
-        self._updates = Updates(self._writes, self._reads, self._queries, places, self._change_at)
+        self._updates = Updates(node, self._writes, self._reads, self._queries, places, self._change_at)
         self.patch_document = places.newest(self._updates.patch)
         self._feeds = Feeds(node, directory, self._reads, router, self._queries)
         self.end_feeds = self._feeds.end

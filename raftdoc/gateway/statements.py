@@ -1,6 +1,7 @@
 """The statements of an update or a delete command: one after the other, or many at once where each names its document.
 
-There may be thousands. Those that apply can do by itself, with the id in the filter, go through the log together.
+There may be thousands. Those that apply can do by itself, with the id in the filter, go through the log together. The
+others of one document are offered to the database in batches (`database.updates.statement_batch`).
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from raftdoc.gateway.values import json_of
 from raftdoc.limits import NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import Parser
 from raftdoc.query.filters.named import named_id
-from raftdoc.statemachine.update_steps import MISSING, Flag, Mode, StepResult
+from raftdoc.statemachine.update_steps import MISSING, PREFIX_LEVEL, STEPS_MAX, Flag, Mode, StepResult
 
 Result: TypeAlias = "Changed | RaftdocError"
 
@@ -165,25 +166,45 @@ class Statements:
         is_ordered: bool,
     ) -> list[Result]:
         results: list[Result] = []
-        for statement in statements:
-            results.append(await self._run_one(command, collection, statement))
-            if is_ordered and error_in(results[-1]) is not None:
-                break
-        return results
+        may_batch = self._database.level >= PREFIX_LEVEL and self._transactions.around(command) is None
+        offer_max, alone_count, next_offer = STEPS_MAX - 1, 1, 0
+        while len(results) < len(statements) and not (is_ordered and results and error_in(results[-1]) is not None):
+            start = len(results)
+            offered = _batch(statements[start : start + 1 + offer_max])[1:] if may_batch and start >= next_offer else ()
+            done = await self._run_one(command, collection, statements[start], offered)
+            results += done
+            if offered:
+                # What is offered and not done was worked out in vain, so offers follow what has been taken.
+                offer_max = min(STEPS_MAX - 1, 2 * len(done))
+                alone_count = 1 if len(done) > 1 else min(STEPS_MAX, 2 * alone_count)
+                next_offer = start + alone_count
+        return results[: len(statements)]
 
-    async def _run_one(self, command: Command, collection: str, statement: Statement | RaftdocError) -> Result:
+    async def _run_one(
+        self,
+        command: Command,
+        collection: str,
+        statement: Statement | RaftdocError,
+        offered: tuple[Wanted, ...],
+    ) -> list[Result]:
+        """Return what became of a statement, and of those behind it that were done with it."""
         if isinstance(statement, RaftdocError):
-            return statement
+            return [statement]
         if statement.position and not statement.position % STATEMENTS_PER_TURN:
             await asyncio.sleep(0)
         command.request.check_wanted()
+        wanted = replace(statement.wanted, following=offered) if offered else statement.wanted
         try:
             request = keyed_request(command, statement.asked, statement.position)
-            return await self.change(command, collection, statement.wanted, request, statement.asked.get("hint"))
+            changed = await self.change(command, collection, wanted, request, statement.asked.get("hint"))
         except RaftdocError as error:
             if (is_for_all(error) and statement.position == 0) or ends_command(command, error, 1):
                 raise
-            return error
+            if offered and error.outcome == "unknown":
+                # Safety: those behind it may be done as well.
+                return told_of_each(command, error, 1 + len(offered), has_others=True)
+            return [error]
+        return [changed, *changed.following]
 
     async def _check_hint(self, command: Command, collection: str, wanted: Wanted, hint: object) -> None:
         """Refuse a hint that names no index, or that could narrow the write. The write chooses its index itself."""
@@ -260,6 +281,16 @@ def _item_of(wanted: Wanted, asked: Body, now_ms: int) -> BulkItem | None:
         return None
     (change,) = plan.changes()
     return BulkItem(id, step, change, plan.change_size)
+
+
+def _batch(statements: Sequence[Statement | RaftdocError]) -> tuple[Wanted, ...]:
+    """Return the first statements, as far as one command may do them together."""
+    batch = []
+    for each in statements:
+        if isinstance(each, RaftdocError) or each.wanted.multi or each.wanted.sort or each.asked.get("hint"):
+            break
+        batch.append(each.wanted)
+    return tuple(batch)
 
 
 def _makes(statements: Sequence[Statement | RaftdocError]) -> bool:

@@ -9,7 +9,8 @@ Commands that take long to apply enter the log one after the other, a few at a t
 same group is then never behind many of them. The others pass them in the queue. Only the chunks of one bulk keep their
 order: programs expect that the first of two documents with one id or unique key is created.
 
-While there is a hold, only what ends a transaction over several groups enters the log.
+While there is a hold, only what ends a transaction over several groups enters the log. While there is one for
+some documents, the other commands pass those that write them.
 """
 
 from __future__ import annotations
@@ -17,11 +18,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import compress
+from operator import not_
 from typing import Final, NamedTuple, Protocol
 
 from raftdoc.errors import DeadlineExceeded, NotLeader, OutcomeUnknown, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index, NodeId, Term
 from raftdoc.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, LONG_IN_FLIGHT_US_MAX
+from raftdoc.node.document_holds import DocumentHold
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.commands import Op, op_of, unordered_bulk_of
 from raftdoc.statemachine.locks import BUSY
@@ -93,6 +97,7 @@ class Proposals:
     added_count: int = 0
     """Since this replica came into being."""
     hold: Hold | None = None
+    document_holds: list[DocumentHold] = field(default_factory=list)
 
     def add(self, proposal: Proposal) -> None:
         self.add_patient(proposal)
@@ -116,6 +121,10 @@ class Proposals:
         held: list[Proposal] = []
         if self.hold is not None:
             queued, held = self._without_held(queued)
+        for hold in self.document_holds:
+            waits = [hold.holds(proposal.command) for proposal in queued]
+            held += compress(queued, waits)
+            queued = [*compress(queued, map(not_, waits))]
         if estimate is not None:
             queued = self._without_too_long(queued, estimate)
         self.queued += held
@@ -126,6 +135,10 @@ class Proposals:
         if self.hold is hold:
             self.hold = None
             self.is_due = bool(self.queued)
+
+    def release_documents(self, hold: DocumentHold) -> None:
+        self.document_holds.remove(hold)
+        self.is_due = bool(self.queued)
 
     def _without_held(self, queued: list[Proposal]) -> tuple[list[Proposal], list[Proposal]]:
         """Return the proposals that may enter the log in spite of a hold, and those that wait for its end.

@@ -109,6 +109,7 @@ from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.requests import PART_MARK
 from raftdoc.statemachine.update_steps import (
     ATOMIC_STEPS_MAX,
+    PREFIX_LEVEL,
     STEPS_MAX,
     UPDATED_LEVEL,
     Aim,
@@ -374,7 +375,7 @@ def write_many(
         raise TooLarge("one command", limit=steps_max, unit="documents", came=len(steps))
     fields = collection, tuple(changes), tuple(steps), int(mode), resume, bytes_max
     needs = 2 if mode == Mode.ORDERED_PAST_MISSING else max(map(_level_of, steps), default=LEVEL_MIN)
-    return _encode(Op.WRITE_MANY, idempotency, *fields, needs=needs)
+    return _encode(Op.WRITE_MANY, idempotency, *fields, needs=PREFIX_LEVEL if mode == Mode.PREFIX else needs)
 
 
 def transaction(

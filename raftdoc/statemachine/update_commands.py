@@ -322,6 +322,11 @@ def write_many(target: DatabaseSlice, command: Command) -> Outcome:
     time_ms = target.staged.time_ms
     run = Run(target, fields.collection, fields.changes, bytes_max=fields.bytes_max)
     steps = [(run, step) for step in fields.steps]
+    if fields.mode == Mode.PREFIX:
+        results = [result for result in _do_steps(steps, mode=Mode.PREFIX, limit=LIMIT_OF_CHUNK) if result.code == OK]
+        if steps and not results:
+            raise Undecided(Outcome(STALE.code, time_ms=time_ms))
+        return _many(results, fields.resume, time_ms)
     if fields.mode != Mode.ATOMIC:
         limit = LIMIT_OF_CHUNK
         if fields.resume is None:

@@ -53,6 +53,8 @@ ESCAPING_LEVEL: Final = 2
 NO_CHANGE: Final = -1
 UPDATED_LEVEL: Final = 2
 """From this level on, there are steps of the kind UPDATED."""
+PREFIX_LEVEL: Final = 3
+"""From this level on, there is `Mode.PREFIX`."""
 MISSED: Final = frozenset({"precondition_failed", "document_not_found"})
 """The codes for a step whose document was written after it was found. The proposer examines the document again."""
 
@@ -90,6 +92,9 @@ class Mode(IntEnum):
     """No step is done."""
     ORDERED_PAST_MISSING = 3
     """The steps after it are not done, unless it was refused because its document does not exist. From level 2 on."""
+    PREFIX = 4
+    """The steps after it are not done, and it has no result. If it is the first one, the command has no final outcome:
+    nothing is remembered. From level 3 on."""
 
     @property
     def is_ordered(self) -> bool:

@@ -139,13 +139,17 @@ def _decode_collection(value: Plain) -> CollectionInfo:
 
 def _encode_changed(changed: Changed) -> Plain:
     members = {field.name: getattr(changed, field.name) for field in fields(changed)}
+    # Nodes below level 3 do not know this member.
+    if following := members.pop("following"):
+        members["following"] = [_encode_changed(each) for each in following]
     return members | {"errors": [(refused.id, encode_fault(refused.error)) for refused in changed.errors]}
 
 
 def _decode_changed(value: Plain) -> Changed:
     refused = [RefusedUpdate(_with_lists(id_), decode_fault(*fault)) for id_, fault in value.pop("errors")]
     value["upserted_id"] = _with_lists(value["upserted_id"])
-    return Changed(**value, errors=refused)
+    following = [_decode_changed(each) for each in value.pop("following", ())]
+    return Changed(**value, errors=refused, following=following)
 
 
 def _decode_fate(value: Plain) -> Fate:
@@ -175,12 +179,25 @@ def _decode_query(arguments: Sequence[Any]) -> Sequence[Any]:
 
 def _encode_wanted(arguments: Sequence[Any]) -> Plain:
     collection, wanted = arguments
-    return collection, {field.name: getattr(wanted, field.name) for field in fields(wanted)}
+    return collection, _members_of(wanted)
+
+
+def _members_of(wanted: Wanted) -> Plain:
+    members = {field.name: getattr(wanted, field.name) for field in fields(wanted)}
+    # Nodes below level 3 do not know this member.
+    if following := members.pop("following"):
+        members["following"] = [_members_of(each) for each in following]
+    return members
 
 
 def _decode_wanted(arguments: Sequence[Any]) -> Sequence[Any]:
     collection, members = arguments
-    return collection, Wanted(**(members | {"answer": Answer(members["answer"])}))
+    return collection, _wanted_of(members)
+
+
+def _wanted_of(members: Plain) -> Wanted:
+    following = tuple([_wanted_of(each) for each in members.get("following", ())])
+    return Wanted(**(members | {"answer": Answer(members["answer"]), "following": following}))
 
 
 def _encode_feed(arguments: Sequence[Any]) -> Plain:

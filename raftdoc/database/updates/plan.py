@@ -79,6 +79,9 @@ class Wanted:
     """For one document: the key also remembers a refusal that a node has decided outside the log."""
     refusal: str | None = None
     """For one document: why the write cannot be done now. If an earlier attempt has an outcome, that one counts."""
+    following: tuple[Wanted, ...] = ()
+    """For one document: the caller's next statements, each also for one, without an answer. Some of them may be done
+    with this one (`statement_batch`). Only from level 3 on."""
 
     def check_not_refused(self) -> None:
         if self.refusal is not None:
@@ -151,7 +154,7 @@ class Plan:
 
     @cached_property
     def _encoded(self) -> list[EncodedChange]:
-        return self.changes()
+        return self.changes(has_revisions=True)
 
     @property
     def change_size(self) -> int:
@@ -234,18 +237,30 @@ class Plan:
         else:
             self.shown(self.changed(found.document), before=found.document)
 
-    def changes(self) -> list[EncodedChange]:
-        """Return the changes that the steps of this plan refer to."""
+    def changes(self, *, has_revisions: bool = False) -> list[EncodedChange]:
+        """Return the changes that the steps of this plan refer to. `has_revisions`: each step expects one."""
         if not self.runs_at_apply:
             return []
-        guard = self.wanted.filter if self._has_portable_filter and not self._key_says_all else None
+        # Where the key or the revision of a step leaves nothing to the filter, no replica has to parse and match it.
+        is_settled = has_revisions or only_names_id(self.wanted.filter)
+        uses_position = self._update is not None and self._update.uses_position
+        guard = self.wanted.filter if self._has_portable_filter and (uses_position or not is_settled) else None
         body = {} if self._update is None else self.wanted.update
         return [update_steps.change(ChangeKind.UPDATE, body, array_filters=self.wanted.array_filters, guard=guard)]
 
     @property
-    def _key_says_all(self) -> bool:
-        """Whether the key of a step leaves nothing to the filter. Then no replica has to parse and match it."""
-        return only_names_id(self.wanted.filter) and not (self._update is not None and self._update.uses_position)
+    def can_be_guarded(self) -> bool:
+        """Whether apply can change a document that was found, whatever became of it, as long as the filter matches."""
+        is_by_filter_alone = self.sort is None and self.wanted.if_match is None and not self.has_to_be_shown_first
+        return is_by_filter_alone and self.runs_at_apply and self._has_portable_filter
+
+    def guarded_step(self, key: bytes) -> Step:
+        """Return the step for a document that others write too. Only if the plan `can_be_guarded`."""
+        return update_steps.delete(key, change=0) if self._update is None else update_steps.update(key)
+
+    def is_rival_for(self, document: dict[str, JsonValue]) -> bool:
+        """Return whether the filter matches a document, if the loop can tell that at once."""
+        return self.is_brief and self.filter.matches(document)
 
     def by_id_step(self) -> Step | None:
         """Return the step that does everything at apply, if the filter has the id and all of it can be checked

@@ -18,6 +18,7 @@ from raftdoc.statemachine.outcome import Idempotency, Outcome, RequestRecord
 from raftdoc.statemachine.update_steps import MISSED, StepResult
 
 LEVEL_1_FIELDS: Final = 6
+LEVEL_2_FIELDS: Final = 11
 _NOBODY: Final = b"\0" * 16
 
 
@@ -46,10 +47,14 @@ class Resume(NamedTuple):
     """Where nothing is matched in the end, a document is made."""
     life: int | None = None
     """The life of the collection that was searched. `after` means nothing in another one that gets its name."""
+    statements: tuple[bytes | None, ...] | None = None
+    """Of a `statement_batch`, for each statement: None if it has no step, else the JSON of the id that it makes or
+    nothing. Since level 3."""
 
     def encode(self, level: int) -> bytes:
-        """Return what is recorded; at level 1 without what came later."""
-        encoded: bytes = msgpack.packb(tuple(self) if level >= 2 else self[:LEVEL_1_FIELDS])
+        """Return what is recorded; without what came after this level."""
+        count = LEVEL_1_FIELDS if level < 2 else LEVEL_2_FIELDS if self.statements is None else len(self)
+        encoded: bytes = msgpack.packb(self[:count])
         return encoded
 
 

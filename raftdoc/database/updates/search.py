@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Generator, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from typing import Final, NamedTuple, TypeAlias
 
 import orjson
 
@@ -27,7 +27,7 @@ from raftdoc.query.indexes.keys import IndexKeyMaker
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.find import FindQuery, FoundPage, Selection, find, rows_of
+from raftdoc.query.reads.find import FindQuery, Selection, choose, ordered_rows, projected, rows_of
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
 from raftdoc.statemachine.reader import collection_life
 from raftdoc.statemachine.update_steps import Step, StepKind
@@ -65,6 +65,23 @@ class _Ids(NamedTuple):
     total: int
 
 
+Match: TypeAlias = tuple[bytes, bytes]
+"""The id key and the JSON of a document."""
+
+
+def first_match(
+    plan: Plan, reader: DocumentReader, context: Context, counters: Counters
+) -> Generator[None, None, Match | None]:
+    """Yield pauses, and return the first document by the sort of a plan, or by id. It reads nothing behind that."""
+    query = FindQuery(filter=plan.filter, sort=plan.sort, limit=1)
+    _, rows = ordered_rows(choose(query, reader), query, reader, context, counters)
+    for row in rows:
+        if row is not None:
+            return row.position.id_key, projected(row, query, context)
+        yield None
+    return None
+
+
 class Search:
     """The documents of one collection that match a plan."""
 
@@ -96,8 +113,10 @@ class Search:
         self.total = 0
         """How many documents are gone through, about; known after the first batch."""
 
-    async def first(self) -> Found | None:
+    async def first(self, before_reading: Callable[[bytes], Awaitable[None]] | None = None) -> Found | None:
         """Return the document to change: the first by the plan's sort, or any; None if no document matches.
+
+        `before_reading` gets the id key that the query has found, before the current version is read.
 
         Raises:
             NotFound: there is no such collection.
@@ -105,23 +124,22 @@ class Search:
             PreconditionFailed: it has not the revision that it has to have.
             Overtaken: the caller has to search again.
         """
-        query = FindQuery(filter=self._plan.filter, sort=self._plan.sort, limit=1)
-
-        def work(reader: DocumentReader, context: Context) -> Generator[FoundPage | None, None, None]:
-            # What is found is judged by the plan. A document that is due only since then would be found for ever.
-            context.now = self._plan.context.now
-            yield from find(query, reader, context)
-
         while True:
-            page = await self._queries.run(
-                self._request, self._database, self._collection, work, max_time_ms=None, asked=self._plan.wanted.filter
+            (match,) = await self._queries.run(
+                self._request,
+                self._database,
+                self._collection,
+                self._first_work,
+                max_time_ms=None,
+                asked=self._plan.wanted.filter,
             )
-            if not page.documents:
+            if match is None:
                 if self.placed_by is not None:
                     await self._barrier()
                 return None
-            queried = page.documents[0]
-            key = id_key((await self._queries.aside_if_large(len(queried), orjson.loads, queried))["_id"])
+            key, queried = match
+            if before_reading is not None:
+                await before_reading(key)
             stored = self._stored(await self._barrier(), [key])
             for found in await self._judge_all(stored, queried):
                 if stored[0].body != queried and await self._queries.aside_if_large(
@@ -131,6 +149,13 @@ class Search:
                     raise Overtaken
                 return self._checked(found)
             await self.turn()
+
+    def _first_work(
+        self, reader: DocumentReader, context: Context
+    ) -> Generator[tuple[Match | None] | None, None, None]:
+        # What is found is judged by the plan. A document that is due only since then would be found for ever.
+        context.now = self._plan.context.now
+        yield ((yield from first_match(self._plan, reader, context, Counters(budget=context.budget))),)
 
     async def next_batch(self, after: bytes | None, bounds: Bounds) -> tuple[list[Found], bytes | None]:
         """Return the next ones behind an id key, as many as the bounds allow; and where to go on.

@@ -7,7 +7,7 @@ the outcome may be that of an earlier attempt, which found other documents.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -21,6 +21,7 @@ from raftdoc.database.requests import Request
 from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Found, Plan
 from raftdoc.database.updates.progress import Resume, missed, operation_id, resume_of
+from raftdoc.database.updates.reservation import Reservation
 from raftdoc.database.updates.rivals import Rivals
 from raftdoc.database.updates.search import Bounds, Overtaken, Replaced, Search
 from raftdoc.database.writes.bulk import chunk_key
@@ -40,6 +41,8 @@ from raftdoc.errors import (
     TooLarge,
 )
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, COMMAND_BYTES_MAX, MIB, NS_PER_S
+from raftdoc.query.filters.named import named_id
+from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.requests import is_chunk
@@ -52,7 +55,6 @@ from raftdoc.statemachine.update_steps import (
     Flag,
     Mode,
     Step,
-    StepKind,
     decode_results,
     reason_of,
 )
@@ -102,6 +104,9 @@ class Changed:
     time_ms: int = 0
     operation: str | None = None
     """Of an update in chunks under a key: what tells how far it is."""
+    following: list[Changed] = field(default_factory=list)
+    """Of the caller's next statements that were done with this one. An earlier attempt may have done them, also if
+    this one has not offered any. The caller must not do them again."""
 
     def note(self, outcome: Outcome) -> None:
         """Take in what is the same for all of one outcome: one that is no replay makes the whole none."""
@@ -119,6 +124,7 @@ class UpdateTask:
         long_changes: LongChanges,
         queries: Queries,
         rivals: Rivals,
+        reservation: Reservation,
         search: Search,
         request: Request,
         database: str,
@@ -129,6 +135,7 @@ class UpdateTask:
         self._long_changes = long_changes
         self._queries = queries
         self._rivals = rivals
+        self._reservation = reservation
         self._shares: Rivals | None = None
         self._request = request
         self._database = database
@@ -142,6 +149,9 @@ class UpdateTask:
         """The documents of the present chunk, by their id keys."""
         self.is_overtaken = False
         """It tries again, because another write has changed what it found."""
+        self._has_turn = self._has_lost_guard = False
+        self._tried_key: bytes | None = None
+        """The document that it has last tried to change in its turn."""
 
     # One document ---------------------------------------------------------------------------------
 
@@ -153,15 +163,30 @@ class UpdateTask:
             return await self._modify(step, aim=Aim.FILTERED)
         changed = await self._change_first()
         self.is_overtaken = changed is None
-        changed = changed or await change_elsewhere()
-        if changed is None:
-            async with self._rivals.turn(self._database, self._collection, self._request.deadline_ns):
-                while changed is None:
-                    changed = await self._change_first()
-        return changed
+        if changed is None and self._plan.can_be_guarded:
+            changed = await self._change_first()
+        return changed or await change_elsewhere() or await self._change_in_turn()
+
+    async def _change_in_turn(self) -> Changed:
+        id = named_id(self._plan.wanted.filter)
+        async with self._rivals.turn(
+            self._database,
+            self._collection,
+            self._request.deadline_ns,
+            key=b"" if id is None else id_key(id),
+            wants=self._wants,
+        ):
+            self._has_turn = True
+            while (changed := await self._change_first()) is None:
+                pass
+            return changed
+
+    def _wants(self, document: dict[str, Any]) -> bool:
+        # Writers of one counter lose no guard. If they kept each other waiting, their queue would never end.
+        return (self._has_lost_guard or not self._plan.can_be_guarded) and self._plan.is_rival_for(document)
 
     async def _change_first(self) -> Changed | None:
-        """Change the first document that matches; return None if another write changed it first."""
+        """Change the first document that matches; return None if another write changed it first, or is about to."""
         try:
             self._plan.wanted.check_not_refused()
             found = await self._first()
@@ -179,7 +204,7 @@ class UpdateTask:
             return await self._record_nothing()
         try:
             if step is not None:
-                return await self._modify(step, aim=Aim.FOUND)
+                return await self._modify_found(step)
             if made is not None:
                 return await self._make_first(*made)
             named = self._plan.wanted.named
@@ -193,6 +218,29 @@ class UpdateTask:
             # The search checks the conditions of the caller.
             return None
 
+    async def _modify_found(self, step: Step) -> Changed | None:
+        """Do the step for a document that was found; return None if its guard does not match any more."""
+        subject = self._database, self._collection, step[1]
+        self._reservation.admit([step])
+        self._rivals.writing.add(subject)
+        try:
+            return await self._modify(step, aim=Aim.FOUND)
+        except NotFound as error:
+            if error.what != "document" or error.replayed:
+                raise
+            self._has_lost_guard = True
+            return None
+        finally:
+            self._rivals.writing.discard(subject)
+
+    async def _reserve_if_busy(self, key: bytes) -> None:
+        """Reserve a document that is still the first, although another write has changed it."""
+        if key == self._tried_key:
+            await self._reservation.take([key])
+        else:
+            self._reservation.release()
+        self._tried_key = key
+
     async def _make_first(self, step: Step, id_: DocumentId) -> Changed | None:
         """Create the document of an upsert whose filter matched nothing; return None if another write has created
         it."""
@@ -205,7 +253,8 @@ class UpdateTask:
 
     async def _first(self) -> Found | None:
         try:
-            return await self._search.first()
+            is_by_revision = self._has_turn and not self._plan.can_be_guarded
+            return await self._search.first(self._reserve_if_busy if is_by_revision else None)
         except NotFound as error:
             if not self._creates_collection(error):
                 raise
@@ -318,6 +367,7 @@ class UpdateTask:
                 tried_count = len(left)
                 async with AsyncExitStack() as turn:
                     resume, left = await self._change_chunk(resume, left, turn)
+                self._reservation.release()
                 # Large documents are left for the next chunk too, but they become fewer.
                 self.is_overtaken = 0 < tried_count <= len(left)
             if not self._plan.wanted.upsert or changed.matched or changed.upserted_id is not None:
@@ -335,6 +385,8 @@ class UpdateTask:
                 deadline_ns = self._request.deadline_ns
                 await turn.enter_async_context(self._shares.turn(self._database, self._collection, deadline_ns))
             if left:
+                if self.is_overtaken:
+                    await self._reservation.take(left)
                 found, unread = await self._search.again(left, CHUNK_RESULT_BYTES)
                 after, is_last = before.after, before.is_last
             else:
@@ -361,6 +413,7 @@ class UpdateTask:
     async def _send_chunk(
         self, steps: list[Step], resume: Resume, key: Idempotency | None, refused: list[RefusedUpdate]
     ) -> tuple[Resume, list[bytes]]:
+        self._reservation.admit(steps)
         outcome = await self._write(self._chunk_command(steps, resume, key, Mode.UNORDERED))
         reached = self._take_in(outcome, refused)
         # A retry that searched and sent each chunk again would use up its time before it got to new ones.
@@ -634,13 +687,27 @@ class UpdateTask:
             raise error
 
     async def _step(self, found: Found) -> Step:
+        """Return the step for the one document.
+
+        Raises:
+            Overtaken: another writer is writing it, or has waited for it.
+        """
+        subject = self._database, self._collection, found.key
+        document = found.document if found.size <= LARGE_DOCUMENT_BYTES else None
+        if not self._has_turn and self._rivals.is_wanted(subject, document):
+            raise Overtaken
+        is_written = subject in self._rivals.writing
+        if (is_written or self.is_overtaken) and self._plan.can_be_guarded:
+            return self._plan.guarded_step(found.key)
+        if is_written and not self._has_turn:
+            raise Overtaken
         (step,) = await self._search.steps([found], COMMAND_BYTES_MAX)
         return _checked(step)
 
     def _changes_of(self, steps: Sequence[Step]) -> list[EncodedChange]:
         """Return the changes that these steps need. A large new document and its update do not fit into one command."""
-        has_results_only = all(step[0] in (StepKind.REPLACE, StepKind.UPDATED) for step in steps)
-        return [] if has_results_only else self._plan.changes()
+        using = [step for step in steps if update_steps.change_of(step) is not None]
+        return self._plan.changes(has_revisions=all(step[2] is not None for step in using)) if using else []
 
     def _next_key(self) -> Idempotency | None:
         key = chunk_key(self._request.idempotency, self._number)
@@ -677,6 +744,10 @@ async def change_of_one(queries: Queries, outcome: Outcome, plan: Plan) -> Chang
 def _change_of_one(outcome: Outcome, plan: Plan) -> Changed:
     changed, data = Changed(), outcome.data
     changed.note(outcome)
+    if is_chunk(outcome) and (statements := resume_of(outcome).statements) is not None:
+        first, *following = _changes_of_batch(outcome, statements)
+        first.following = following
+        return first
     if "results" in data:
         for result in decode_results(data["results"]):
             answer = orjson.loads(data["answer"])
@@ -701,6 +772,22 @@ def _change_of_one(outcome: Outcome, plan: Plan) -> Changed:
         with applied():
             changed.document = plan.shown(data["document"])
     return changed
+
+
+def _changes_of_batch(outcome: Outcome, statements: Sequence[bytes | None]) -> Iterator[Changed]:
+    """Yield what became of the statements of a `statement_batch` that are done."""
+    results = iter(decode_results(outcome.data["results"]))
+    for upserted in statements:
+        changed = Changed(replayed=outcome.replayed, time_ms=outcome.time_ms)
+        if upserted is not None:
+            if (result := next(results, None)) is None:
+                return
+            changed.revision = result.revision
+            if upserted:
+                changed.upserted_id = orjson.loads(upserted)
+            else:
+                changed.matched, changed.modified = 1, int(bool(result.flags))
+        yield changed
 
 
 def refusal_of_all(changed: Changed, key: Idempotency | None) -> RaftdocError:

@@ -11,7 +11,9 @@ the recorded outcomes that say how far the first attempt came: where to go on, a
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import Final, TypeAlias
 
 from raftdoc.database.access.permits import judged, narrowed
@@ -19,20 +21,23 @@ from raftdoc.database.places import Places
 from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
+from raftdoc.database.updates import statement_batch
 from raftdoc.database.updates.long_changes import LongChanges, Modification
 from raftdoc.database.updates.plan import Plan, Wanted
+from raftdoc.database.updates.reservation import Reservation
 from raftdoc.database.updates.rivals import BEHIND_PARTS, Rivals, name_rivals
 from raftdoc.database.updates.search import Search
-from raftdoc.database.updates.task import CHUNK_BYTES, Changed, UpdateTask
+from raftdoc.database.updates.task import CHUNK_BYTES, Changed, UpdateTask, change_of_one
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, JsonValue, id_key
-from raftdoc.errors import DeadlineExceeded
+from raftdoc.errors import Cancelled, DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
 from raftdoc.ids import GroupId, NodeId
+from raftdoc.node.node import Node
 from raftdoc.query.filters.named import named_id
 from raftdoc.query.plans.brevity import is_long as is_long_request
 from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_steps import Aim, Answer, ChangeKind
+from raftdoc.statemachine.update_steps import PREFIX_LEVEL, Aim, Answer, ChangeKind, Mode
 
 SPEC_PARTS_MAX: Final = 500
 """Of the filter and the update of a request that is parsed on the loop: some 3 ms."""
@@ -42,7 +47,10 @@ ChangeAt: TypeAlias = Callable[[NodeId, GroupId, Request, str, str, Wanted], Awa
 
 
 class Updates:
-    def __init__(self, writes: Writes, reads: Reads, queries: Queries, places: Places, change_at: ChangeAt) -> None:
+    def __init__(
+        self, node: Node, writes: Writes, reads: Reads, queries: Queries, places: Places, change_at: ChangeAt
+    ) -> None:
+        self._node = node
         self._places = places
         self._writes = writes
         self._change_at = change_at
@@ -83,9 +91,24 @@ class Updates:
         plan = await self.plan(request, database, collection, wanted)
         id = None if request.part is None else named_id(wanted.filter)
         placed_by = None if id is None else id_key(id)
+        if wanted.following and placed_by is None and self._writes.level >= PREFIX_LEVEL:
+            changed = await self._change_together(request, database, collection, plan)
+            if changed is not None:
+                return changed
+            wanted = replace(wanted, following=())
+        reservation = Reservation(self._node, self._reads, request, database, collection)
         search = Search(self._queries, self._reads, request, database, collection, plan, placed_by)
         task = UpdateTask(
-            self._writes, self._long_changes, self._queries, self._rivals, search, request, database, collection, plan
+            self._writes,
+            self._long_changes,
+            self._queries,
+            self._rivals,
+            reservation,
+            search,
+            request,
+            database,
+            collection,
+            plan,
         )
         try:
             if not wanted.multi:
@@ -99,6 +122,41 @@ class Updates:
             if task.is_overtaken:
                 name_rivals(error)
             raise
+        finally:
+            reservation.release()
+
+    async def _change_together(self, request: Request, database: str, collection: str, first: Plan) -> Changed | None:
+        """Do a statement and some of those that follow it by one command. None: the statement has to be done alone."""
+        following = (
+            Plan(_permitted(request, database, collection, wanted), *self._moment(request, number))
+            for number, wanted in enumerate(first.wanted.following, 1)
+        )
+        work = partial(statement_batch.decide, chain([first], following))
+        try:
+            decided = await self._queries.run(request, database, collection, work, max_time_ms=None)
+        except (NotFound, DeadlineExceeded, Cancelled, Unavailable):
+            # Alone, the statement meets this too, and knows what an earlier attempt means for it.
+            return None
+        decided = statement_batch.with_revisions(
+            decided, partial(self._reads.stored_here, request, database, collection)
+        )
+        if len(decided) < 2:
+            return None
+        command = commands.write_many(
+            collection,
+            [one.step for one in decided if one.step is not None],
+            mode=Mode.PREFIX,
+            resume=statement_batch.resume_of_batch(decided).encode(PREFIX_LEVEL),
+            idempotency=request.idempotency,
+        )
+        try:
+            outcome = await self._writes.write(request, database, command, collection=collection)
+        except RaftdocError as error:
+            # A refusal that the key remembers is that of the statement alone, which knows its names.
+            if isinstance(error, PreconditionFailed) or error.replayed:
+                return None
+            raise
+        return await change_of_one(self._queries, outcome, first)
 
     async def _change_at_leader(
         self, request: Request, database: str, collection: str, wanted: Wanted
@@ -121,11 +179,20 @@ class Updates:
         Raises:
             InvalidQuery: what is wanted cannot be understood.
         """
-        if request.caller is not None:
-            filter_ = narrowed(request, database, collection, wanted.filter, tells=wanted.tells)
-            wanted = wanted.narrowed_to(filter_)
-        now_ms, seed = request.now_ms or self._reads.wall_ms(), self._reads.now_ns()
+        wanted = _permitted(request, database, collection, wanted)
+        now_ms, seed = self._moment(request)
         is_long = is_long_request(
             [wanted.filter, wanted.update, wanted.array_filters, wanted.projection], SPEC_PARTS_MAX
         )
         return await self._queries.aside(Plan, wanted, now_ms, seed) if is_long else Plan(wanted, now_ms, seed)
+
+    def _moment(self, request: Request, number: int = 0) -> tuple[int, int]:
+        """Return the time and the seed for a plan of a request."""
+        return request.now_ms or self._reads.wall_ms(), self._reads.now_ns() + number
+
+
+def _permitted(request: Request, database: str, collection: str, wanted: Wanted) -> Wanted:
+    """Return what is wanted, for the documents that the caller of a request may change."""
+    if request.caller is None:
+        return wanted
+    return wanted.narrowed_to(narrowed(request, database, collection, wanted.filter, tells=wanted.tells))

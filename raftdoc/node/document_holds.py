@@ -1,0 +1,38 @@
+"""Keeps the writes of a few documents out of the log for a moment, so that a change by revision can be the next one.
+
+The leader looks into each queued command, and does not decode it for that. So it may also hold a command that only
+has the same bytes, which costs that command a few milliseconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgpack
+
+from raftdoc.statemachine.commands import Op, op_of, unordered_bulk_of
+
+HELD_OPS: Final = frozenset({Op.PUT, Op.PUT_IF, Op.DELETE, Op.MODIFY, Op.WRITE_MANY, Op.TRANSACTION, Op.PREPARE})
+
+
+class DocumentHold:
+    __slots__ = ("_admitted", "_collection", "_keys")
+
+    def __init__(self, collection: str, id_keys: Iterable[bytes]) -> None:
+        self._collection: bytes = msgpack.packb(collection)
+        self._keys: list[bytes] = [msgpack.packb(key) for key in id_keys]
+        self._admitted: bytes | None = None
+
+    def admit(self, id_key: bytes, revision: int) -> None:
+        """Let a command pass that expects this revision of a document."""
+        self._admitted = msgpack.packb(id_key) + msgpack.packb(revision)
+
+    def holds(self, command: bytes) -> bool:
+        """Return whether a command has to wait."""
+        if self._collection not in command or not any(key in command for key in self._keys):
+            return False
+        if self._admitted is not None and self._admitted in command:
+            return False
+        # The later chunks of an unordered bulk must not pass an earlier one.
+        return op_of(command) in HELD_OPS and unordered_bulk_of(command) is None

@@ -1,0 +1,85 @@
+"""Statements by filters that share a command of the log do what they do one by one, and do it once."""
+
+from __future__ import annotations
+
+from itertools import chain
+from random import Random
+from typing import Any
+from uuid import UUID
+
+import pytest
+from bson import Binary, Int64
+from pymongo import UpdateOne
+from world import World
+
+from raftdoc.gateway import statements
+from raftdoc.gateway.server import GatewayServer
+
+from .wire import Wire
+
+KEYED = {"lsid": {"id": Binary(UUID(int=7).bytes, 4)}, "txnNumber": Int64(1)}
+
+
+def some_update(random: Random, number: int) -> dict[str, Any]:
+    code, other = random.randrange(8), random.randrange(8)
+    made = {"$setOnInsert": {"_id": random.randrange(1000) * 100 + number}}
+    update = random.choices(
+        [{"$inc": {"n": 1}}, {"$set": {"code": other}}, {"$set": {"n": 1}}, {"$push": {"n": 1}}], [6, 3, 3, 1]
+    )[0]
+    filter = random.choice([{"code": code}, {"code": code, "n": 1}, {"n": {"$gt": code % 3}}])
+    return {"q": filter, "u": update | made, "upsert": random.random() < 0.6}
+
+
+def told(answer: dict[str, Any]) -> tuple[int, int, list[Any], list[Any]]:
+    upserted = [each["_id"] for each in answer.get("upserted", ())]
+    return answer["n"], answer.get("nModified", 0), upserted, [each["code"] for each in answer.get("writeErrors", ())]
+
+
+@pytest.mark.parametrize("ordered", [True, False])
+@pytest.mark.parametrize("options", [{}, {"parts": 2}], ids=["one part", "two parts"])
+async def test_a_bulk_does_what_its_statements_do_one_by_one(
+    world: World, gateway: GatewayServer, client: Any, options: Any, ordered: bool
+) -> None:
+    await world.database("n1").create_database(world.request(), "shop", options)
+    wire, random = await Wire.open(gateway.port), Random(1)
+    for name in ("bulk", "alone"):
+        await client.shop[name].create_index("code", unique=True)
+    for turn in range(6):
+        command, member, given = "update", "updates", [some_update(random, number) for number in range(30)]
+        if turn % 3 == 2:
+            command, member, given = "delete", "deletes", [{"q": each["q"], "limit": 1} for each in given[:8]]
+        answers = []
+        for statement in given:
+            answers.append(told(await wire.command("shop", **{command: "alone", member: [statement]})))
+            if ordered and answers[-1][3]:
+                break
+        counts, modified, upserted, errors = zip(*answers, strict=True)
+        answer = await wire.command("shop", **{command: "bulk", member: given}, ordered=ordered)
+        assert told(answer) == (sum(counts), sum(modified), [*chain(*upserted)], [*chain(*errors)])
+        assert await client.shop.bulk.find().to_list() == await client.shop.alone.find().to_list()
+    await wire.close()
+
+
+async def test_upserts_by_a_key_share_entries_of_the_log(world: World, orders: Any) -> None:
+    await orders.create_index("code", unique=True)
+    (*_, replica) = world.node("n1").replicas.values()
+    before = replica.machine.applied_index
+    done = await orders.bulk_write([UpdateOne({"code": n % 200}, {"$inc": {"n": 1}}, upsert=True) for n in range(256)])
+    assert (done.upserted_count, done.modified_count) == (200, 56)
+    assert replica.machine.applied_index - before == 2
+
+
+@pytest.mark.parametrize("sizes", [(128, 128), (128, 1), (1, 128), (7, 5)])
+async def test_a_retry_that_makes_other_batches_does_nothing_twice(
+    gateway: GatewayServer, orders: Any, monkeypatch: pytest.MonkeyPatch, sizes: tuple[int, int]
+) -> None:
+    await orders.create_index("code", unique=True)
+    updates = [{"q": {"code": n % 15}, "u": {"$inc": {"n": 1}}, "upsert": n != 3} for n in range(30)]
+    updates[20]["u"] = {"$push": {"n": 1}}
+    wire, answers = await Wire.open(gateway.port), []
+    for size in sizes:
+        monkeypatch.setattr(statements, "STEPS_MAX", size)
+        answers.append(await wire.command("shop", update="orders", updates=updates, ordered=False, **KEYED))
+    assert told(answers[0]) == told(answers[1])
+    assert sorted([each["n"] async for each in orders.find()]) == [1, 1, *[2] * 13]
+    await wire.close()
