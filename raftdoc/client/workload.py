@@ -43,7 +43,7 @@ class Target(NamedTuple):
         try:
             parts = parse_url(url)
         except ValueError as error:
-            raise ValueError(f"the address is not {error}") from None
+            raise ValueError(f"the address is not a URL of a node: it must be {error}") from None
         if parts.is_tls != (tls is not None):
             raise ValueError(f"{url!r} is not a URL such as http://127.0.0.1:8101")
         return cls(parts.host, parts.port, fields, tls, part, parts.prefix)

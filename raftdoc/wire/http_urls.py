@@ -10,7 +10,7 @@ DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 OWN_SEGMENTS: Final = ("v1", "ui")
 """Paths of the node itself begin with these, so a prefix cannot."""
 _PREFIX: Final = re.compile(r"(?:/(?!\.\.?(?:/|\Z))[A-Za-z0-9._~-]+)*")
-_FORM: Final = "a URL such as http://host:port"
+_FORM: Final = "http://host:port or https://host:port"
 
 
 class NodeUrl(NamedTuple):
