@@ -8,7 +8,6 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftdoc.cli.commands import (
@@ -59,6 +58,8 @@ NOTE_S: Final = 5.0
 """How long one has to wait at least between two notes of how far a copy has come."""
 LAST_LOOK_S: Final = 5.0
 """How long a finished copy waits for its database. The application pauses meanwhile."""
+ADVICE_S: Final = 2.0
+"""The same, to learn whether the database has a schedule of backups."""
 RENAME: Final = "rename"
 REMAKING: Final = frozenset({"drop", RENAME})
 """Another collection has the name then, in the copy without what it has to have."""
@@ -142,14 +143,13 @@ async def _copy(arguments: argparse.Namespace, progress: Progress) -> None:
         TellingClient(urls_of(there), options_of(there)) as target,
     ):
         await _check_login(target, there)
-        place = await _place_of_backups(source, arguments.database)
         new, until = NewDatabase(target, arguments.name), _until_signal if arguments.follow else None
         try:
             with new.advising():
                 count = await fill(source, arguments.database, new, progress, arguments.parts, follow_until=until)
             progress.say("")
             tell(f"{arguments.name}: {counted(count, 'document')}, as {arguments.database} was a moment ago")
-            if place is not None:
+            if (place := await _place_of_backups(source, arguments.database)) is not None:
                 complain(
                     f"{arguments.name} has no schedule of backups. That of {arguments.database} (to {place}) stays "
                     "with that database, also if both are renamed: set one with `raftdoc backup schedule`"
@@ -161,16 +161,15 @@ async def _copy(arguments: argparse.Namespace, progress: Progress) -> None:
 
 
 async def _place_of_backups(client: AsyncClient, database: str) -> str | None:
-    """Return where the scheduled backups of a database go; None: it has none, or this user is not told."""
+    """Return where the scheduled backups of a database go; None: it has none, or its cluster does not tell."""
     from raftdoc.client.errors import RaftdocError
     from raftdoc.client.options import CallOptions
 
+    options = CallOptions(timeout_s=ADVICE_S)
     try:
-        return (await client.call("GET", f"/v1/dbs/{database}/backup", CallOptions())).member("to", str)
-    except RaftdocError as error:
-        # A refusal that matters to the copy comes again with its first request.
-        if error.status is None or error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-            raise
+        return (await client.call("GET", f"/v1/dbs/{database}/backup", options)).member("to", str)
+    except RaftdocError:
+        # The copy is done, and this is only for advice.
         return None
 
 
