@@ -5,7 +5,7 @@ A facade over the parts that do the work; nothing is decided here.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -76,7 +76,7 @@ from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk import Bulk
 from raftdoc.database.writes.bulk_writes import BulkWrites
 from raftdoc.database.writes.writes import Writes
-from raftdoc.document import DocumentId
+from raftdoc.document import DocumentId, JsonValue
 from raftdoc.errors import DatabaseReplaced, InvalidRequest, NoLeader, RaftdocError, Unfinished
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId, Term
 from raftdoc.levels import CALLS_SINCE
@@ -89,7 +89,7 @@ from raftdoc.query.spill import SpillStore
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import DatabaseRecord, NodeRecord
 from raftdoc.statemachine.catalog_records import RESTORING_SUFFIX
-from raftdoc.statemachine.outcome import CollectionInfo, Outcome
+from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
 
 Found = TypeVar("Found")
 
@@ -226,6 +226,12 @@ class Database:
         self, request: Request, database: str, collection: str, id: DocumentId, *, if_match: int | None
     ) -> Outcome:
         return await self._places.newest(self._writes.delete)(request, database, collection, id, if_match=if_match)
+
+    def get_by_unique(
+        self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue]
+    ) -> list[StoredDocument] | None:
+        """See `Reads.get_by_unique`."""
+        return self._reads.get_by_unique(request, database, collection, filter, self._queries.index_uses)
 
     async def list_documents(
         self, request: Request, database: str, collection: str, *, after: bytes | None, limit: int

@@ -28,11 +28,12 @@ class IndexUses:
         """Note a query that is done."""
         plan = None if budget.costs is None else budget.costs.plan
         if plan is not None and plan.index_name is not None:
-            self._add((group, reader.life, plan.index_name))
+            self.add((group, reader.life, plan.index_name))
         for life, name in budget.joined_by:
-            self._add((group, life, name))
+            self.add((group, life, name))
 
-    def _add(self, name: tuple[GroupId, int, str]) -> None:
+    def add(self, name: tuple[GroupId, int, str]) -> None:
+        """Note one use of an index, named as in `known`."""
         used = self.known.get(name)
         if used is None and len(self.known) >= KEPT_MAX:
             # Names of what is long gone. Counting begins anew.

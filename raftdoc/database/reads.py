@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, Protocol, TypeAlias, TypeVar
 
 import orjson
 
 from raftdoc.cluster.directory import Directory, database_machine
 from raftdoc.database.access.permits import sight_of
+from raftdoc.database.index_uses import IndexUses
 from raftdoc.database.places import Places
 from raftdoc.database.requests import UNKNOWN_AGE_MS, Page, Request
 from raftdoc.database.router import Router
-from raftdoc.document import DocumentId, id_key
+from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import Moved, NotFound, NotHosted, StalenessNotMet
 from raftdoc.ids import CATALOG_GROUP, GroupId
 from raftdoc.limits import KIB, LIST_BYTES_MAX, NS_PER_US
@@ -90,6 +91,30 @@ class Reads:
             return self.get_later(request, database, collection, id)
         self._note(request, replica)
         return document
+
+    def get_by_unique(
+        self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue], uses: IndexUses
+    ) -> list[StoredDocument] | None:
+        """Return what a filter finds, if it names all fields of a unique index and this node may answer at once.
+
+        None: the caller has to run a query. That is so after any doubt, because a query handles every case.
+        """
+        replica = self._directory.replica(database)
+        if replica is None or not replica.is_leader or replica.machine.applied_index < replica.core.commit_index:
+            return None
+        if request.min_index or request.bound_to or (request.caller is not None and request.caller.rights.has_filters):
+            return None
+        machine = database_machine(replica)
+        lookup = None if machine.has_locks else machine.look_up(collection, filter)
+        if lookup is None:
+            return None
+        document = None if lookup.id_key is None else machine.get(collection, lookup.id_key)
+        # Safety: as in `get`, the lease is checked after the read. A query reports an entry without its document.
+        if not replica.core.lease_valid(self._now_ns()) or (document is None) != (lookup.id_key is None):
+            return None
+        self._note(request, replica)
+        uses.add((replica.group, lookup.life, lookup.index_name))
+        return [] if document is None else [document]
 
     async def _get_from_follower(
         self, request: Request, replica: Replica, database: str, collection: str, id: DocumentId

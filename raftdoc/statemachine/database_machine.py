@@ -12,6 +12,7 @@ from typing import Final
 
 import msgpack
 
+from raftdoc.document import JsonValue
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import Fatal, Moved, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
@@ -82,6 +83,7 @@ from raftdoc.statemachine.service import (
     spread_of,
 )
 from raftdoc.statemachine.staging import Ahead, Locked, Staged, load_number, load_progress, state_format
+from raftdoc.statemachine.unique_lookup import Lookup, look_up
 from raftdoc.statemachine.update_commands import Modify
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX
 from raftdoc.storage.engine import Engine, EngineBusy, EngineReads
@@ -384,6 +386,13 @@ class DatabaseMachine:
             self._check_own(self._service, found, id_key)
         self._collection(collection)
         return None
+
+    def look_up(self, collection: str, filter: Mapping[str, JsonValue]) -> Lookup | None:
+        """Return which document a unique index has for a filter; None: that needs a query."""
+        found = self._collections.get(collection)
+        if found is None or self._closed is not None or self._service is not None:
+            return None
+        return look_up(self._engine, found, filter)
 
     def list_documents(
         self, collection: str, *, after: bytes | None = None, limit: int, bytes_max: int

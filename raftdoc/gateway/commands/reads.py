@@ -106,9 +106,12 @@ class Reads:
             variables = command.variables(self.now_of(command))
             filter_, projection = variables.in_filter(filter_), variables.in_projection(projection)
         limit = command.integer("limit", 0)
-        id = _id_alone(command, filter_)
-        if id is None or "collation" in command.body:
+        if not isinstance(filter_, dict) or not _is_only_filter(command.body):
             return self._find(command, collection, filter_, projection, limit)
+        id = named_id(filter_) if len(filter_) == 1 and "_id" in filter_ else None
+        if id is None:
+            answer = None if command.is_in_transaction else self._find_by_unique(command, collection, filter_)
+            return self._find(command, collection, filter_, projection, limit) if answer is None else answer
         if (transaction := self._transactions.around(command)) is None:
             return self._find_by_id(command, collection, id)
         return self._find_by_id_in(transaction, command, collection, id)
@@ -160,6 +163,16 @@ class Reads:
         if found is None or (isinstance(found, tuple) and len(found.body) <= CONVERTED_AT_ONCE_BYTES_MAX):
             return _one_batch(namespace, [] if found is None else self._converter.convert_one(found.body))
         return self._find_by_id_later(command, namespace, found)
+
+    def _find_by_unique(self, command: Command, collection: str, filter_: dict[str, JsonValue]) -> Answer | None:
+        """Answer a find by the values of a unique index as one by an id; None: it needs a plan."""
+        found = self._database.get_by_unique(command.request, command.database, collection, filter_)
+        if found is None:
+            return None
+        namespace = command.namespace(collection)
+        if found and len(found[0].body) > CONVERTED_AT_ONCE_BYTES_MAX:
+            return self._find_by_id_later(command, namespace, found[0])
+        return _one_batch(namespace, self._converter.convert_one(found[0].body) if found else [])
 
     async def _find_by_id_later(
         self, command: Command, namespace: str, found: StoredDocument | Awaitable[StoredDocument | None]
@@ -433,15 +446,12 @@ def _size(body: Body) -> int | None:
     return integer_of(body, "batchSize", 0) if "batchSize" in body else None
 
 
-def _id_alone(command: Command, filter: JsonValue) -> DocumentId | None:
-    """Return the id if a find asks for nothing but the document that has it."""
-    if not isinstance(filter, dict) or len(filter) != 1 or "_id" not in filter:
-        return None
-    body = command.body
+def _is_only_filter(body: Body) -> bool:
+    """Return whether a find asks for nothing but the documents that match, as they are stored."""
     asked = NEEDS_PLAN & body.keys()
     if asked and (any(body[option] for option in asked - {"batchSize"}) or _size(body) == 0):
-        return None
-    return named_id(filter)
+        return False
+    return "collation" not in body
 
 
 def _with_source(command: Command, pipeline: list[Any]) -> list[Any]:

@@ -1,0 +1,72 @@
+"""A find by the values of a unique index takes no plan, and answers what a scan does."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime
+from itertools import product
+from typing import Any
+
+import pytest
+from bson import Decimal128, Int64, ObjectId, Regex
+from pymongo import AsyncMongoClient
+from pymongo.errors import DuplicateKeyError
+from world import World
+
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.gateway.server import GatewayServer
+
+from .users import PASSWORD, add_user
+
+OID = ObjectId("65f0c0ffee65f0c0ffee65f0")
+SCALARS = [1, 2.5, "a", "a\0", "", True, False, OID, datetime(2025, 1, 1), b"a", 7, 8]
+STORED = [*SCALARS[:-2], None, [7, 9, 9], [[8]], [], {"x": 1}]
+ASKED = [*SCALARS, 1.0, Int64(1), Decimal128("2.50"), "x" * 5000, None, [8], [], {"x": 1}, {"$gt": 1}, Regex("^a")]
+
+
+@pytest.mark.parametrize(
+    ("fields", "options"),
+    [
+        ({"a": 1}, {}),
+        ({"a": -1}, {"sparse": True}),
+        ({"a": 1}, {"partialFilterExpression": {"b": 2}}),
+        ({"b": -1, "a": 1}, {}),
+        ({"a.x": 1}, {"sparse": True}),
+    ],
+    ids=["plain", "sparse", "partial", "compound", "path"],
+)
+async def test_a_lookup_finds_what_a_scan_finds(orders: Any, fields: dict[str, int], options: dict[str, Any]) -> None:
+    await orders.create_index([*fields.items()], unique=True, **options)
+    for document in [{"b": 1}, *[{"a": value, "b": 1} for value in STORED], {"a": "b", "b": [1, 2]}]:
+        with suppress(DuplicateKeyError):
+            await orders.insert_one(document)
+    filters = [{"a": value} | more for value, more in product([*ASKED, "b"], [{}, {"b": 1}])]
+    for filter_ in [*filters, {"a": 1, "b": 2}, {"a": 1, "c": 1}, {"a.x": 1}, {}]:
+        assert await orders.find(filter_).to_list() == await orders.find(filter_, hint="_id_").to_list(), filter_
+
+
+@pytest.mark.parametrize("leases", [True, False])
+async def test_only_a_leader_with_a_lease_looks_up_at_once(world: World, orders: Any, leases: bool) -> None:
+    await orders.create_index("email", unique=True)
+    await orders.insert_one({"_id": 1, "email": "ada", "text": "x" * 100_000})
+    database = world.database("n1")
+    assert (database.get_by_unique(world.request(), "shop", "orders", {"email": "ada"}) is not None) == leases
+    assert (await orders.find_one({"email": "ada"}))["_id"] == 1
+    assert [use.query_count for use in database.diagnostics.indexes.uses.known.values()] == [1 + leases]
+
+
+async def test_a_lookup_in_a_transaction_sees_its_writes(client: Any, orders: Any) -> None:
+    await orders.create_index("email", unique=True)
+    async with client.start_session() as session, await session.start_transaction():
+        await orders.insert_one({"_id": 1, "email": "ada"}, session=session)
+        assert await orders.find_one({"email": "ada"}, session=session) == {"_id": 1, "email": "ada"}
+        assert await orders.find_one({"email": "ada"}) is None
+
+
+async def test_a_lookup_shows_nothing_that_a_grant_hides(world: World, gateway: GatewayServer, orders: Any) -> None:
+    await orders.create_index("email", unique=True)
+    await orders.insert_many([{"email": "ada", "open": True}, {"email": "eve", "open": False}])
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=(Grant("shop", "orders", {Verb.READ: {"open": True}}),))
+    async with AsyncMongoClient[Any]("127.0.0.1", gateway.port, username="bob", password=PASSWORD) as bob:
+        assert [bool(await bob.shop.orders.find_one({"email": name})) for name in ("ada", "eve")] == [True, False]
