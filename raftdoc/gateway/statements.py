@@ -242,8 +242,6 @@ class Statements:
             # The time counts from now, because thousands of statements may have come before this one.
             end_ns = self._database.now_ns() + self._settings.request_timeout_ms * NS_PER_MS
             request.deadline_ns = min(request.deadline_ns, end_ns)
-            # Safety: a driver reports the refusal of its retry, though its first attempt may still be under way.
-            wanted = replace(wanted, is_refusal_final=True)
         change = partial(self._database.change_documents, request, command.database, collection, wanted)
         try:
             makes_database = wanted.upsert or command.makes_database

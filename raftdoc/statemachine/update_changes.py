@@ -9,17 +9,17 @@ from typing import Final, TypeAlias, assert_never
 
 import orjson
 
-from raftdoc.document import JsonValue, compare, document_of, encode_value, id_key, parse_document
+from raftdoc.document import JsonValue, compare, document_of, encode_value, parse_document
 from raftdoc.document.document import RESERVED
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.patch import PatchOperation, apply_json_patch, apply_merge_patch, parse_json_patch
 from raftdoc.errors import InvalidDocument, InvalidName, PatchConflict, TooLarge
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.query.context import Context
-from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import PORTABLE, SHORT
-from raftdoc.query.updates.update import Update, parse_update
+from raftdoc.query.updates.update import Update, parse_encoded_update
 from raftdoc.statemachine.update_steps import ChangeKind, EncodedChange
 
 Document: TypeAlias = "dict[str, JsonValue]"
@@ -58,7 +58,7 @@ class Change:
         match self._kind:
             case ChangeKind.UPDATE:
                 filters = None if array_filters is None else orjson.loads(array_filters)
-                self._parsed = parse_update(self._body, filters, "/update", level, limits=PORTABLE)
+                self._parsed = parse_encoded_update(self._body, body, filters, level, PORTABLE)
             case ChangeKind.JSON_PATCH:
                 self._parsed = parse_json_patch(self._body)
             case ChangeKind.MERGE_PATCH:
@@ -107,13 +107,13 @@ class Change:
                 error.detail = error.detail[: error.detail.rindex(RESERVED) + len(RESERVED)]
             raise
         assert parsed.id is not None
-        assert id_key(parsed.id) == id_key(document["_id"]), parsed.id  # type: ignore[arg-type]  # it is stored
+        assert parsed.id is document["_id"] or not compare(parsed.id, document["_id"]), parsed.id
         return parsed.normal
 
     def _apply(self, document: Document, *, is_insert: bool) -> JsonValue:
         parsed = self._parsed
         if isinstance(parsed, Update):
-            context = Context(now=tagged_date(self._now_ms, "/update"))
+            context = Context(now=tagged_now(self._now_ms))
             return parsed.apply(
                 document, filter=self._guard, context=context, is_insert=is_insert, bytes_max=self._bytes_max
             )

@@ -323,10 +323,7 @@ def write_many(target: DatabaseSlice, command: Command) -> Outcome:
     run = Run(target, fields.collection, fields.changes, bytes_max=fields.bytes_max)
     steps = [(run, step) for step in fields.steps]
     if fields.mode == Mode.PREFIX:
-        results = [result for result in _do_steps(steps, mode=Mode.PREFIX, limit=LIMIT_OF_CHUNK) if result.code == OK]
-        if steps and not results:
-            raise Undecided(Outcome(STALE.code, time_ms=time_ms))
-        return _many(results, fields.resume, time_ms)
+        return _many(_do_prefix(steps, time_ms), fields.resume, time_ms)
     if fields.mode != Mode.ATOMIC:
         limit = LIMIT_OF_CHUNK
         if fields.resume is None:
@@ -344,6 +341,18 @@ def write_many(target: DatabaseSlice, command: Command) -> Outcome:
         if fields.level >= 2 and _makes(fields.steps[len(results) - 1]) and run.holder is not None:
             raise Undecided(_with_holder(outcome, run.holder))
     return outcome
+
+
+def _do_prefix(steps: Sequence[tuple[Run, Step]], time_ms: int) -> list[StepResult]:
+    """Return the results of the steps before the first one that is refused.
+
+    Raises:
+        Undecided: that is the very first one.
+    """
+    results = [result for result in _do_steps(steps, mode=Mode.PREFIX, limit=LIMIT_OF_CHUNK) if result.code == OK]
+    if steps and not results:
+        raise Undecided(Outcome(STALE.code, time_ms=time_ms))
+    return results
 
 
 def do_all(

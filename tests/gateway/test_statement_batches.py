@@ -20,13 +20,13 @@ from .wire import Wire
 KEYED = {"lsid": {"id": Binary(UUID(int=7).bytes, 4)}, "txnNumber": Int64(1)}
 
 
-def some_update(random: Random, number: int) -> dict[str, Any]:
+def some_update(random: Random, number: int, forms: int) -> dict[str, Any]:
     code, other = random.randrange(8), random.randrange(8)
     made = {"$setOnInsert": {"_id": random.randrange(1000) * 100 + number}}
     update = random.choices(
         [{"$inc": {"n": 1}}, {"$set": {"code": other}}, {"$set": {"n": 1}}, {"$push": {"n": 1}}], [6, 3, 3, 1]
     )[0]
-    filter = random.choice([{"code": code}, {"code": code, "n": 1}, {"n": {"$gt": code % 3}}])
+    filter = random.choice([{"code": code}, {"code": code, "n": 1}, {"n": {"$gt": code % 3}}][:forms])
     return {"q": filter, "u": update | made, "upsert": random.random() < 0.6}
 
 
@@ -45,7 +45,11 @@ async def test_a_bulk_does_what_its_statements_do_one_by_one(
     for name in ("bulk", "alone"):
         await client.shop[name].create_index("code", unique=True)
     for turn in range(6):
-        command, member, given = "update", "updates", [some_update(random, number) for number in range(30)]
+        command, member, given = (
+            "update",
+            "updates",
+            [some_update(random, number, 1 + turn // 2) for number in range(30)],
+        )
         if turn % 3 == 2:
             command, member, given = "delete", "deletes", [{"q": each["q"], "limit": 1} for each in given[:8]]
         answers = []

@@ -27,7 +27,7 @@ from raftdoc.errors import InvalidQuery, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE
 from raftdoc.limits import DOCUMENT_BYTES_MAX
 from raftdoc.query.context import PAUSE_STEPS, Context
-from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.expressions.calendar import tagged_now
 from raftdoc.query.filters.ast import And, Compare, Node
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.filters.named import only_names_id
@@ -36,7 +36,7 @@ from raftdoc.query.plans.brevity import is_brief
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.sort import Sort, parse_sort
 from raftdoc.query.spec_size import PORTABLE, fits
-from raftdoc.query.updates.update import Update, parse_update
+from raftdoc.query.updates.update import Update, parse_encoded_update
 from raftdoc.query.updates.upsert import document_from
 from raftdoc.statemachine import update_steps
 from raftdoc.statemachine.effort import effort_of_change
@@ -117,7 +117,7 @@ class Plan:
             InvalidQuery: the filter, the update, the array filters or the sort is not valid.
         """
         self.wanted = wanted
-        self.context = Context(now=tagged_date(now_ms, ""), seed=seed)
+        self.context = Context(now=tagged_now(now_ms), seed=seed)
         self._rested_at = self.context.budget.steps_left
         # First, so that an error points into the request.
         own = None if wanted.own_filter is None else parse_filter(wanted.own_filter, "/filter").checked()
@@ -130,15 +130,17 @@ class Plan:
         if self._projection is not None:
             self._projection.check_filter(self.filter)
         self._update: Update | None = None
+        self._change_size = 0
         if not wanted.is_delete:
-            self._update = parse_update(wanted.update, wanted.array_filters, "/update")
+            text = encode_json(wanted.update)
+            self._update = parse_encoded_update(wanted.update, text, wanted.array_filters)
+            self._change_size = len(text)
             if wanted.multi and self._update.is_replacement:
                 detail = (
                     "an update of many documents needs operators or a pipeline: a replacement can only be used for "
                     "one document"
                 )
                 raise InvalidQuery(detail, pointer="/update", mongo_code=FAILED_TO_PARSE)
-        self._change_size = 0 if wanted.is_delete else len(encode_json(wanted.update))
         self._has_portable_filter = fits(wanted.filter, PORTABLE) and is_portable(self.filter.root)
         self._upserted: bytes | None = None
 
@@ -153,8 +155,9 @@ class Plan:
         return self.is_brief and self.runs_at_apply and is_brief(self.wanted.projection)
 
     @cached_property
-    def _encoded(self) -> list[EncodedChange]:
-        return self.changes(has_revisions=True)
+    def changes_by_revision(self) -> list[EncodedChange]:
+        """The `changes` for steps that each expect a revision."""
+        return self._changes(is_settled=True)
 
     @property
     def change_size(self) -> int:
@@ -171,7 +174,8 @@ class Plan:
 
     def effort(self, body: bytes) -> int:
         """Return what the change of a document would take at apply."""
-        return effort_of_change(self._encoded[0], body) if self._encoded else 0
+        has_work = self._update is not None and self.changes_by_revision
+        return effort_of_change(self.changes_by_revision[0], body) if has_work else 0
 
     def rest(self) -> bool:
         """Tell that a document is done with; return whether the loop should have its turn before the next."""
@@ -185,7 +189,7 @@ class Plan:
 
     def renew(self, now_ms: int) -> None:
         """Have `$$NOW` be this time from now on."""
-        self.context.now = tagged_date(now_ms, "")
+        self.context.now = tagged_now(now_ms)
 
     def matches(self, document: dict[str, JsonValue], *, was_found: bool = False) -> bool:
         """Return whether a document matches; call `rest` before the next one.
@@ -237,12 +241,14 @@ class Plan:
         else:
             self.shown(self.changed(found.document), before=found.document)
 
-    def changes(self, *, has_revisions: bool = False) -> list[EncodedChange]:
-        """Return the changes that the steps of this plan refer to. `has_revisions`: each step expects one."""
+    def changes(self) -> list[EncodedChange]:
+        """Return the changes that the steps of this plan refer to."""
+        return self._changes(is_settled=only_names_id(self.wanted.filter))
+
+    def _changes(self, *, is_settled: bool) -> list[EncodedChange]:
         if not self.runs_at_apply:
             return []
         # Where the key or the revision of a step leaves nothing to the filter, no replica has to parse and match it.
-        is_settled = has_revisions or only_names_id(self.wanted.filter)
         uses_position = self._update is not None and self._update.uses_position
         guard = self.wanted.filter if self._has_portable_filter and (uses_position or not is_settled) else None
         body = {} if self._update is None else self.wanted.update

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import orjson
 
@@ -59,27 +59,16 @@ class Replaced(NotFound):
     """Another collection has got the name since the search began."""
 
 
+class _Match(NamedTuple):
+    key: bytes | None
+    """None: no document matches."""
+    body: bytes
+
+
 class _Ids(NamedTuple):
     keys: list[bytes] | None
     """In their order; None: all documents have to be looked at."""
     total: int
-
-
-Match: TypeAlias = tuple[bytes, bytes]
-"""The id key and the JSON of a document."""
-
-
-def first_match(
-    plan: Plan, reader: DocumentReader, context: Context, counters: Counters
-) -> Generator[None, None, Match | None]:
-    """Yield pauses, and return the first document by the sort of a plan, or by id. It reads nothing behind that."""
-    query = FindQuery(filter=plan.filter, sort=plan.sort, limit=1)
-    _, rows = ordered_rows(choose(query, reader), query, reader, context, counters)
-    for row in rows:
-        if row is not None:
-            return row.position.id_key, projected(row, query, context)
-        yield None
-    return None
 
 
 class Search:
@@ -124,38 +113,38 @@ class Search:
             PreconditionFailed: it has not the revision that it has to have.
             Overtaken: the caller has to search again.
         """
-        while True:
-            (match,) = await self._queries.run(
-                self._request,
-                self._database,
-                self._collection,
-                self._first_work,
-                max_time_ms=None,
-                asked=self._plan.wanted.filter,
-            )
-            if match is None:
-                if self.placed_by is not None:
-                    await self._barrier()
-                return None
-            key, queried = match
-            if before_reading is not None:
-                await before_reading(key)
-            stored = self._stored(await self._barrier(), [key])
-            for found in await self._judge_all(stored, queried):
-                if stored[0].body != queried and await self._queries.aside_if_large(
-                    found.size + len(queried), self._plan.has_moved_back, found.document, queried
-                ):
-                    self._check_time()
-                    raise Overtaken
+        key, queried = await self._queries.run(
+            self._request,
+            self._database,
+            self._collection,
+            self._first_work,
+            max_time_ms=None,
+            asked=self._plan.wanted.filter,
+        )
+        if key is None:
+            if self.placed_by is not None:
+                await self._barrier()
+            return None
+        if before_reading is not None:
+            await before_reading(key)
+        stored = self._stored(await self._barrier(), [key])
+        for found in await self._judge_all(stored, queried):
+            if stored[0].body == queried or not await self._queries.aside_if_large(
+                found.size + len(queried), self._plan.has_moved_back, found.document, queried
+            ):
                 return self._checked(found)
-            await self.turn()
+        await self.turn()
+        raise Overtaken
 
-    def _first_work(
-        self, reader: DocumentReader, context: Context
-    ) -> Generator[tuple[Match | None] | None, None, None]:
+    def _first_work(self, reader: DocumentReader, context: Context) -> Generator[_Match | None, None, None]:
+        """Yield None as pauses, and then the first match. Unlike a page, it reads nothing behind that."""
         # What is found is judged by the plan. A document that is due only since then would be found for ever.
         context.now = self._plan.context.now
-        yield ((yield from first_match(self._plan, reader, context, Counters(budget=context.budget))),)
+        query = FindQuery(filter=self._plan.filter, sort=self._plan.sort, limit=1)
+        _, rows = ordered_rows(choose(query, reader), query, reader, context, Counters(budget=context.budget))
+        for row in rows:
+            yield None if row is None else _Match(row.position.id_key, projected(row, query, context))
+        yield _Match(None, b"")
 
     async def next_batch(self, after: bytes | None, bounds: Bounds) -> tuple[list[Found], bytes | None]:
         """Return the next ones behind an id key, as many as the bounds allow; and where to go on.
@@ -390,7 +379,7 @@ class Search:
         found = []
         for each in stored:
             document = orjson.loads(each.body)
-            if self._plan.matches(document, was_found=each.body == queried):
+            if each.body == queried or self._plan.matches(document):
                 size, effort = len(each.body), self._plan.effort(each.body)
                 found.append(Found(id_key(document["_id"]), each.revision, document, size, effort))
             self._plan.rest()

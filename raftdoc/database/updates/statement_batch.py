@@ -1,9 +1,9 @@
 """Statements that each change one document by a filter, done by one command. Pure: `Updates` sends the command.
 
-A bulk of upserts by a key would take one search and one commit after the other. Instead, the statements are worked out
-over one snapshot, and each sees what those before it have written. Apply stores the results for as long as the
-documents are as they were found (`Mode.PREFIX`). A statement that is refused, here or at apply, ends the batch: the
-caller does it alone, which tells the reason.
+A bulk of upserts by a key would take one search and one commit after the other. Instead, one query finds the
+documents of all statements. These are worked out in their order, and each sees what those before it have written. Apply
+stores the results for as long as the documents are as they were found (`Mode.PREFIX`). A statement that is refused,
+here or at apply, ends the batch: the caller does it alone, which tells the reason.
 
 Safety: the command has the idempotency key of the first statement, and its outcome tells how many statements it has
 done. So every attempt goes on at the same statement, whether it has sent the first one alone or with others.
@@ -11,33 +11,41 @@ done. So every attempt goes on at the same statement, whether it has sent the fi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Generator, Hashable, Iterable, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import orjson
 
 from raftdoc.database.updates.plan import Found, Plan
 from raftdoc.database.updates.progress import Resume
-from raftdoc.database.updates.search import first_match
-from raftdoc.document import encode_json
+from raftdoc.document import JsonValue, encode_json
+from raftdoc.document.path import Path
 from raftdoc.errors import AccessDenied, InvalidRequest
-from raftdoc.limits import KIB
+from raftdoc.limits import KIB, MIB
 from raftdoc.query.context import Context
-from raftdoc.query.plans.execute import Counters, Document
+from raftdoc.query.filters.allowance import Allowance
+from raftdoc.query.filters.ast import And, Compare, In, Node, Or, required_keys
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.matcher import keys_at
+from raftdoc.query.plans.counters import Counters
 from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.selection import Selection, rows_of
+from raftdoc.query.values.order import member_key
 from raftdoc.statemachine.outcome import StoredDocument
 from raftdoc.statemachine.update_steps import Step
 
-EXAMINED_MAX: Final = 8192
-"""Documents that the searches of a batch read. A statement that reads many gains nothing from it."""
-BYTES_MAX: Final = 512 * KIB
-"""Of the documents before and after."""
+EXAMINED_MAX: Final = 16_384
+"""Documents that the query reads. With more, a statement alone may well find its first match sooner."""
+FOUND_MAX: Final = 1024
+FOUND_BYTES_MAX: Final = 1 * MIB
+"""Of the documents that the query finds."""
+WRITTEN_BYTES_MAX: Final = 256 * KIB
 ID_BYTES_MAX: Final = 16 * KIB
 """Of the ids that upserts make: the idempotency key remembers them."""
-
-Written: TypeAlias = dict[bytes, Document | None]
-"""What the statements so far have made of documents, by id key. None: it is deleted."""
+PATHS_MAX: Final = 8
+"""By which documents are looked up."""
 
 
 class Decided(NamedTuple):
@@ -50,57 +58,129 @@ class Decided(NamedTuple):
     upserted: bytes = b""
     """The JSON of the id that it makes."""
     byte_count: int = 0
+    """Of the new document."""
+
+
+class _Documents:
+    """The documents that the statements may mean, as those so far have left them."""
+
+    def __init__(self, stored: dict[bytes, bytes]) -> None:
+        self.stored = stored
+        """The JSON of those that no statement has written yet, by id key."""
+        self._current: dict[bytes, dict[str, JsonValue]] = {key: orjson.loads(body) for key, body in stored.items()}
+        self._tables: dict[Path, defaultdict[Hashable, set[bytes]]] = {}
+        """Id keys by the values that their documents have at a path, or have had."""
+
+    def first(self, filter: Filter) -> Found | None:
+        """Return the first match by id."""
+        candidates: Iterable[bytes] = self._current
+        for path, values in required_keys(filter.root).items():
+            if (table := self._table(path)) is not None:
+                having = set[bytes]().union(*[table.get(value, ()) for value in values])
+                candidates = having if candidates is self._current else having.intersection(candidates)
+        for key in sorted(candidates):
+            if key in self._current and filter.matches(self._current[key]):
+                return Found(key, 0, self._current[key])
+        return None
+
+    def write(self, key: bytes, after: bytes) -> None:
+        """Take the new JSON of a document; null: it is deleted."""
+        self.stored.pop(key, None)
+        if (document := orjson.loads(after)) is None:
+            del self._current[key]
+        else:
+            self._current[key] = document
+            for path in self._tables:
+                self._enter(path, key)
+
+    def _table(self, path: Path) -> dict[Hashable, set[bytes]] | None:
+        if path not in self._tables and len(self._tables) < PATHS_MAX:
+            self._tables[path] = defaultdict(set)
+            for key in self._current:
+                self._enter(path, key)
+        return self._tables.get(path)
+
+    def _enter(self, path: Path, key: bytes) -> None:
+        document = self._current[key]
+        for value in keys_at(document, path, Allowance(document)):
+            self._tables[path][value].add(key)
 
 
 def decide(
-    plans: Iterable[Plan], reader: DocumentReader, context: Context
+    offered: Iterable[Plan], reader: DocumentReader, context: Context
 ) -> Generator[list[Decided] | None, None, None]:
     """Yield None as pauses, and at last what the first statements do: as many as fit into a command."""
-    # Each statement parses, plans and changes a document. The loop has no time for that.
+    # Each statement is parsed, and changes a document. The loop has no time for that.
     context.budget.on_loop = False
     yield None
-    counters = Counters(documents_max=EXAMINED_MAX, budget=context.budget)
-    decided: list[Decided] = []
-    written: Written = {}
-    byte_count = id_bytes = 0
+    plans: list[Plan] = []
     with suppress(InvalidRequest, AccessDenied):
-        for plan in plans:
+        for plan in offered:
             if plan.sort is not None or plan.filter.uses_expressions:
                 break
-            stored = yield from first_match(plan, reader, context, counters)
-            one = _decide_one(plan, stored, written)
-            if one is None:
-                break
-            decided.append(one)
-            byte_count, id_bytes = byte_count + one.byte_count, id_bytes + len(one.upserted)
-            if byte_count >= BYTES_MAX or id_bytes >= ID_BYTES_MAX:
-                break
+            plans.append(plan)
             yield None
+    decided: list[Decided] = []
+    with suppress(InvalidRequest):
+        stored = (yield from _find(plans, reader, context)) if len(plans) > 1 else None
+        if stored is not None:
+            documents, byte_count, id_bytes = _Documents(stored), 0, 0
+            for plan in plans:
+                decided.append(one := _decide_one(plan, documents))
+                byte_count, id_bytes = byte_count + one.byte_count, id_bytes + len(one.upserted)
+                if byte_count >= WRITTEN_BYTES_MAX or id_bytes >= ID_BYTES_MAX:
+                    break
+                yield None
     yield decided
 
 
-def _decide_one(plan: Plan, stored: tuple[bytes, bytes] | None, written: Written) -> Decided | None:
-    """Return what a statement does, and add it to `written`. None: its document is not known without another search.
+def _find(
+    plans: Sequence[Plan], reader: DocumentReader, context: Context
+) -> Generator[None, None, dict[bytes, bytes] | None]:
+    """Yield pauses, and return the JSON of each document that a filter matches, by id key. None: it is too much."""
+    counters = Counters(budget=context.budget)
+    filter = Filter(_any_of([plan.filter.root for plan in plans]))
+    found, byte_count = {}, 0
+    for row in rows_of(Selection(filter=filter), reader, context, counters)[1]:
+        if row is None:
+            yield None
+        elif (body := row.body or reader.get(row.position.id_key)) is not None:
+            found[row.position.id_key] = body
+            byte_count += len(body)
+        if len(found) > FOUND_MAX or byte_count > FOUND_BYTES_MAX or counters.documents_examined > EXAMINED_MAX:
+            return None
+    return found
 
-    `stored` has the id key and the JSON of the first match in the snapshot.
-    """
-    matches = plan.filter.bind(plan.context)
-    own = {key: document for key, document in written.items() if document is not None and matches(document)}
-    if stored is not None and stored[0] in written and stored[0] not in own:
-        return None
-    found, queried = None, None
-    if own and (stored is None or min(own) <= stored[0]):
-        found = Found(min(own), 0, own[min(own)])
-    elif stored is not None:
-        found, queried = Found(stored[0], 0, orjson.loads(stored[1])), stored[1]
-    elif not plan.wanted.upsert:
+
+def _any_of(roots: Sequence[Node]) -> Node:
+    """Return the disjunction of filters. If they differ only in one value, it is a list: that is planned only once."""
+    rows = [root.children if isinstance(root, And) else (root,) for root in roots]
+    if len(set(map(len, rows))) > 1:
+        return Or(tuple(roots))
+    lists = []
+    for column in zip(*rows, strict=True):
+        equalities = [node for node in column if isinstance(node, Compare) and node.op == "$eq"]
+        if len(equalities) < len(column) or len({node.path for node in equalities}) > 1:
+            return Or(tuple(roots))
+        lists.append(
+            In(equalities[0].path, tuple({member_key(node.value): node.value for node in equalities}.values()))
+        )
+    if sum([len(each.values) > 1 for each in lists]) > 1:
+        return Or(tuple(roots))
+    return lists[0] if len(lists) == 1 else And(tuple(lists))
+
+
+def _decide_one(plan: Plan, documents: _Documents) -> Decided:
+    found = documents.first(plan.filter)
+    if found is None and not plan.wanted.upsert:
         return Decided()
     step, id, after = plan.replacement(found)
-    written[step[1]] = orjson.loads(after)
+    queried = documents.stored.get(step[1])
+    documents.write(step[1], after)
     if found is None:
         return Decided(step, None, encode_json(id), len(after))
     # Apply stops at a step that it refuses. So the document that an earlier one has written needs no revision.
-    return Decided(_expecting(step, None), queried, b"", len(after) + len(queried or b""))
+    return Decided(_expecting(step, None), queried, b"", len(after))
 
 
 def with_revisions(decided: Sequence[Decided], get: Callable[[bytes], StoredDocument | None]) -> list[Decided]:

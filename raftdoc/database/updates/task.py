@@ -707,7 +707,9 @@ class UpdateTask:
     def _changes_of(self, steps: Sequence[Step]) -> list[EncodedChange]:
         """Return the changes that these steps need. A large new document and its update do not fit into one command."""
         using = [step for step in steps if update_steps.change_of(step) is not None]
-        return self._plan.changes(has_revisions=all(step[2] is not None for step in using)) if using else []
+        if not using:
+            return []
+        return self._plan.changes() if any(step[2] is None for step in using) else self._plan.changes_by_revision
 
     def _next_key(self) -> Idempotency | None:
         key = chunk_key(self._request.idempotency, self._number)

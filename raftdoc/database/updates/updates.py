@@ -127,8 +127,9 @@ class Updates:
 
     async def _change_together(self, request: Request, database: str, collection: str, first: Plan) -> Changed | None:
         """Do a statement and some of those that follow it by one command. None: the statement has to be done alone."""
+        now_ms, seed = self._moment(request)
         following = (
-            Plan(_permitted(request, database, collection, wanted), *self._moment(request, number))
+            Plan(_permitted(request, database, collection, wanted), now_ms, seed + number)
             for number, wanted in enumerate(first.wanted.following, 1)
         )
         work = partial(statement_batch.decide, chain([first], following))
@@ -186,9 +187,9 @@ class Updates:
         )
         return await self._queries.aside(Plan, wanted, now_ms, seed) if is_long else Plan(wanted, now_ms, seed)
 
-    def _moment(self, request: Request, number: int = 0) -> tuple[int, int]:
+    def _moment(self, request: Request) -> tuple[int, int]:
         """Return the time and the seed for a plan of a request."""
-        return request.now_ms or self._reads.wall_ms(), self._reads.now_ns() + number
+        return request.now_ms or self._reads.wall_ms(), self._reads.now_ns()
 
 
 def _permitted(request: Request, database: str, collection: str, wanted: Wanted) -> Wanted:

@@ -1,4 +1,8 @@
-"""insert, update, delete, findAndModify."""
+"""insert, update, delete, findAndModify.
+
+Safety: the refusal of a write of one document is final (`Wanted.is_refusal_final`). A driver reports the refusal of its
+retry, though its first attempt may still be under way.
+"""
 
 from __future__ import annotations
 
@@ -135,7 +139,8 @@ class Writes:
             sort=in_order(asked.get("sort"), asked.get("hint")) or None,
             projection=asked.get("fields") or None,
             answer=Answer.AFTER if command.flag("new") else Answer.BEFORE,
-            new_id=timed_id(),
+            new_id=timed_id() if command.flag("upsert") else "",
+            is_refusal_final=True,
             bytes_max=self._bytes_max,
         )
         _check_upsert(wanted)
@@ -182,7 +187,7 @@ def wanted_update(command: Command, bytes_max: int, variables: Variables, asked:
         CommandRefused: the statement is not valid.
     """
     check_members("update.updates", asked, UPDATE_FIELDS, NEEDED_OF_UPDATE)
-    is_multi = flag_of(asked, "multi")
+    is_multi, is_upsert = flag_of(asked, "multi"), flag_of(asked, "upsert")
     if is_multi and asked.get("sort"):
         raise CommandRefused("Cannot specify sort with multi=true", FAILED_TO_PARSE)
     wanted = Wanted(
@@ -190,9 +195,10 @@ def wanted_update(command: Command, bytes_max: int, variables: Variables, asked:
         update=asked["u"],
         array_filters=asked.get("arrayFilters"),
         sort=None if is_multi else in_order(asked.get("sort"), asked.get("hint")),
-        upsert=flag_of(asked, "upsert"),
+        upsert=is_upsert,
         multi=is_multi,
-        new_id=object_id(command, position) if is_multi else timed_id(),
+        new_id="" if not is_upsert else object_id(command, position) if is_multi else timed_id(),
+        is_refusal_final=not is_multi,
         bytes_max=bytes_max,
     )
     _check_upsert(wanted)
@@ -210,7 +216,7 @@ def wanted_deletion(variables: Variables, asked: Body, _: int) -> Wanted:
     if limit not in (0, 1):
         raise CommandRefused(f"The limit field in delete objects must be 0 or 1. Got {limit}", FAILED_TO_PARSE)
     sort = in_order(None, asked.get("hint")) if limit else None
-    wanted = Wanted(filter=asked["q"], is_delete=True, multi=limit == 0, sort=sort)
+    wanted = Wanted(filter=asked["q"], is_delete=True, multi=limit == 0, sort=sort, is_refusal_final=limit == 1)
     return _collated(_with_values(wanted, variables), Collation(asked.get("collation")))
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 import re
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from raftdoc.document.tagged import date_ms_of
@@ -56,6 +57,12 @@ def tagged_date(ms: int, pointer: str) -> dict[str, Any]:
     if not _FOUR_DIGIT_YEAR_FIRST <= ms <= _FOUR_DIGIT_YEAR_LAST:
         return {"$date": {"$numberLong": str(ms)}}
     return {"$date": iso_text(ms)}
+
+
+@lru_cache(maxsize=4)
+def tagged_now(ms: int) -> dict[str, Any]:
+    """Return the `tagged_date` of a clock's time. All writes of a log entry, or of a millisecond, share it."""
+    return tagged_date(ms, "/update")
 
 
 def iso_text(ms: int) -> str:

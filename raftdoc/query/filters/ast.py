@@ -203,11 +203,11 @@ Node: TypeAlias = (
 def _index_of(branches: tuple[Node, ...]) -> BranchIndex[Path] | None:
     if len(branches) < BRANCHES_MIN:
         return None
-    index = BranchIndex([_required(branch) for branch in branches])
+    index = BranchIndex([required_keys(branch) for branch in branches])
     return None if index.is_empty else index
 
 
-def _required(node: Node) -> dict[Path, set[Hashable]]:
+def required_keys(node: Node) -> dict[Path, set[Hashable]]:
     """Return paths with keys: in a document that matches, each path reaches a value with one of its keys.
 
     No key is that of an array, so nobody has to make the key of a document's array.
@@ -221,5 +221,5 @@ def _required(node: Node) -> dict[Path, set[Hashable]]:
             if isinstance(child, ExprMatch):
                 # It may raise an error before the later conditions are tested.
                 break
-            required |= _required(child)
+            required |= required_keys(child)
     return required

@@ -128,6 +128,7 @@ def _rivals(plans: Plans) -> tuple[Plan, Plan] | None:
 
 
 def rows_of(query: Selection, reader: DocumentReader, context: Context, counters: Counters) -> tuple[Plan, Rows]:
-    """Return the plan of a request and its rows in any order, for updates of all matching documents."""
-    plans = plans_for(query, reader, Wanted(query.filter, hint=query.hint, is_ordered=False, context=context))
+    """Return the plan of a request and its rows in any order, of which only the ids are needed: for updates."""
+    wanted = Wanted(query.filter, paths=(), hint=query.hint, is_ordered=False, context=context)
+    plans = plans_for(query, reader, wanted)
     return plans.chosen, Run(plans, query, reader, context, counters).rows(None)

@@ -11,7 +11,10 @@ UpdateRefused.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Any, Final
+
+import orjson
 
 from raftdoc.document.document import encode_value
 from raftdoc.document.path import MISSING, Path, Reached
@@ -43,6 +46,9 @@ from raftdoc.query.updates.tree import DOLLAR_NAME, Act, Effect, Leaf, ObjectNod
 
 CHECKED_LEVEL: Final = 2
 """From this level on, an update cannot compare with a value that no document has, such as a regular expression."""
+KEPT_UPDATES_MAX: Final = 256
+KEPT_BYTES_MAX: Final = 256
+"""Of the JSON of an update that is kept parsed."""
 _EFFECTS: Final = {
     "$pop": Effect.EXPECTS,
     "$pull": Effect.EXPECTS,
@@ -141,6 +147,23 @@ def parse_update(
     else:
         _size_of(spec, array_filters, pointer, limits)
     return _parse_operators(spec, parse_array_filters(array_filters, beside, limits), pointer, beside, level, limits)
+
+
+def parse_encoded_update(
+    spec: JsonValue, text: bytes, array_filters: JsonValue, level: int = LEVEL_MAX, limits: SizeLimits = LONG
+) -> Update:
+    """Return the update at `/update` as `parse_update` does. `text` is its JSON.
+
+    Short ones are kept: programs send the same few again and again, and each replica parses them for each document.
+    """
+    if len(text) <= KEPT_BYTES_MAX and array_filters is None and isinstance(spec, dict):
+        return _parse_short(text, level, limits)
+    return parse_update(spec, array_filters, "/update", level, limits=limits)
+
+
+@lru_cache(maxsize=KEPT_UPDATES_MAX)
+def _parse_short(text: bytes, level: int, limits: SizeLimits) -> Update:
+    return parse_update(orjson.loads(text), None, "/update", level, limits=limits)
 
 
 def _fits_apply(spec: dict[str, JsonValue], array_filters: JsonValue) -> bool:
