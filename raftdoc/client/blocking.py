@@ -257,18 +257,21 @@ class Cursor(NamesElsewhere, Generic[DocumentT]):
 
     def pages(self) -> Iterator[list[DocumentT]]:
         """Yield the documents in lists, as they come from the nodes."""
-        # The way into the other thread takes longer than a document does: it is gone once a page.
-        pages = self._inner.pages()
-        while True:
-            try:
-                page = self._portal.run(anext(pages))
-            except StopAsyncIteration:
-                return
-            yield page
+        return _each_page(self._portal, self._inner.pages())
 
     to_list = _blocking(AsyncCursor[DocumentT].to_list)
     first = _blocking(AsyncCursor[DocumentT].first)
     explain = _blocking(AsyncCursor[DocumentT].explain)
+
+
+def _each_page(portal: Portal, pages: AsyncIterator[list[DocumentT]]) -> Iterator[list[DocumentT]]:
+    # The way into the other thread takes longer than a document does: it is gone once a page.
+    while True:
+        try:
+            page = portal.run(anext(pages))
+        except StopAsyncIteration:
+            return
+        yield page
 
 
 class Watch(Generic[DocumentT]):
@@ -368,6 +371,10 @@ class Collection(NamesElsewhere, Generic[DocumentT]):
             require_index=require_index,
         )
         return Cursor(self._portal, found)
+
+    def aggregate_pages(self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any) -> Iterator[list[Document]]:
+        """Return the result of a pipeline in pages, for one that is too large for a list. No I/O before it is read."""
+        return _each_page(self._portal, self._inner.aggregate_pages(pipeline, **options))
 
     def watch(
         self, filter: Filter | None = None, *, snapshot: bool = False, resume_after: str | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal
 from typing import Any, Final, Generic, Literal, TypeAlias, cast
@@ -14,7 +14,15 @@ from raftdoc.client.bulk import BulkWrite, refusals_text
 from raftdoc.client.call import NDJSON, Answer, key_of_part, path_of, query_of
 from raftdoc.client.caller import Caller
 from raftdoc.client.copies import copied
-from raftdoc.client.cursor import AsyncCursor, QueryOptions, Sort, check_count, optional_sort, sort_document
+from raftdoc.client.cursor import (
+    AsyncCursor,
+    QueryOptions,
+    Sort,
+    check_count,
+    optional_sort,
+    pipeline_pages,
+    sort_document,
+)
 from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import BulkWriteError, InvalidUse, NotFound, RaftdocError, missing_is_answer
 from raftdoc.client.exchange import (
@@ -538,6 +546,13 @@ class AsyncCollection(NamesElsewhere, Generic[DocumentT]):
         else:
             answer = await self._query("aggregate", body)
         return cast("list[Document]", self._read(answer.member("documents", list)))
+
+    def aggregate_pages(
+        self, /, pipeline: Sequence[Mapping[str, Any]], **options: Any
+    ) -> AsyncIterator[list[Document]]:
+        """Return the result of a pipeline in pages, for one that is too large for a list. No I/O before it is read."""
+        body = {"pipeline": list_of(pipeline, "a pipeline must be a list of stages"), **options}
+        return pipeline_pages(self._caller, self.database, self._path, self._options, body)
 
     async def get_many(self, ids: Iterable[DocumentId]) -> list[DocumentT]:
         """Return the documents with these ids that exist, in the order of the ids."""

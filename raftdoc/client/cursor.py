@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeAlias
 
+from raftdoc.client.call import Answer
 from raftdoc.client.caller import Caller
 from raftdoc.client.elsewhere import NamesElsewhere
 from raftdoc.client.errors import InvalidUse
@@ -84,8 +85,11 @@ class QueryOptions:
 
 
 class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
-    """Read a cursor once, with `async for`, `pages`, `to_list` or `first`. Each page can come from any node: nodes keep
-    no state for it. So a document can come twice, or be left out, if a field of the sort changes between two pages."""
+    """Read a cursor once, with `async for`, `pages`, `to_list` or `first`. Each page can come from any node.
+
+    A page may see the writes before it. So a document can come twice, or be left out, if a field of the sort changes
+    between two pages.
+    """
 
     def __init__(self, caller: Caller, database: str, path: str, options: CallOptions, query: QueryOptions) -> None:
         check_count("limit", query.limit)
@@ -161,7 +165,7 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
         cursor: str | None = None
         size = PAGE_DOCUMENTS
         while left is None or left > 0:
-            documents, cursor = await self._page(caller, query, min(left or size, size), skip, cursor)
+            documents, cursor = await self._page(caller, query, min(left or size, size), skip, cursor, left)
             if self._reads_again(len(documents)):
                 size = min(2 * size, PAGE_DOCUMENTS_MAX)
             # This comes first, because the caller may change the list.
@@ -187,9 +191,13 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
         return keys_examined > 2 * found and time_ms < QUICK_SHARE * 1000 * self._options.timeout_s
 
     async def _page(
-        self, caller: Caller, query: bytes, limit: int, skip: int, cursor: str | None
+        self, caller: Caller, query: bytes, limit: int, skip: int, cursor: str | None, left: int | None
     ) -> tuple[list[DocumentT], str | None]:
-        """Return the documents of a page, and the position of the next page, or None after the last."""
+        """Return the documents of a page, and the position of the next page, or None after the last.
+
+        `left`: the documents on this and all later pages. A node that has to sort does that once for all of them.
+        """
+        has_one_page = self._query.sort is None or (left == limit and cursor is None)
         place = _bounds(limit, skip) | ({} if cursor is None else {"cursor": cursor})
         answer = await caller.call(
             "POST",
@@ -197,14 +205,11 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
             self._options,
             database=self._database,
             body=b"%b,%b" % (query[:-1], encode(place)[1:]),
+            conditions=() if has_one_page else [("Prefer", f"read-ahead={left or 'all'}")],
         )
         page = answer.object()
         self.stats.append(page.get("stats", {}))
-        following = page.get("cursor")
-        if following is not None and (not isinstance(following, str) or following == cursor):
-            raise answer.invalid(f"the answer's cursor leads nowhere: {following!r:.60}")
-        documents = answer.checked(page, "documents", list)
-        return read_typed(documents) if self._options.typed else documents, following
+        return _read_page(answer, page, cursor, self._options)
 
     def _with(self, **changes: Any) -> AsyncCursor[DocumentT]:
         if self._is_started:
@@ -213,6 +218,33 @@ class AsyncCursor(NamesElsewhere, Generic[DocumentT]):
         cursor: AsyncCursor[DocumentT] = AsyncCursor(self._caller, self._database, self._path, self._options, query)
         cursor._new_caller = self._new_caller
         return cursor
+
+
+async def pipeline_pages(
+    caller: Caller, database: str, path: str, options: CallOptions, body: dict[str, Any]
+) -> AsyncIterator[list[Any]]:
+    """Yield the result of a pipeline in lists, as they come from the node that has computed it."""
+    asked = encode({"limit": PAGE_DOCUMENTS_MAX, **body}, typed=options.typed)
+    cursor: str | None = None
+    while True:
+        sent = asked if cursor is None else b'%b,"cursor":%b}' % (asked[:-1], encode(cursor))
+        answer = await caller.call("POST", f"{path}/aggregate", options, database=database, body=sent)
+        documents, cursor = _read_page(answer, answer.object(), cursor, options)
+        if documents:
+            yield documents
+        if cursor is None:
+            return
+
+
+def _read_page(
+    answer: Answer, page: dict[str, Any], cursor: str | None, options: CallOptions
+) -> tuple[list[Any], str | None]:
+    """Return the documents of the page behind `cursor`, and its own cursor."""
+    following = page.get("cursor")
+    if following is not None and (not isinstance(following, str) or following == cursor):
+        raise answer.invalid(f"the answer's cursor leads nowhere: {following!r:.60}")
+    documents = answer.checked(page, "documents", list)
+    return read_typed(documents) if options.typed else documents, following
 
 
 def separate_reads(cursor: AsyncCursor[Any], new_caller: Callable[[], Caller]) -> None:

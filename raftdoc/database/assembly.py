@@ -300,6 +300,7 @@ class Assembly:
     def halt(self) -> None:
         """Take no more turns, and fail all waiting calls."""
         self._ticker.close()
+        self.database.results.stop()
         self.node.close()
 
     async def close(self) -> None:

@@ -6,6 +6,7 @@ A facade over the parts that do the work; nothing is decided here.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -61,6 +62,7 @@ from raftdoc.database.requests import (
     UpgradeInfo,
 )
 from raftdoc.database.restores import Restores
+from raftdoc.database.results import Results
 from raftdoc.database.road import Road
 from raftdoc.database.router import Router
 from raftdoc.database.transactions.bulks import JoinedBulks
@@ -82,10 +84,10 @@ from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId, Term
 from raftdoc.levels import CALLS_SINCE
 from raftdoc.limits import LIST_BYTES_MAX
 from raftdoc.node.node import Node
-from raftdoc.query.reads.answers import Work
+from raftdoc.query.reads.answers import FindAnswer, Work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.rules.rules import check_options, new_options
-from raftdoc.query.spill import SpillStore
+from raftdoc.query.spill import Spill, SpillStore
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog_machine import DatabaseRecord, NodeRecord
 from raftdoc.statemachine.catalog_records import RESTORING_SUFFIX
@@ -131,7 +133,7 @@ class Database:
         self.diagnostics = diagnostics
         # Deadlines count on the second clock.
         self.wall_ms, self.now_ns = node.time_ms, node.clock.now_ns
-        self._router, self._road = router, road
+        self._router, self._road, self._places = router, road, places
         self.own_step = road.own_step
         self._reads = Reads(node, directory, router, places, keeper.see_committed)
         self._writes = Writes(directory, router, places, home)
@@ -140,6 +142,7 @@ class Database:
         self._operations = self._all_operations()
         self._changes = ChangeSettings(directory, places, road, self._reads, self._writes, home)
         self._queries = Queries(node, self._reads, diagnostics.indexes.uses, breaker, spill)
+        self.results = Results(node, road, self._queries, random)
         self.finish_steps, self.aside_if_large = self._queries.finish, self._queries.aside_if_large
         self._updates = Updates(node, self._writes, self._reads, self._queries, places, self._change_at)
         self.patch_document = places.newest(self._updates.patch)
@@ -152,7 +155,6 @@ class Database:
         bulks = PartBulks(
             places, home, Bulk(directory, router, places), BulkWrites(self._writes, self._reads.replay_here), joined
         )
-        self._places = places
         self.create_documents = places.bound_to_newest(bulks.create)
         self.write_bulk = places.bound_to_newest(bulks.write)
         transactions = Transactions(road, self._reads, self._writes, places, over_groups)
@@ -168,7 +170,7 @@ class Database:
         self._open_road()
         self.cuts = Cuts(node, router, places, road, keeper.begin)
         self._parts = PartOperations(places, road, home, self.cuts, self._reads, node.clock.now_ns)
-        PartQueries(directory, router, places, road, home, self.cuts, self._reads, self._queries)
+        PartQueries(directory, router, places, road, home, self.cuts, self._reads, self._queries, self.results)
         PartFeeds(places, road, home, self.cuts, node.clock.now_ns)
         self.rename_database = Renames(directory, places, road, catalog, status).rename
         self.note_restore = Restores(catalog, places, road, self.cuts, self._writes, self._queries).note
@@ -199,6 +201,10 @@ class Database:
         road.open(calls.CREATE_INDEX, self._indexes.create)
         road.open(calls.REQUEST, self._fates.get)
         road.open(calls.FOLLOW, self._feeds.follow, lack_of=self._feeds.lack_of)
+
+    def spilling(self) -> AbstractContextManager[Spill]:
+        """Return the temporary files of one request, which end with the block."""
+        return self._queries.spilling()
 
     @property
     def node(self) -> NodeId:
@@ -267,8 +273,17 @@ class Database:
 
     def _run_query_here(
         self, request: Request, database: str, collection: str, work: Work[Found], max_time_ms: int | None
-    ) -> Awaitable[Found]:
+    ) -> Awaitable[Found | FindAnswer]:
+        if isinstance(work, Asked) and work.paging is not None:
+            return self._run_and_keep(request, database, collection, work, max_time_ms)
         return self._queries.run(request, database, collection, work, max_time_ms=max_time_ms)
+
+    async def _run_and_keep(
+        self, request: Request, database: str, collection: str, work: Asked[FindAnswer], max_time_ms: int | None
+    ) -> FindAnswer:
+        self.results.make_room()
+        answer = await self._queries.run(request, database, collection, work, max_time_ms=max_time_ms)
+        return self.results.keep(request, answer)
 
     async def follow(self, request: Request, database: str, scope: Scope, since: Since, *, wait_ms: int) -> Told:
         """Return what comes next in a feed, from a node that has the data."""

@@ -31,8 +31,9 @@ from raftdoc.limits import NS_PER_MS, SCAN_SLICE_MS
 from raftdoc.node.node import Node
 from raftdoc.query.context import Budget, Context
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES, is_brief
-from raftdoc.query.reads.answers import Work
+from raftdoc.query.reads.answers import FindAnswer, Work
 from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.paging import Rest
 from raftdoc.query.spill import Spill, SpillFile, SpillStore
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
@@ -80,7 +81,8 @@ class Queries:
         """Return what the work answers over a collection as it is now.
 
         `asked` is what the work was made of, where the work does not say it itself: it tells whether it is brief.
-        Cancelling ends the work at its next pause. One snapshot is pinned while it runs.
+        Cancelling ends the work at its next pause. One snapshot is pinned while it runs. If the answer has a `Rest`,
+        the caller has to keep or close its file.
 
         Raises:
             NotFound: the database or the collection.
@@ -117,6 +119,8 @@ class Queries:
                 steps.close()
             if request.group is not None:
                 self.index_uses.note(request.group, documents, context.budget)
+            if isinstance(answer, FindAnswer) and isinstance(answer.rest, Rest):
+                spill.hand_over(answer.rest.spool.file)
             return answer
         except Fatal as error:
             # Safety: the caller may tell it as the error of one statement, and the node would go on.

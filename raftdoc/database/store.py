@@ -17,6 +17,7 @@ from raftdoc.database.indexes.indexes import IndexStatus
 from raftdoc.database.output_lease import OutputLease
 from raftdoc.database.request_fates import Fate
 from raftdoc.database.requests import DatabaseInfo, Request
+from raftdoc.database.results import Results
 from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
 from raftdoc.database.updates.plan import Wanted
 from raftdoc.database.updates.task import Changed
@@ -28,6 +29,7 @@ from raftdoc.query.context import Budget
 from raftdoc.query.reads.answers import Work, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_find
+from raftdoc.query.spill import Spill
 from raftdoc.statemachine.catalog_records import DatabaseRecord
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import Mode
@@ -119,6 +121,17 @@ class QueryStore(Protocol):
             NotFound: the database or the collection.
             DeadlineExceeded: of the request, or max_time_ms.
         """
+
+    @property
+    def level(self) -> int:
+        """The level of the cluster."""
+
+    @property
+    def results(self) -> Results:
+        """The results that are read in pages."""
+
+    def spilling(self) -> AbstractContextManager[Spill]:
+        """Return the temporary files of one request, which end with the block."""
 
     def now_ns(self) -> int:
         """Return the clock that `Request.deadline_ns` counts on."""

@@ -1,7 +1,8 @@
 """Open cursors: answers that clients fetch in several batches.
 
 They belong to the node that opened them, not to a connection: a driver has many of these. A cursor over a query holds
-a position, and the writes of its transaction that it shows; one over a pipeline holds the documents that are left.
+a position, and the writes of its transaction that it shows; one over a pipeline holds a page of documents. Both may
+name a result that a node keeps for them (`database.results`), which ends with the cursor.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from bson.int64 import Int64
 
@@ -20,7 +21,10 @@ from raftdoc.gateway.encoding import DocumentArray
 from raftdoc.gateway.failures import CURSOR_FROM_OUTSIDE, CURSOR_NOT_FOUND, CommandRefused
 from raftdoc.gateway.retries import key_of
 from raftdoc.gateway.transactions import Transaction, Transactions
-from raftdoc.limits import MIB, NS_PER_S
+from raftdoc.limits import LIST_LIMIT_MAX, MIB, NS_PER_S
+from raftdoc.query.reads.paging import Paging
+
+T = TypeVar("T")
 
 IDLE_S_MAX: Final = 600
 CURSORS_MAX: Final = 10_000
@@ -31,6 +35,8 @@ BATCH_BYTES: Final = 3 * MIB // 2
 batch at 16 MiB: some drivers take no longer answer."""
 FIRST_BATCH: Final = 101
 """Documents of the first batch, if the client asks for no number."""
+FIRST_PAGE: Final = Paging(LIST_LIMIT_MAX, BATCH_BYTES)
+"""Of a pipeline. Most results are no longer, and no node has to keep them."""
 
 
 class Batch(NamedTuple):
@@ -62,6 +68,8 @@ class Cursor:
     transaction: Transaction | None
     """The one in which it was opened. It ends with that: what it shows may never be committed."""
     held_bytes: int = 0
+    close: Callable[[], None] | None = None
+    """Frees what `fetch` has."""
     wait: asyncio.Timeout | None = None
     """Set while a command fetches a batch. It expires only when the cursor is closed."""
 
@@ -98,23 +106,38 @@ class Cursors:
         self._open: dict[int, Cursor] = {}
         self._held_bytes = 0
         """Of all that are open."""
+        self._tasks: set[asyncio.Future[Any]] = set()
 
     @property
     def count(self) -> int:
         return len(self._open)
 
     async def open(
-        self, command: Command, namespace: str, fetch: Fetch, size: int | None, *, held_bytes: int = 0
+        self,
+        command: Command,
+        namespace: str,
+        fetch: Fetch,
+        size: int | None,
+        *,
+        held_bytes: int = 0,
+        close: Callable[[], None] | None = None,
     ) -> dict[str, Any]:
         """Return the answer with the first batch; `size`: how many documents the client asks for, None for any.
 
-        `held_bytes`: of documents that `fetch` holds before the first batch.
+        `held_bytes`: of documents that `fetch` holds before the first batch. `close` is called when the cursor ends.
         """
-        if size == 0:
-            batch = Batch([], is_last=False, held_bytes=held_bytes)
-        else:
-            batch = await fetch(command, FIRST_BATCH if size is None else size)
-        id = 0 if batch.is_last else self._keep(command, namespace, fetch, self._settle(batch))
+        id = 0
+        try:
+            if size == 0:
+                batch = Batch([], is_last=False, held_bytes=held_bytes)
+            else:
+                batch = await fetch(command, FIRST_BATCH if size is None else size)
+            if not batch.is_last:
+                id = self._keep(command, namespace, fetch, self._settle(batch))
+                self._open[id].close = close
+        finally:
+            if close is not None and not id:
+                close()
         return _answer("firstBatch", batch, id, namespace)
 
     async def go_on(self, command: Command, id: int, namespace: str, size: int | None) -> dict[str, Any]:
@@ -144,7 +167,11 @@ class Cursors:
         cursor.idle_since_ns = self._now_ns()
         if batch.is_last:
             self._close(id)
-        elif id in self._open:
+        elif id not in self._open:
+            # It was killed meanwhile, and `fetch` may have begun something since.
+            if cursor.close is not None:
+                cursor.close()
+        else:
             self._held_bytes -= cursor.held_bytes
             cursor.held_bytes = self._settle(batch)
             self._held_bytes += cursor.held_bytes
@@ -162,6 +189,20 @@ class Cursors:
         """Forget the cursor of an answer that cannot be sent: its next batch would leave these documents out."""
         if "cursor" in answer:
             self._close(answer["cursor"]["id"])
+
+    def start(self, work: Awaitable[T]) -> asyncio.Future[T]:
+        """Run work for a cursor between its commands."""
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close_all(self) -> None:
+        """Forget all cursors, and wait until nothing reads for them."""
+        for id in list(self._open):
+            self._close(id)
+        if self._tasks:
+            await asyncio.wait(self._tasks)
 
     def close_idle(self) -> None:
         """Forget the cursors that nobody has asked for a batch for long, and those of ended transactions."""
@@ -207,6 +248,8 @@ class Cursors:
             self._held_bytes -= cursor.held_bytes + cursor.command_bytes
             if cursor.wait is not None:
                 cursor.wait.reschedule(0)
+            if cursor.close is not None:
+                cursor.close()
 
 
 def _answer(name: str, batch: Batch, id: int, namespace: str) -> dict[str, Any]:

@@ -20,7 +20,7 @@ HARMLESS: Final[Mapping[str, Harmless]] = MappingProxyType(
     {
         "$clusterTime": Harmless((), "every read sees all writes that were acknowledged"),
         "$readPreference": Harmless((), "every node answers, with the newest state"),
-        "allowDiskUse": Harmless(("find", "aggregate"), "what does not fit in memory is refused"),
+        "allowDiskUse": Harmless(("find", "aggregate"), "what does not fit in memory always goes to disk"),
         "allowPartialResults": Harmless(("find",), "an answer is whole, or an error"),
         "apiDeprecationErrors": Harmless((), "there is one version of each command"),
         "apiStrict": Harmless((), "likewise"),

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
 from raftdoc.database.database import Database
 from raftdoc.database.outputs.asked import Output, split_output
+from raftdoc.database.outputs.outputs import RunPipeline
 from raftdoc.errors.mongo_codes import INVALID_OPTIONS
 from raftdoc.gateway.command import Command
 from raftdoc.gateway.databases import in_database
@@ -41,7 +41,7 @@ class Outputs:
             await self._database.outputs.check(command.request, output)
         return rest, output
 
-    async def write(self, command: Command, output: Output, pipeline: Callable[[], Awaitable[Sequence[bytes]]]) -> None:
+    async def write(self, command: Command, output: Output, pipeline: RunPipeline) -> None:
         """Write what a pipeline returns. Raises as `database.outputs` does."""
         write = partial(
             self._database.outputs.write,

@@ -124,6 +124,7 @@ class GatewayServer:
             work.cancel()
         if self._work:
             await asyncio.wait(self._work)
+        await self._dispatcher.cursors.close_all()
         if self._timer is not None:
             self._timer.cancel()
         self._standstills.close()

@@ -13,24 +13,28 @@ from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.errors import NotFound
 from raftdoc.gateway.command import Command
+from raftdoc.gateway.cursors import FIRST_PAGE
 from raftdoc.query.aggregate import parse_pipeline
 from raftdoc.query.context import Context
 from raftdoc.query.expressions.calendar import tagged_date
 from raftdoc.query.plans.brevity import is_brief
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.paging import Rest
 
 SOURCE: Final = "$documents"
 NOTHING: Final[dict[str, Any]] = {"$match": {"$nor": [{}]}}
 
 
-async def run_without_input(database: Database, command: Command, pipeline: list[Any]) -> list[bytes]:
-    """Return what a pipeline makes of no documents, or of those that it begins with."""
+async def run_without_input(database: Database, command: Command, pipeline: list[Any]) -> answers.FindAnswer:
+    """Return the first page of what a pipeline makes of no documents, or of those that it begins with."""
     gone: set[str] = set()
     while (collection := await _any_collection(database, command, gone)) is not None:
         parse = partial(requests.parse_aggregate, {"pipeline": taking_nothing(pipeline)})
         request = await database.aside_if_large(command.size, parse)
-        work = Asked.of(request, answers.aggregate_work)
+        work: answers.Work[answers.FindAnswer] = Asked.of(request, answers.aggregate_work).paged(
+            FIRST_PAGE, database.level
+        )
         try:
             answer = await database.run_query(command.step(), command.database, collection, work, max_time_ms=None)
         except NotFound as error:
@@ -39,22 +43,26 @@ async def run_without_input(database: Database, command: Command, pipeline: list
             # Another client has dropped or renamed it. The pipeline does not need this one.
             gone.add(collection)
         else:
-            return answer.documents
+            return answer
     return await run_without_collections(database, command, pipeline)
 
 
-async def run_without_collections(database: Database, command: Command, pipeline: list[Any]) -> list[bytes]:
+async def run_without_collections(database: Database, command: Command, pipeline: list[Any]) -> answers.FindAnswer:
     """Return what a pipeline makes if none of its collections exists. This reads nothing."""
     now = tagged_date(command.request.now_ms or database.wall_ms(), "")
     context = Context(now=now, seed=database.now_ns(), reader=_NoCollections())
     parsed = await database.aside_if_large(command.size, partial(parse_pipeline, pipeline, "/pipeline"))
-    made = parsed.run(iter(()), context)
-    steps = answers.whole_answer(made, lambda: answers.Stats(0, 0, None))
     # A few documents can become millions, by `$range` and `$unwind`.
     context.budget.on_loop = is_brief(pipeline)
     step = command.step()
-    whole = await database.finish_steps(steps, context.budget, step.deadline_ns, cancellation=step.cancellation)
-    return whole.documents
+    with database.spilling() as spill:
+        context.budget.spill = spill
+        made = parsed.run(iter(()), context)
+        steps = answers.pipeline_answer(made, lambda: answers.Stats(0, 0, None), FIRST_PAGE, context.budget)
+        answer = await database.finish_steps(steps, context.budget, step.deadline_ns, cancellation=step.cancellation)
+        if isinstance(answer.rest, Rest):
+            spill.hand_over(answer.rest.spool.file)
+        return database.results.keep(step, answer)
 
 
 def taking_nothing(pipeline: list[Any]) -> list[Any]:

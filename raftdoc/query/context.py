@@ -140,6 +140,8 @@ class Gathered:
     """What parts have gathered for the merge. If their threads race, they count too little: the merge checks again."""
 
     byte_count: int = 0
+    is_streamed: bool = False
+    """Whether the merge can fetch the rows of a part in pages. Then they have no limit."""
 
 
 @dataclass(slots=True)

@@ -54,6 +54,11 @@ class Spool:
             if self.file.is_on_disk:
                 self._budget.on_loop = False
 
+    def seal(self) -> None:
+        """Flush for the last time. The spool may outlive its request, so it lets go of that."""
+        self.flush()
+        self._budget = Budget()
+
     def blocks(self, start: int = 0, stop: int | None = None) -> Iterator[list[Any]]:
         """Yield the rows from `start` to before `stop`, a block at a time."""
         starts = self._starts

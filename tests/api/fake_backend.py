@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
@@ -55,6 +56,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.indexes.definition import IndexDefinition, parse_index_definition
 from raftdoc.query.reads.answers import Work
 from raftdoc.query.rules.rules import check_options, merged_options
+from raftdoc.query.spill import MemorySpillStore, Spill
 from raftdoc.sharding import NodeState
 from raftdoc.statemachine.access_records import UserRecord
 from raftdoc.statemachine.index_records import IndexInfo
@@ -276,6 +278,9 @@ class FakeBackend:
         reader = ListReader({key: document.body for key, document in found.documents.items()}, rules)
         *_, answer = work(reader, Context())
         return answer
+
+    def spilling(self) -> AbstractContextManager[Spill]:
+        return nullcontext(Spill(MemorySpillStore()))
 
     def cursor_key(self) -> CursorKey:
         return cursor_key(b"secret of the cluster", self.level)

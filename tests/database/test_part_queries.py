@@ -195,7 +195,7 @@ async def test_errors_are_those_of_one_part(world: World) -> None:
         ("aggregate", {"pipeline": [{"$sort": {"_id": -1}}]}, "/pipeline/0"),
     ],
 )
-async def test_the_parts_of_a_node_stop_when_they_have_too_much_together(
+async def test_at_level_2_the_parts_of_a_node_stop_when_they_have_too_much_together(
     monkeypatch: pytest.MonkeyPatch, kind: str, body: Body, pointer: str
 ) -> None:
     add, rows = Packer.add, []
@@ -208,7 +208,7 @@ async def test_the_parts_of_a_node_stop_when_they_have_too_much_together(
     monkeypatch.setattr("raftdoc.query.reads.answers.LIST_BYTES_MAX", 20_000)
     monkeypatch.setattr("raftdoc.query.spread.rows.PIPELINE_BYTES_MAX", 20_000)
     monkeypatch.setattr("raftdoc.query.spread.rows.CHUNK_BYTES", 1000)
-    async with World(1) as world:
+    async with World(1, old=["n1"], old_level=2) as world:
         database = world.database("n1")
         await database.create_database(world.request(), "shop", {"parts": 8})
         items = [(n, orjson.dumps({"_id": n, "text": "x" * 1000})) for n in range(80)]

@@ -33,6 +33,7 @@ from raftdoc.errors import (
     TooLarge,
     UnfinishedOutput,
 )
+from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import MIB
 
 OUT = {"$out": "stock"}
@@ -53,7 +54,7 @@ async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
         await write(world, OUT, OLD)
         for name in ("ATOMIC_STEPS_MAX", "STEP_WRITES", "BULK_COUNT"):
             monkeypatch.setattr(f"raftdoc.database.outputs.replacing.{name}", 4)
-        monkeypatch.setattr("raftdoc.database.outputs.staging.SAVED_AT_ONCE", 4)
+        monkeypatch.setattr("raftdoc.database.outputs.made.BATCH_COUNT", 4)
         yield world
 
 
@@ -381,6 +382,8 @@ async def test_a_result_that_nobody_could_read_back_changes_nothing(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftdoc.database.outputs.staging.LIST_BYTES_MAX", 100)
+    # The limit holds while the cluster is at an earlier level.
+    monkeypatch.setattr("raftdoc.database.outputs.staging.KEPT_SINCE", LEVEL_MAX + 1)
     with pytest.raises(TooLarge):
         await rewrite(world, OUT, [{"sku": sku} for sku in "ABCDEF"])
     assert await shop(world) == {"stock": OLD}

@@ -17,8 +17,8 @@ from raftdoc.database.files.layout import CHUNK_BYTES, CHUNKS, UPKEEP
 from raftdoc.database.files.turns import Turns, note_of
 from raftdoc.database.files.upload import SENT_MAX, _Upload
 from raftdoc.database.members.steward import Steward
-from raftdoc.database.outputs import outputs
 from raftdoc.database.outputs.asked import split_output
+from raftdoc.database.outputs.made import MadeDocuments
 from raftdoc.database.outputs.progress import Progress
 from raftdoc.database.outputs.replacing import Replacing
 from raftdoc.database.outputs.staging import Staging
@@ -284,7 +284,7 @@ async def test_a_drop_reaches_the_parts_of_its_own_database_before_it_succeeds(
 @with_and_without_parts
 async def test_an_out_looks_for_a_saved_result_in_its_own_database(world: World, after: Any) -> None:
     await world.database("n1").create_document(world.request(), "shop", "c.out-1-000000009c61be27", 1, b'{"_id":1}')
-    after(outputs, "_made", 1, partial(swap_databases, world))
+    after(MadeDocuments, "put_in_order", 1, partial(swap_databases, world))
     after(Staging, "check_source", 1, partial(swap_databases, world))
     # A success would have taken the half-written collection for whole.
     with pytest.raises(NotFound):

@@ -30,6 +30,7 @@ from raftdoc.limits import LOG_BYTES_MAX, MIB, NS_PER_MS
 from raftdoc.node.clock import Clock, SystemClock
 from raftdoc.node.log_writer import Ticket
 from raftdoc.node.node import Node
+from raftdoc.query.spill import MemorySpillStore
 from raftdoc.statemachine.catalog_machine import NodeRecord
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.storage.data_directory import FORMAT_MIN
@@ -124,6 +125,7 @@ class Member:
     random: Random
     files: MemoryFiles = field(default_factory=MemoryFiles)
     engine: MemoryEngine = field(default_factory=MemoryEngine)
+    spill: MemorySpillStore = field(default_factory=MemorySpillStore)
     fatal: list[BaseException] = field(default_factory=list)
     format: int = FORMAT_MIN
     is_old: bool = False
@@ -335,6 +337,7 @@ class Process:
             make_persister=self._make_persister,
             on_fatal=member.fatal.append,
             on_bug=member.fatal.append,
+            spill=member.spill,
             reaches=_reachable,
             resident_bytes=lambda: next(member.memory_samples),
             release=own,

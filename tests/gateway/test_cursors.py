@@ -13,11 +13,12 @@ from world import World
 from raftdoc.errors import OverBudget, TooLarge
 from raftdoc.gateway.change_streams import ChangeStream
 from raftdoc.gateway.command import Command, Session
-from raftdoc.gateway.commands.reads import Reads, _Held
+from raftdoc.gateway.commands.batches import Made, Sources
 from raftdoc.gateway.cursors import BATCH_BYTES, HELD_BYTES_MAX, IDLE_S_MAX, Batch, Cursors
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.transactions import Transactions
 from raftdoc.limits import DOCUMENT_BYTES_MAX, MONGO_DOCUMENT_BYTES_MAX, NS_PER_S
+from raftdoc.query.reads.answers import FindAnswer, Stats
 
 NAMESPACE = "shop.orders"
 
@@ -138,11 +139,12 @@ def test_a_batch_is_never_longer_than_one_of_mongodb() -> None:
 
 async def test_a_pipeline_holds_only_the_documents_that_it_counts() -> None:
     class Plain:
-        async def converted(self, _: Command, texts: list[bytes]) -> list[bytes]:
+        async def convert(self, texts: list[bytes], _deadline_ns: int) -> list[bytes]:
             return texts
 
     documents = [b'{"_id":1}', b'{"_id":2}', b'{"_id":3}']
-    batch = await _Held(cast(Reads, Plain()), documents, None).fetch(command(), 2)
+    sources = Sources(cast(Any, None), cast(Any, Plain()), new_cursors(Clock()))
+    batch = await Made(sources, FindAnswer(documents, None, Stats(0, 0, None)), None).fetch(command(), 2)
     assert batch.held_bytes == sum(map(len, documents)) == 9
 
 

@@ -16,7 +16,8 @@ async def test_an_update_in_a_transaction_ends_at_the_document_that_is_too_much(
             await client.shop.items.update_many({}, {"$set": {"t": "x" * 500_000}, "$inc": {"n": 1}}, session=session)
 
 
-async def test_an_answer_has_its_limit_also_in_a_database_without_collections(client: Any) -> None:
+async def test_a_result_has_its_limit_also_in_a_database_without_collections(world: Any, client: Any) -> None:
+    world.members["n1"].spill.bytes_max = 10_000_000
     pipeline = [{"$documents": [{"t": "x" * 500_000, "n": list(range(40))}]}, {"$unwind": "$n"}]
-    with pytest.raises(OperationFailure, match="the answer is more than"):
+    with pytest.raises(OperationFailure, match="spill_bytes_max"):
         await client.empty.aggregate(pipeline)

@@ -45,6 +45,15 @@ _FIND: Final[Schema] = _FILTER | {
     },
     "skip": {"type": ["integer", "null"], "minimum": 0, "maximum": limits.SKIP_MAX},
 }
+_PAGE: Final[Schema] = {
+    "limit": {
+        "type": ["integer", "null"],
+        "minimum": 1,
+        "maximum": limits.LIST_LIMIT_MAX,
+        "description": "The documents of a page. Without it and a cursor, the answer has the whole result.",
+    },
+    "cursor": {"type": ["string", "null"]},
+}
 
 
 def _answer(properties: Schema, optional: Schema | None = None) -> Schema:
@@ -96,7 +105,7 @@ QUERY_SCHEMAS: Final[dict[str, Schema]] = {
     "Count": _answer({"count": COUNT}),
     "DistinctRequest": options_of({"field": {"type": "string"}} | _FILTER | _BUDGETS, required=("field",)),
     "Values": _answer({"values": {"type": "array", "description": "Each value once, in the total order."}}),
-    "AggregateRequest": options_of({"pipeline": _PIPELINE} | _BUDGETS, required=("pipeline",)),
+    "AggregateRequest": options_of({"pipeline": _PIPELINE} | _PAGE | _BUDGETS, required=("pipeline",)),
     "ExplainRequest": options_of(
         _FIND | {"pipeline": _PIPELINE | {"description": "Explain a pipeline instead of a query."}} | _BUDGETS
     ),

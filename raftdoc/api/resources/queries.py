@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
@@ -22,6 +23,7 @@ from raftdoc.api.protocol.parsing import Parser
 from raftdoc.api.protocol.request_fields import accepted_media
 from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource, derived_line_id
+from raftdoc.api.resources.page_cursors import Continuation, decode_continuation, rows_ahead
 from raftdoc.api.resources.query_parameters import find_body
 from raftdoc.api.resources.transactions import read_pending
 from raftdoc.api.settings import HttpSettings
@@ -29,14 +31,16 @@ from raftdoc.database.access.audit import Audit
 from raftdoc.database.access.permits import reads_all
 from raftdoc.database.cancellation import Cancellation, told_if_cancelled
 from raftdoc.database.outputs.asked import Output, split_output
+from raftdoc.database.results import STREAMED
 from raftdoc.document import DocumentId, encode_json
-from raftdoc.errors import AccessDenied, Fatal, InvalidRequest, RaftdocError, UnknownOption
+from raftdoc.errors import AccessDenied, Fatal, InvalidRequest, RaftdocError, UnknownOption, UpgradeUnfinished
 from raftdoc.limits import BODY_DEPTH_MAX, NS_PER_MS, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer, Stats, ValuesAnswer
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.paging import KEPT_SINCE, NO_LIMIT, Paging
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
 from raftdoc.statemachine.outcome import Outcome
 
@@ -44,6 +48,7 @@ Body: TypeAlias = dict[str, Any]
 Q = TypeVar("Q")
 T = TypeVar("T")
 MEDIA: Final = (JSON_TYPE, NDJSON_TYPE)
+DECIDING: Final = ("filter", "sort", "projection", "hint")
 COSTS: Final = ("docs_examined", "keys_examined", "index")
 
 
@@ -109,12 +114,72 @@ class Queries:
 
     async def aggregate(self, call: Call) -> Reply:
         database, collection = map(checked_name, call.parameters)
-        request, output = await self._parse(call, partial(self._aggregation, database, collection))
+        request, output, limit, cursor = await self._parse(call, partial(self._aggregation, database, collection))
         if output is not None:
+            if limit is not None:
+                raise InvalidRequest(f"{output.name} has no pages: leave out limit and cursor", pointer="/limit")
             return await self._write(call, request, output)
         if call.request.idempotency is not None:
             raise InvalidRequest("Idempotency-Key can only be used with a pipeline that ends with $out or $merge")
-        return self._whole(call, await self._run(call, request, answers.aggregate_work))
+        if limit is not None:
+            return await self._page_of_pipeline(call, request, limit, cursor)
+        first = await self._run(call, request, answers.aggregate_work, Paging(NO_LIMIT, self._backend.page_bytes_max))
+        if first.rest is None:
+            return self._whole(call, first)
+        if accepted_media(call.fields, MEDIA) == NDJSON_TYPE:
+            return Streamed(200, NDJSON, self._long_lines(call, first))
+        return Streamed(200, JSON, self._long_json(call, first))
+
+    async def _page_of_pipeline(
+        self, call: Call, request: ReadRequest[AggregateQuery], limit: int, cursor: str | None
+    ) -> Reply:
+        if self._backend.level < KEPT_SINCE:
+            raise UpgradeUnfinished(KEPT_SINCE, self._backend.level)
+        scope = self._scope(call, request.body, request.pending, ("pipeline", "hint"))
+        paging = Paging(limit, self._backend.page_bytes_max)
+        if cursor is None:
+            page = await self._run(call, request, answers.aggregate_work, paging)
+        else:
+            bookmark = self._continuation(scope, cursor).bookmark
+            assert bookmark is not None, "the scope is that of a pipeline"
+            page = await self._backend.results.page(call.request, bookmark, paging)
+        return self._whole(call, page, self._cursor(scope, page))
+
+    async def _long_lines(self, call: Call, first: FindAnswer) -> AsyncIterator[bytes]:
+        """Yield a whole result as `_lines` does."""
+        count = 0
+        try:
+            async with aclosing(self._all_pages(call, first)) as pages:
+                async for documents in pages:
+                    count += len(documents)
+                    yield b"\n".join(documents) + b"\n"
+        except Fatal:
+            raise
+        except RaftdocError as error:
+            yield orjson.dumps({"$error": describe(error)}) + b"\n"
+            return
+        yield self._trailer(call, count, None, first.stats)
+
+    async def _long_json(self, call: Call, first: FindAnswer) -> AsyncIterator[bytes]:
+        """Yield a whole result as one object. If a later page fails, the answer breaks off, and is not valid JSON."""
+        before = b'{"documents":['
+        async with aclosing(self._all_pages(call, first)) as pages:
+            async for documents in pages:
+                yield before + b",".join(documents)
+                before = b","
+        yield b"]," + orjson.dumps({"cursor": None, "stats": self._stats(call, first.stats)})[1:]
+
+    async def _all_pages(self, call: Call, first: FindAnswer) -> AsyncGenerator[Sequence[bytes], None]:
+        """Yield the pages of a kept result. Each has the whole time of the request, however slowly the client reads."""
+        request, span_ns = call.request, call.request.deadline_ns - call.started_ns
+        async with aclosing(self._backend.results.pages(request, first)) as pages:
+            while (page := await told_if_cancelled(anext(pages, None), lambda: request.is_cancelled)) is not None:
+                call.is_resting = True
+                yield page
+                call.is_resting = False
+                # His rights may have changed while he read.
+                request.caller = self._backend.access.renewed(request.caller)
+                request.deadline_ns = self._backend.now_ns() + span_ns
 
     async def _write(self, call: Call, request: ReadRequest[AggregateQuery], output: Output) -> Reply:
         """Write what a pipeline returns to a collection."""
@@ -136,13 +201,13 @@ class Queries:
             # Safety: old documents would replace acknowledged writes.
             call.request.consistency, call.request.max_staleness_ms = "linearizable", None
 
-        async def pipeline() -> list[bytes]:
+        async def pipeline() -> FindAnswer:
             nonlocal stats
-            answer = await self._run(call, request, answers.aggregate_work)
+            answer = await self._run(call, request, answers.aggregate_work, STREAMED)
             stats = answer.stats
             # It goes on if its client goes.
             call.channel.watch(None)
-            return answer.documents
+            return answer
 
         written = await outputs.earlier(call.request, output, bytes_max=bytes_max)
         if written is None:
@@ -169,16 +234,28 @@ class Queries:
     async def _find(self, call: Call, request: ReadRequest[FindQuery]) -> Reply:
         scope = self._scope(call, request.body, request.pending)
         query = requests.with_page_bytes(request.query, self._backend.page_bytes_max)
-        if request.cursor is not None:
-            after = self._backend.cursor_key().open(scope, request.cursor)
-            query = requests.go_on(query, decode_position(after))
-        page = await self._page(call, request, query)
+        begin = Continuation() if request.cursor is None else self._continuation(scope, request.cursor)
+        page = await self._page(call, request, query, begin, query.limit)
         if accepted_media(call.fields, MEDIA) == NDJSON_TYPE:
             return Streamed(200, NDJSON, self._lines(call, request, query, scope, page))
         return self._json(call, page, self._cursor(scope, page))
 
-    def _page(self, call: Call, request: ReadRequest[Any], query: FindQuery) -> Awaitable[FindAnswer]:
-        return self._run(call, replace(request, query=query), answers.find_work)
+    async def _page(
+        self, call: Call, request: ReadRequest[Any], query: FindQuery, begin: Continuation, limit: int
+    ) -> FindAnswer:
+        if begin.bookmark is not None:
+            kept = await self._backend.results.page_of_find(
+                call.request, begin.bookmark, Paging(limit, query.bytes_max)
+            )
+            if kept is not None:
+                return kept
+        if begin.after is not None:
+            query = requests.go_on(query, begin.after, limit=limit)
+        paging = None
+        if query.sort is not None:
+            row_count = rows_ahead(call.message.header.fields.get(b"prefer", b""), limit, begin)
+            paging = None if row_count is None else Paging(limit, query.bytes_max, row_count)
+        return await self._run(call, replace(request, query=query), answers.find_work, paging)
 
     async def _lines(
         self, call: Call, request: ReadRequest[Any], query: FindQuery, scope: tuple[str, ...], page: FindAnswer
@@ -201,7 +278,7 @@ class Queries:
                 call.request.check_wanted()
                 # His rights may have changed while he read.
                 call.request.caller = self._backend.access.renewed(call.request.caller)
-                following = self._page(call, request, _rest(query, page, count))
+                following = self._page(call, request, query, Continuation.of(page), query.limit - count)
                 page = await told_if_cancelled(following, lambda: call.request.is_cancelled)
             except Fatal:
                 raise
@@ -211,14 +288,14 @@ class Queries:
         stats = Stats(documents_examined, keys_examined, page.stats.index_name)
         yield self._trailer(call, count, self._cursor(scope, page), stats)
 
-    def _whole(self, call: Call, answer: FindAnswer) -> Reply:
+    def _whole(self, call: Call, answer: FindAnswer, cursor: str | None = None) -> Reply:
         if accepted_media(call.fields, MEDIA) == NDJSON_TYPE:
-            return Streamed(200, NDJSON, self._all_lines(call, answer))
-        return self._json(call, answer, None)
+            return Streamed(200, NDJSON, self._all_lines(call, answer, cursor))
+        return self._json(call, answer, cursor)
 
-    async def _all_lines(self, call: Call, answer: FindAnswer) -> AsyncIterator[bytes]:
+    async def _all_lines(self, call: Call, answer: FindAnswer, cursor: str | None) -> AsyncIterator[bytes]:
         yield b"".join([document + b"\n" for document in answer.documents])
-        yield self._trailer(call, len(answer.documents), None, answer.stats)
+        yield self._trailer(call, len(answer.documents), cursor, answer.stats)
 
     # Answers --------------------------------------------------------------------------------------
 
@@ -239,17 +316,22 @@ class Queries:
         return {**dict(zip(COSTS, costs, strict=True)), "time_ms": time_ms}
 
     def _run(
-        self, call: Call, request: ReadRequest[Q], work: Callable[[Q], answers.Work[answers.Answer]]
+        self,
+        call: Call,
+        request: ReadRequest[Q],
+        work: Callable[[Q], answers.Work[answers.Answer]],
+        paging: Paging | None = None,
     ) -> Awaitable[answers.Answer]:
         database, collection = call.parameters
         if request.body.get("max_docs_examined") is not None and not _knows_costs(call):
             detail = f"you may read some documents of {collection} only, and max_docs_examined would tell of the others"
             raise AccessDenied(detail)
+        asked = Asked.of(request, work)
         return self._backend.run_query(
             call.request,
             checked_name(database),
             checked_name(collection),
-            Asked.of(request, work),
+            asked if paging is None else asked.paged(paging, self._backend.level),
             max_time_ms=request.max_time_ms,
         )
 
@@ -271,22 +353,28 @@ class Queries:
 
     def _aggregation(
         self, database: str, collection: str, body: Body
-    ) -> tuple[ReadRequest[AggregateQuery], Output | None]:
-        """Return the request of a pipeline, without a last stage that writes, and what that says."""
+    ) -> tuple[ReadRequest[AggregateQuery], Output | None, int | None, str | None]:
+        """Return the request of a pipeline without a last stage that writes; what that says; the limit and the cursor
+        of the wanted page."""
+        body, limit, cursor = requests.split_page(body)
         pipeline, output = split_output(body.get("pipeline"), database, collection)
         given = body if output is None else {**body, "pipeline": pipeline}
-        return self._with_pending(requests.parse_aggregate, given), output
+        return self._with_pending(requests.parse_aggregate, given), output, limit, cursor
 
     def _cursor(self, scope: tuple[str, ...], page: FindAnswer) -> str | None:
-        if page.after is None:
-            return None
-        return self._backend.cursor_key().seal(scope, page.after.encode())
+        content = Continuation.of(page).encode()
+        return None if content is None else self._backend.cursor_key().seal(scope, content)
+
+    def _continuation(self, scope: tuple[str, ...], cursor: str) -> Continuation:
+        return decode_continuation(self._backend.cursor_key().open(scope, cursor))
 
     @staticmethod
-    def _scope(call: Call, body: Body, pending: bytes | None = None) -> tuple[str, ...]:
+    def _scope(
+        call: Call, body: Body, pending: bytes | None = None, names: tuple[str, ...] = DECIDING
+    ) -> tuple[str, ...]:
         """Return what a cursor belongs to: the collection and all of the query that decides what comes next."""
         database, collection = call.parameters
-        asked = encode_json([body.get(name) for name in ("filter", "sort", "projection", "hint")])
+        asked = encode_json([body.get(name) for name in names])
         digest = hashlib.sha256(asked + (pending or b""))
         return checked_name(database), checked_name(collection), digest.hexdigest()
 
@@ -298,8 +386,3 @@ def _knows_costs(call: Call) -> bool:
     """
     database, collection = call.parameters
     return reads_all(call.request, database, collection)
-
-
-def _rest(query: FindQuery, page: FindAnswer, count: int) -> FindQuery:
-    assert page.after is not None
-    return requests.go_on(query, page.after, limit=query.limit - count)

@@ -3,6 +3,8 @@
     kind            arguments, after the database                     result
     GET             collection, id                                    the document, or None
     QUERY           collection, what is asked, max_time_ms            documents or members of an answer
+    RESULT_PAGE     a kept result, an offset, the size of a page      its documents from there on
+    CLOSE_RESULT    a kept result                                     -
     CHANGE          collection, what is wanted                        what became of an update or a deletion
     COLLECTION, ... names and options                                 what is told of them
     FOLLOW          what a feed is of, since when, for how long       what comes next in it
@@ -50,7 +52,8 @@ from raftdoc.query.indexes.definition import parse_index_definition
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reads.answers import FindAnswer, Stats, ValuesAnswer
 from raftdoc.query.reads.asked import Asked, read_asked
-from raftdoc.query.spread.share import ShareAnswer, Terms, read_answer
+from raftdoc.query.reads.paging import Bookmark, Paging
+from raftdoc.query.spread.share import ShareAnswer, Terms, plain_answer, read_answer
 from raftdoc.query.spread.split import read_shared
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.index_records import IndexInfo
@@ -99,15 +102,17 @@ def _encode_found(answer: FindAnswer | ValuesAnswer) -> Plain:
     if isinstance(answer, ValuesAnswer):
         return answer.members, answer.stats
     after = None if answer.after is None else answer.after.encode()
-    return answer.documents, after, answer.stats
+    # Nodes of level 2 take no bookmark, and ask for none.
+    return answer.documents, after, answer.stats, *(() if answer.rest is None else (answer.rest,))
 
 
 def _decode_found(value: Plain) -> FindAnswer | ValuesAnswer:
     if len(value) == 2:
         members, stats = value
         return ValuesAnswer(members, Stats(*stats))
-    documents, after, stats = value
-    return FindAnswer(documents, None if after is None else decode_position(after), Stats(*stats))
+    documents, after, stats, *rest = value
+    position = None if after is None else decode_position(after)
+    return FindAnswer(documents, position, Stats(*stats), Bookmark(*rest[0]) if rest else None)
 
 
 def _encode_index(status: IndexStatus) -> Plain:
@@ -169,12 +174,13 @@ def _decode_told(value: Plain) -> Told:
 def _encode_query(arguments: Sequence[Any]) -> Plain:
     collection, work, max_time_ms = arguments
     assert isinstance(work, Asked), work
-    return collection, work.value, max_time_ms
+    return collection, work.value, max_time_ms, *(() if work.paging is None else (work.paging,))
 
 
 def _decode_query(arguments: Sequence[Any]) -> Sequence[Any]:
-    collection, value, max_time_ms = arguments
-    return collection, read_asked(value), max_time_ms
+    collection, value, max_time_ms, *paging = arguments
+    asked = read_asked(value)
+    return collection, asked.paged(Paging(*paging[0])) if paging else asked, max_time_ms
 
 
 def _encode_wanted(arguments: Sequence[Any]) -> Plain:
@@ -238,12 +244,14 @@ QUERY: Final[Kind[Any]] = Kind(
 )
 SHARES: Final[Kind[Sequence[ShareAnswer | None]]] = Kind(
     "shares",
-    _same,
+    lambda answers: [None if answer is None else plain_answer(answer) for answer in answers],
     lambda value: [None if answer is None else read_answer(answer) for answer in value],
     encode_arguments=_encode_shares,
     decode_arguments=_decode_shares,
     has_lists=True,
 )
+RESULT_PAGE: Final[Kind[Any]] = Kind("result_page", _encode_found, _decode_found, has_lists=True, is_of_node=True)
+CLOSE_RESULT: Final[Kind[None]] = Kind("close_result", _same, _same, is_of_node=True)
 CHANGE: Final[Kind[Changed]] = Kind(
     "change",
     _encode_changed,
@@ -297,6 +305,7 @@ CHECKSUMS: Final[Kind[dict[str, str]]] = Kind("checksums", _same, _same)
 KINDS: Final[dict[str, Kind[Any]]] = {
     kind.name: kind
     for kind in (
+        RESULT_PAGE, CLOSE_RESULT,
         GET, QUERY, CHANGE, COLLECTIONS, COLLECTION, CREATE_COLLECTION, SET_COLLECTION, INDEXES, CREATE_INDEX, REQUEST,
         OPERATION, FOLLOW, CHANGES, UNSETTLED, SHARES, DECISIONS, DIAGNOSE, CUT, HOLD, PIN, LET_GO, CHECKSUMS,
         IS_SETTLED, OUTDATED, INTEND, ARE_WRITING,

@@ -57,6 +57,10 @@ class Made(NamedTuple):
     has_own_id: bool
     """False: the id was created for the case that the document is inserted."""
 
+    def put(self) -> BulkItem:
+        """Return the write that stores it, whatever has its id."""
+        return BulkItem(self.id, update_steps.replace(id_key(self.id), self.text, upsert=True), None, len(self.text))
+
 
 def verbs_of(output: Output) -> tuple[Verb, ...]:
     """Return what the sender has to be allowed to do with a document that is there.

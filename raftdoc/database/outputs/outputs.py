@@ -1,31 +1,23 @@
-"""Writes what a pipeline returned to a collection.
-
-What a pipeline returns is at most 16 MiB, and so is what it can write.
-"""
+"""Writes what a pipeline returned to a collection."""
 
 from __future__ import annotations
 
-import asyncio
-from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
-from hashlib import blake2b
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing
 from typing import Final
-
-import orjson
 
 from raftdoc.access.staging import parse_staged
 from raftdoc.database.access.permits import filter_of
 from raftdoc.database.outputs.asked import Output
-from raftdoc.database.outputs.merging import Made, Merging, key_of, verbs_of
+from raftdoc.database.outputs.made import ROUND, MadeDocuments
+from raftdoc.database.outputs.merging import Made, Merging, verbs_of
 from raftdoc.database.outputs.progress import ALL, Progress, Written
 from raftdoc.database.outputs.replacing import Replacing
 from raftdoc.database.outputs.staging import Staging
-from raftdoc.database.pacing import SLICE_BYTES, paced
 from raftdoc.database.requests import Request
 from raftdoc.database.store import Store
 from raftdoc.database.transactions.asked import TransactionWrite
-from raftdoc.document import DocumentId, document_of, encode_json, encode_key, id_key, id_text, with_id
+from raftdoc.document import DocumentId
 from raftdoc.errors import (
     AccessDenied,
     DuplicateKey,
@@ -37,15 +29,15 @@ from raftdoc.errors import (
     UnfinishedOutput,
 )
 from raftdoc.limits import MIB
+from raftdoc.query.reads.answers import FindAnswer
 
-Make = Callable[[], Awaitable[list[Made]]]
+Make = Callable[[], Awaitable[MadeDocuments]]
+RunPipeline = Callable[[], Awaitable[FindAnswer | Sequence[bytes]]]
+"""Returns the first page of a result, which may have a bookmark, or all its documents."""
 
 MERGED_AT_ONCE: Final = 1000
 """Documents in one of several steps: with more, other writes of the database would wait, and conflicts cost more."""
 MERGED_BYTES_AT_ONCE: Final = MIB
-_FIRST: Final = b"\0"
-_ROUND: Final = slice(1, 5)
-"""The bytes of a place that count the earlier documents with the same key."""
 
 
 class Outputs:
@@ -80,7 +72,7 @@ class Outputs:
         self,
         request: Request,
         output: Output,
-        pipeline: Callable[[], Awaitable[Sequence[bytes]]],
+        pipeline: RunPipeline,
         *,
         new_id: Callable[[int], DocumentId],
         bytes_max: int,
@@ -97,13 +89,15 @@ class Outputs:
                 await self._store.bind(request, output.database)
             except NotFound as error:
                 # The faults of the pipeline come first: the gateway creates a missing database.
-                await pipeline()
+                self._close(await pipeline())
                 error.pointer = output.pointer
                 raise
             bound = request.bound_to
             progress = Progress(self._store, request, output, bytes_max)
             try:
-                return await self._write(progress, request, output, pipeline, new_id, bytes_max)
+                with self._store.spilling() as spill:
+                    made = MadeDocuments(self._store, request, output, spill)
+                    return await self._write(progress, request, output, pipeline, made, new_id, bytes_max)
             except NotFound as error:
                 named = self._store.record_of(output.database)
                 if error.outcome != "not_applied" or progress.has_begun or bound is None or named is None:
@@ -116,21 +110,27 @@ class Outputs:
         progress: Progress,
         request: Request,
         output: Output,
-        pipeline: Callable[[], Awaitable[Sequence[bytes]]],
+        pipeline: RunPipeline,
+        made: MadeDocuments,
         new_id: Callable[[int], DocumentId],
         bytes_max: int,
     ) -> Written:
         is_reading, renamed_at = False, self._renamed_at(request)
 
-        async def make() -> list[Made]:
+        async def make() -> MadeDocuments:
             nonlocal is_reading
             is_reading = True
             documents = await pipeline()
             if self._renamed_at(request) != renamed_at:
                 # Safety: the database may have its name back, but the pipeline has read another one, or none.
+                self._close(documents)
                 raise NotFound("database", output.database)
             is_reading = False
-            return await _made(self._store, output, documents, new_id, bytes_max)
+            async with aclosing(self._pages(request, documents)) as pages:
+                async for page in pages:
+                    await made.add(page, new_id, bytes_max)
+            await made.put_in_order()
+            return made
 
         try:
             if output.name == "$merge":
@@ -156,6 +156,15 @@ class Outputs:
             error.detail += _way_to_finish(progress, output)
             raise
 
+    def _pages(self, request: Request, result: FindAnswer | Sequence[bytes]) -> AsyncGenerator[Sequence[bytes], None]:
+        if not isinstance(result, FindAnswer):
+            return _one_page(result)
+        return _one_page(result.documents) if result.rest is None else self._store.results.pages(request, result)
+
+    def _close(self, result: FindAnswer | Sequence[bytes]) -> None:
+        if isinstance(result, FindAnswer) and result.rest is not None:
+            self._store.results.close(result.rest)
+
     def _renamed_at(self, request: Request) -> int | None:
         return None if request.bound_to is None else self._store.renamed_at(request.bound_to.group)
 
@@ -168,7 +177,8 @@ class Outputs:
                 async with progress.alone():
                     if made is None:
                         made = await _made_under_lease(progress, staging, make)
-                    await Replacing(self._store, progress, staging, output, bytes_max).run(made)
+                    if made is not None:
+                        await Replacing(self._store, progress, staging, output, bytes_max).run(made)
                     # Safety: the next owner of the lease takes a staging collection for a sign of a broken request.
                     await staging.clear()
                     return
@@ -177,30 +187,29 @@ class Outputs:
                 raise
         await staging.clear()
 
-    async def _merge(self, progress: Progress, made: list[Made], merging: Merging) -> None:
+    async def _merge(self, progress: Progress, made: MadeDocuments, merging: Merging) -> None:
         await progress.find()
         await merging.check_index()
-        places = [each.place for each in made]
         count = count_max = MERGED_AT_ONCE
-        while (start := bisect_right(places, progress.place)) < len(made):
+        while some := await made.after(progress.place, count, MERGED_BYTES_AT_ONCE):
             try:
-                step, writes = await merging.step(_step(made[start : start + count]))
+                step, writes = await merging.step(_step(some))
             except (DuplicateKey, InvalidRequest):
                 # Safety: the stage may have met what another attempt has just written for these documents.
                 await progress.find()
-                if progress.place < places[start]:
+                if progress.place < some[0].place:
                     raise
                 continue
             if not writes:
                 await progress.pass_to(step[-1].place)
                 continue
             try:
-                await progress.commit(writes, ALL if step[-1] is made[-1] else step[-1].place)
+                await progress.commit(writes, ALL if step[-1].place == made.last_place else step[-1].place)
             except TooLarge:
                 # The documents that are there count too, and so do the entries of indexes.
                 # Safety: not every refusal uses up its key, and other attempts look no further than a free one.
                 await progress.find_again()
-                if progress.place < places[start]:
+                if progress.place < some[0].place:
                     if len(step) == 1:
                         raise
                     count = count_max = len(step) // 2
@@ -213,8 +222,8 @@ class Outputs:
                 count = min(2 * count, count_max)
 
 
-async def _made_under_lease(progress: Progress, staging: Staging, make: Make) -> list[Made]:
-    """Return the documents to write, unless another attempt has done all: it shares the lease."""
+async def _made_under_lease(progress: Progress, staging: Staging, make: Make) -> MadeDocuments | None:
+    """Return the documents to write, or None if another attempt has done all: it shares the lease."""
     try:
         had_hidden = await staging.has_hidden()
         made = await progress.lease.kept_during(make())
@@ -224,7 +233,7 @@ async def _made_under_lease(progress: Progress, staging: Staging, make: Make) ->
         await progress.find()
         if progress.place != ALL:
             raise
-        return []
+        return None
     await progress.find()
     return made
 
@@ -250,52 +259,8 @@ def _way_to_finish(progress: Progress, output: Output) -> str:
     )
 
 
-async def _made(
-    store: Store, output: Output, documents: Sequence[bytes], new_id: Callable[[int], DocumentId], bytes_max: int
-) -> list[Made]:
-    """Return the documents as they are stored, in the order in which all attempts write them.
-
-    They come in rounds: the first document of each key, then the second one of each, and so on.
-
-    Raises:
-        DuplicateKey: $out has two with one id.
-    """
-    made: list[list[Made]] = [[] for _ in range(256)]
-    seen: dict[bytes, int] = {}
-    byte_count = 0
-    for position, text in enumerate(documents):
-        value = await store.aside_if_large(len(text), partial(orjson.loads, text))
-        parsed = await store.aside_if_large(len(text), partial(document_of, value, bytes_max=bytes_max))
-        id = new_id(position) if parsed.id is None else parsed.id
-        if not output.is_by_id:
-            # Not as JSON: 1 and 1.0 find the same document, so they have to keep their order.
-            key = encode_key(key_of(output, value))
-        elif parsed.id is None:
-            # Each attempt gives it another id, but its place has to stay the same, whatever else the pipeline returns
-            # by then. No key of an id begins so.
-            alike = _FIRST + blake2b(parsed.normal, digest_size=16).digest()
-            same = seen[alike] = seen.get(alike, -1) + 1
-            key = alike + same.to_bytes(4, "big")
-        else:
-            key = id_key(id)
-        if output.name == "$out" and key in seen:
-            detail = f"the pipeline has returned two documents with the _id {id_text(id)}"
-            raise DuplicateKey(detail, key=encode_json({"_id": id}).decode())
-        number = seen[key] = seen.get(key, -1) + 1
-        digest = blake2b(key, digest_size=16).digest()
-        place = _FIRST + number.to_bytes(4, "big") + digest
-        made[digest[0]].append(Made(place, id, with_id(parsed.normal, id), has_own_id=parsed.id is not None))
-        byte_count += len(text)
-        if byte_count >= SLICE_BYTES:
-            byte_count = 0
-            await asyncio.sleep(0)
-    rounds: dict[bytes, list[Made]] = {}
-    for some in made:
-        # Nothing else runs while a list is sorted.
-        async for each in paced(sorted(some)):
-            rounds.setdefault(each.place[_ROUND], []).append(each)
-        await asyncio.sleep(0)
-    return [each for name in sorted(rounds) for each in rounds[name]]
+async def _one_page(documents: Sequence[bytes]) -> AsyncGenerator[Sequence[bytes], None]:
+    yield documents
 
 
 def _step(made: Sequence[Made]) -> Sequence[Made]:
@@ -303,7 +268,7 @@ def _step(made: Sequence[Made]) -> Sequence[Made]:
     byte_count = 0
     for position, each in enumerate(made):
         byte_count += len(each.text)
-        if each.place[_ROUND] != made[0].place[_ROUND] or (position and byte_count > MERGED_BYTES_AT_ONCE):
+        if each.place[ROUND] != made[0].place[ROUND] or (position and byte_count > MERGED_BYTES_AT_ONCE):
             return made[:position]
     return made
 

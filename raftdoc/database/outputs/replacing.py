@@ -14,7 +14,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.database.access.permits import filter_of
 from raftdoc.database.outcomes import error_of
 from raftdoc.database.outputs.asked import Output
-from raftdoc.database.outputs.merging import Made
+from raftdoc.database.outputs.made import MadeDocuments
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
 from raftdoc.database.outputs.staging import Staging
 from raftdoc.database.outputs.unique_values import UniqueValues
@@ -24,8 +24,9 @@ from raftdoc.database.store import Store, ensure_collection, unless_missing
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
 from raftdoc.document import DocumentId, id_key, id_text
-from raftdoc.errors import Conflict, DuplicateKey, InvalidRequest, NotFound, TooLarge
-from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_LIMIT_MAX
+from raftdoc.errors import Conflict, DuplicateKey, InvalidRequest, NotFound, QueryOverBudget, TooLarge
+from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
+from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_LIMIT_MAX, MIB
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
 from raftdoc.statemachine import atomic_limit, update_commands, update_steps
@@ -38,6 +39,8 @@ STEP_WRITES: Final = 1000
 """In one of several steps: with more, other writes of the database would wait."""
 BULK_COUNT: Final = 4000
 """Writes that are handed on at once."""
+TAKEN_BYTES_MAX: Final = 256 * MIB
+"""Of new documents that wait in memory until an old one gives up its value of a unique index."""
 
 
 class Replacing:
@@ -50,24 +53,19 @@ class Replacing:
         self._output = output
         self._bytes_max = bytes_max
 
-    async def run(self, made: list[Made]) -> None:
+    async def run(self, made: MadeDocuments) -> None:
         """Replace the documents of the collection by these. The caller has the lease."""
-        put, kept, byte_count = list[BulkItem](), set[bytes](), 0
-        async for each in paced(made):
-            key = id_key(each.id)
-            put.append(BulkItem(each.id, update_steps.replace(key, each.text, upsert=True), None, len(each.text)))
-            kept.add(key)
-            byte_count += len(each.text)
+        is_too_large = made.byte_count > ATOMIC_BATCH_BYTES_MAX or len(made) > ATOMIC_STEPS_MAX
+        put, kept = await _puts_and_keys(made, has_puts=not is_too_large)
         clears = False
         """Whether the old documents go first, also those that are written again."""
-        is_too_large = byte_count > ATOMIC_BATCH_BYTES_MAX
         # Safety: another attempt may have another result. So this one begins again if the other has done a step.
         while await self._progress.begin():
             gone, again, old = list[BulkItem](), list[BulkItem](), await self._ids()
             async for id in paced(old or []):
                 key = id_key(id)
                 (again if key in kept else gone).append(BulkItem(id, update_steps.delete(key), None, 0))
-            if not put and not gone:
+            if not made and not gone:
                 if old is not None or await self._create():
                     await self._progress.end()
                 continue
@@ -76,8 +74,8 @@ class Replacing:
                 unique = await self._check(made) if old else UniqueValues([])
                 if self._output.is_fed_back:
                     # Without old documents, the steps destroy nothing.
-                    await self._staging.save(put if old else [])
-                await self._replace_slowly(put, gone, again, unique)
+                    await self._staging.save(made if old else None)
+                await self._replace_slowly(made, gone, again, unique)
                 continue
             try:
                 await self._progress.commit(self._writes(steps), ALL)
@@ -103,7 +101,7 @@ class Replacing:
             return await ensure_collection(self._store, asked, self._output.database, self._output.collection, {})
 
     async def _replace_slowly(
-        self, put: list[BulkItem], gone: list[BulkItem], again: list[BulkItem], unique: UniqueValues
+        self, made: MadeDocuments, gone: list[BulkItem], again: list[BulkItem], unique: UniqueValues
     ) -> None:
         """Write the new documents before the others are deleted. To do it again does no harm, except where the pipeline
         reads them.
@@ -113,11 +111,23 @@ class Replacing:
             Conflict: the collection was dropped or renamed on the way.
         """
         taken, collection_id = list[BulkItem](), await self._collection_id()
+        place = b""
         if collection_id is None:
             # The first document creates the collection.
-            taken = await self._steps(put[:1], DuplicateKey.code)
-            put, collection_id = put[1:], await self._collection_id()
-        taken += await self._steps(put, DuplicateKey.code)
+            for first in await made.after(place, 1):
+                taken, place = await self._steps([first.put()], DuplicateKey.code), first.place
+            collection_id = await self._collection_id()
+        async for batch in made.batches(place):
+            taken += await self._steps([each.put() async for each in paced(batch)], DuplicateKey.code)
+            if self._progress.has_key and not self._progress.may_go_on:
+                break
+            if sum(item.byte_count for item in taken) > TAKEN_BYTES_MAX:
+                raise QueryOverBudget(
+                    f"more than {TAKEN_BYTES_MAX} bytes of new documents have unique values of old ones with other "
+                    f"ids: delete the documents of {self._output.collection} first",
+                    pointer=self._output.pointer,
+                    mongo_code=NO_DISK_USE_ALLOWED,
+                )
         if taken and self._progress.may_go_on:
             done = await self._hand_over(await self._handovers(unique, gone, again, taken))
             gone = [item async for item in paced(gone) if id_key(item.id) not in done]
@@ -140,7 +150,7 @@ class Replacing:
             )
         await self._progress.end(self._writes(steps))
 
-    async def _check(self, made: list[Made]) -> UniqueValues:
+    async def _check(self, made: MadeDocuments) -> UniqueValues:
         """Make sure that the collection takes all new documents, and return their unique values.
 
         Raises:
@@ -153,8 +163,9 @@ class Replacing:
             indexes = await self._store.list_indexes(request, self._output.database, self._output.collection)
         unique = UniqueValues(status.info.definition for status in indexes)
         if unique.has_index:
-            async for each in _parsed_in_slices(self._progress, made, lambda each: len(each.text)):
-                await self._store.aside_if_large(len(each.text), partial(unique.add, each))
+            async for batch in made.batches():
+                async for each in _parsed_in_slices(self._progress, batch, lambda each: len(each.text)):
+                    await self._store.aside_if_large(len(each.text), partial(unique.add, each))
         return unique
 
     async def _handovers(
@@ -309,6 +320,17 @@ class Replacing:
             if page.after is None:
                 return
             read = replace(read, query=requests.go_on(read.query, page.after))
+
+
+async def _puts_and_keys(made: MadeDocuments, *, has_puts: bool) -> tuple[list[BulkItem], set[bytes]]:
+    """Return the writes of all documents, or none of them; and the id keys of all."""
+    puts, keys = list[BulkItem](), set[bytes]()
+    async for batch in made.batches():
+        async for each in paced(batch):
+            keys.add(id_key(each.id))
+            if has_puts:
+                puts.append(each.put())
+    return puts, keys
 
 
 def _fits_one_step(items: list[BulkItem]) -> bool:

@@ -17,7 +17,9 @@ from raftdoc.access.staging import EVERYTHING, Staged, parse_staged
 from raftdoc.database.access.permits import filter_of, reads_what_he_writes, scope_of
 from raftdoc.database.outcomes import error_of, not_applied
 from raftdoc.database.outputs.asked import Output
+from raftdoc.database.outputs.made import MadeDocuments
 from raftdoc.database.outputs.progress import ALL, BEGUN, Progress
+from raftdoc.database.pacing import paced
 from raftdoc.database.store import Store, unless_missing
 from raftdoc.database.transactions.asked import TransactionWrite
 from raftdoc.database.writes.bulk_writes import BulkItem
@@ -26,11 +28,11 @@ from raftdoc.errors import AccessDenied, InvalidName, RaftdocError, TooLarge, Un
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, LIST_BYTES_MAX, NAME_LENGTH_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.paging import KEPT_SINCE
 from raftdoc.statemachine.update_steps import Mode
 
 log = logging.getLogger("raftdoc.database")
 
-SAVED_AT_ONCE: Final = 4000
 DROP_NS_MIN: Final = NS_PER_S
 """The drop gets this long even after the deadline of the request."""
 
@@ -90,24 +92,24 @@ class Staging:
                 "update, or send it as a user who may read them"
             )
 
-    async def save(self, put: Sequence[BulkItem]) -> None:
+    async def save(self, made: MadeDocuments | None) -> None:
         """Write the result, and tell other attempts that the target changes from now on. The caller has the lease.
 
         Raises:
             InvalidName: the name of the target leaves no room for the suffix.
-            TooLarge: the result is.
+            TooLarge: the result is, for the level of the cluster.
             OutcomeUnknown: another attempt was quicker.
         """
-        if not put:
+        if not made:
             await self._progress.note(BEGUN)
             return
-        name = Staged(self._output.collection, len(put), self._scope()).name(self._progress.lease.attempt)
+        name = Staged(self._output.collection, len(made), self._scope()).name(self._progress.lease.attempt)
         if len(name) > NAME_LENGTH_MAX:
             raise InvalidName(
                 f"a large $out into its own source saves its result first, and the name {name} is too long for "
                 "that. Write to another collection, and then $out from there"
             )
-        if sum(item.byte_count for item in put) > LIST_BYTES_MAX:
+        if made.byte_count > LIST_BYTES_MAX and self._store.level < KEPT_SINCE:
             # No pipeline could read it back.
             raise TooLarge("the result, with the ids that its documents get,", limit=LIST_BYTES_MAX)
         await self._progress.announce(name)
@@ -115,13 +117,17 @@ class Staging:
             return
         self._own = name
         # Safety: a user can finish from a whole result. So it must not be whole while a retry would run the pipeline.
-        first = put[:-1] if self._progress.has_key else put
+        last: BulkItem | None = None
         with not_applied():
-            for start in range(0, len(first), SAVED_AT_ONCE):
-                await self._write(name, first[start : start + SAVED_AT_ONCE])
+            async for batch in made.batches():
+                items = [each.put() async for each in paced(batch)]
+                if self._progress.has_key and batch[-1].place == made.last_place:
+                    last = items.pop()
+                if items:
+                    await self._write(name, items)
         self._progress.saved = name
-        if self._progress.has_key:
-            await self._complete(name, put[-1])
+        if last is not None:
+            await self._complete(name, last)
 
     async def clear(self) -> None:
         """Drop what any attempt has saved. Call it when the target has the whole result."""

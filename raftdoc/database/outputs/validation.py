@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from raftdoc.database.outputs.made import MadeDocuments
 from raftdoc.database.outputs.merging import Made
 from raftdoc.database.outputs.progress import Progress
 from raftdoc.document import encode_json, id_text
@@ -19,14 +20,18 @@ SLICE_NS: Final = 100 * NS_PER_MS
 
 
 async def check_schema(
-    progress: Progress, options: dict[str, Any], made: Sequence[Made], now_ns: Callable[[], int]
+    progress: Progress, options: dict[str, Any], made: MadeDocuments, now_ns: Callable[[], int]
 ) -> None:
     """Raise SchemaViolation if a collection with these options would refuse one of the documents."""
     if options.get("schema") is None or options["on_violation"] == WARN:
         return
-    rules, left = Rules(encode_json(options)), iter(made)
-    while await asyncio.to_thread(_check_slice, rules, left, now_ns):
-        await progress.keep_lease()
+    rules = Rules(encode_json(options))
+    async for batch in made.batches():
+        left = iter(batch)
+        while await asyncio.to_thread(_check_slice, rules, left, now_ns):
+            await progress.keep_lease()
+        if batch[-1].place != made.last_place:
+            await progress.keep_lease()
 
 
 def _check_slice(rules: Rules, made: Iterator[Made], now_ns: Callable[[], int]) -> bool:

@@ -8,8 +8,8 @@ consistency `snapshot`, all of them answer as of one cut.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from traceback import clear_frames
@@ -27,17 +27,32 @@ from raftdoc.database.places import Place, Places
 from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Cut, Request
+from raftdoc.database.results import Results
 from raftdoc.database.road import Road
 from raftdoc.database.router import Router
 from raftdoc.database.together import together
 from raftdoc.document.place import part_of, place_of
 from raftdoc.document.value import JsonValue
-from raftdoc.errors import InvalidQuery, InvalidRequest, Moved, NotFound, OnePartOnly, QueryOverBudget, RaftdocError
+from raftdoc.errors import (
+    InvalidCursor,
+    InvalidQuery,
+    InvalidRequest,
+    Moved,
+    NoLeader,
+    NotFound,
+    OnePartOnly,
+    QueryOverBudget,
+    RaftdocError,
+)
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import KIB, NS_PER_MS
 from raftdoc.query.context import Budget, Context, Gathered
 from raftdoc.query.plans.brevity import is_brief
+from raftdoc.query.reads.answers import FindAnswer
 from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.paging import KEPT_SINCE, Bookmark, Pager, Paging, Rest
+from raftdoc.query.spill import Spill
+from raftdoc.query.spread.rows import chunk_pager
 from raftdoc.query.spread.share import Again, Moment, Needed, Parts, ShareAnswer, Terms
 from raftdoc.query.spread.share import Spread as Plan
 from raftdoc.query.spread.split import Shared, share, share_of_join, split
@@ -58,6 +73,8 @@ class _Reading:
     database: str
     collection: str
     shared: Shared
+    spill: Spill
+    """The temporary files of the whole request."""
     pending: PendingWrites | None
     places: Sequence[Place]
     spread: Spread
@@ -78,7 +95,9 @@ class PartQueries:
         cuts: Cuts,
         reads: Reads,
         queries: Queries,
+        results: Results,
     ) -> None:
+        self._results = results
         self._directory = directory
         self._router = router
         self._places = places
@@ -109,13 +128,20 @@ class PartQueries:
         if max_time_ms is not None:
             asked = replace(request, deadline_ns=min(request.deadline_ns, started_ns + max_time_ms * NS_PER_MS))
         moment = Moment({"$date": {"$numberLong": str(request.now_ms or self._reads.wall_ms())}}, started_ns)
+        if work.paging is not None:
+            self._results.make_room()
         shared = share(value.kind, work.query, value.body, moment)
         try:
-            if value.pending is not None:
-                return await self._run_with_pending(asked, database, collection, shared, value.pending)
-            return await self._home.follow(
-                asked, database, collection, lambda: self._run(asked, database, collection, shared)
-            )
+            with self._queries.spilling() as spill:
+                run = partial(self._run, asked, database, collection, shared, work.paging, spill)
+                if value.pending is not None:
+                    answer = await self._run_with_pending(asked, database, collection, run, value.pending)
+                else:
+                    answer = await self._home.follow(asked, database, collection, run)
+                if isinstance(answer, FindAnswer) and isinstance(answer.rest, Rest):
+                    spill.hand_over(answer.rest.spool.file)
+                    return self._results.keep(asked, answer)
+                return answer
         except NotFound as error:
             if error.what == "database":
                 # Safety: the answer is not of the states that were read, and their database may get its name back.
@@ -130,13 +156,18 @@ class PartQueries:
                 request.take_in(asked)
 
     async def _run_with_pending(
-        self, request: Request, database: str, collection: str, shared: Shared, pending: bytes
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        run: Callable[[PendingWrites], Awaitable[Any]],
+        pending: bytes,
     ) -> Any:
         attempt = 0
         while True:
             writes = PendingWrites(self._places, database, pending)
             try:
-                return await self._run(request, database, collection, shared, writes)
+                return await run(writes)
             except Moved as moved:
                 # It does not say which of the collections is spread in another way.
                 for name in {collection, *writes.collections}:
@@ -146,24 +177,33 @@ class PartQueries:
                 attempt += 1
 
     async def _run(
-        self, request: Request, database: str, collection: str, shared: Shared, pending: PendingWrites | None = None
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        shared: Shared,
+        paging: Paging | None,
+        spill: Spill,
+        pending: PendingWrites | None = None,
     ) -> Any:
-        reading = self._reading(database, collection, shared, pending)
-        plan = split(shared, reading.parts)
+        reading = self._reading(database, collection, shared, spill, pending)
+        plan = split(shared, reading.parts, paging)
         # Without a join, one part is one moment.
         if request.consistency != "snapshot" or (len(plan.first) < 2 and shared.value.kind != "aggregate"):
             return await self._merged(request, reading, plan)
 
         async def merged(asked: Request) -> Any:
             # The cut may be of another database, which has got the name since then.
-            reading = self._reading(database, collection, shared, pending)
-            return await self._merged(asked, reading, split(shared, reading.parts))
+            reading = self._reading(database, collection, shared, spill, pending)
+            return await self._merged(asked, reading, split(shared, reading.parts, paging))
 
         return await self._cuts.read(request, database, merged)
 
-    def _reading(self, database: str, collection: str, shared: Shared, pending: PendingWrites | None) -> _Reading:
+    def _reading(
+        self, database: str, collection: str, shared: Shared, spill: Spill, pending: PendingWrites | None
+    ) -> _Reading:
         places, spread = self._places.all(database, collection), self._places.spread(database, collection)
-        return _Reading(database, collection, shared, pending, places, spread)
+        return _Reading(database, collection, shared, spill, pending, places, spread)
 
     async def _merged(self, request: Request, reading: _Reading, plan: Plan[Any]) -> Any:
         """Ask the parts, more than once if needed, and return their merged answer."""
@@ -173,9 +213,12 @@ class PartQueries:
             while True:
                 answers |= await self._ask(request, reading, terms)
                 is_small = all(
-                    len(chunk) <= CHUNK_ON_LOOP_BYTES_MAX for each in answers.values() for chunk in each.chunks
+                    each.more is None and all(len(chunk) <= CHUNK_ON_LOOP_BYTES_MAX for chunk in each.chunks)
+                    for each in answers.values()
                 )
-                budget = _budget(reading.shared, is_on_loop=is_small and is_brief(reading.shared.value.body))
+                budget = _budget(
+                    reading.shared, reading.spill, is_on_loop=is_small and is_brief(reading.shared.value.body)
+                )
                 context = Context(now=moment.now, seed=moment.seed, budget=budget)
                 with closing(plan.merge(answers, context)) as steps:
                     go_on = partial(self._queries.finish, steps, budget, request.deadline_ns)
@@ -245,7 +288,7 @@ class PartQueries:
             if not self._has_its_name(outer):
                 # The road begins the whole query again if another database has the name.
                 raise NotFound("database", database)
-            reading = self._reading(database, collection, shared, outer.pending)
+            reading = self._reading(database, collection, shared, outer.spill, outer.pending)
             answers = await self._ask(request, reading, split(shared, reading.parts).first)
             return list(answers.values())
 
@@ -324,7 +367,43 @@ class PartQueries:
         missed = [[part] for part, answer in found.items() if answer is None]
         for (part,), (answer,) in zip(missed, await ask_all(ask, missed), strict=True):
             found[part] = answer
-        return {part: answer for part, answer in found.items() if answer is not None}
+        return await self._gathered(request, reading.spill, {part: each for part, each in found.items() if each})
+
+    async def _gathered(
+        self, request: Request, spill: Spill, answers: dict[int, ShareAnswer]
+    ) -> dict[int, ShareAnswer]:
+        """Return answers with all their rows on this node: in memory up to a budget, and else in temporary files."""
+        bookmarks = [answer.more for answer in answers.values()]
+        bytes_left = spill.after_bytes
+        try:
+            for part, answer in answers.items():
+                bytes_left -= sum(map(len, answer.chunks))
+                if isinstance(answer.more, Bookmark) and (rest := self._results.take(answer.more)) is not None:
+                    spill.files.append(rest.spool.file)
+                    answers[part] = answer._replace(more=rest)
+                elif answer.more is not None or (bytes_left < 0 and self._directory.level >= KEPT_SINCE):
+                    answers[part] = await self._fetched(request, spill, answer)
+        except BaseException:
+            for bookmark in bookmarks:
+                self._results.close(bookmark)
+            raise
+        return answers
+
+    async def _fetched(self, request: Request, spill: Spill, answer: ShareAnswer) -> ShareAnswer:
+        """Return an answer with all its chunks in a temporary file.
+
+        Raises:
+            NoLeader: the node that has them is lost. Another replica can compute them again.
+        """
+        pager = chunk_pager(Budget(spill=spill))
+        first = FindAnswer(answer.chunks, None, answer.stats, answer.more)
+        try:
+            async with aclosing(self._results.pages(request, first)) as pages:
+                async for chunks in pages:
+                    await self._queries.aside(_add_all, pager, chunks)
+        except InvalidCursor as error:
+            raise NoLeader(error.detail) from error
+        return answer._replace(chunks=[], more=await self._queries.aside(pager.rest))
 
     def _is_long(self, reading: _Reading) -> bool:
         """Return whether the parts have much to read. One that is here tells it of all."""
@@ -379,9 +458,9 @@ class PartQueries:
             own.part, own.cut, own.barriers = group, request.cut, request.barriers
             request.check_bound(database, group)
             if own.cut is not None:
-                with self._cuts.pins.reading(own, group) as kept:
+                with self._cuts.pins.reading(own, group) as pinned:
                     states.append(own)
-                    return await work(group, kept, part, terms)
+                    return await work(group, pinned, part, terms)
             states.append(own)
             if pending is None:
                 reader = await self._reads.pinned(own, database, DatabaseMachine.reader)
@@ -394,26 +473,36 @@ class PartQueries:
                 return await work(group, reader, part, terms)
 
         async def work(group: GroupId, reader: DatabaseReader, part: int, terms: Terms) -> ShareAnswer:
-            context = Context(budget=_budget(shared, is_on_loop=is_on_loop), gathered=gathered)
-            documents = reader.collection(collection, sight, taken_for=spread)
-            # One part at a time: together they are no faster, and other requests would wait for a slice of each.
-            async with turn:
-                with closing(shared.work(part, terms)(documents, context)) as steps:
-                    share = await self._queries.finish(
-                        steps, context.budget, request.deadline_ns, group, request.cancellation
-                    )
-            self._queries.index_uses.note(group, documents, context.budget)
-            return share
+            with self._queries.spilling() as spill:
+                context = Context(budget=_budget(shared, spill, is_on_loop=is_on_loop), gathered=gathered)
+                documents = reader.collection(collection, sight, taken_for=spread)
+                # One part at a time: together they are no faster, and other requests would wait for a slice of each.
+                async with turn:
+                    with closing(shared.work(part, terms)(documents, context)) as steps:
+                        share = await self._queries.finish(
+                            steps, context.budget, request.deadline_ns, group, request.cancellation
+                        )
+                self._queries.index_uses.note(group, documents, context.budget)
+                if not isinstance(share.more, Rest):
+                    return share
+                spill.hand_over(share.more.spool.file)
+                kept.append(self._results.add(request, share.more, until_ns=request.deadline_ns))
+                return share._replace(more=kept[-1])
 
         sight = None if request.caller is None else sight_of(request, database, collection)
         is_on_loop = is_brief(shared.value.body)
-        gathered, turn = Gathered(), asyncio.Lock()
+        gathered, turn = Gathered(is_streamed=self._directory.level >= KEPT_SINCE), asyncio.Lock()
+        kept: list[Bookmark] = []
         states: list[Request] = []
         try:
             if all(pending is None for *_, pending in wanted) and all(map(self._is_led_here, wanted)):
                 # Nearly always, there is nothing to wait for.
                 return [await answer(*each) for each in wanted]
             return await ask_all(lambda each: answer(*each), wanted)
+        except BaseException:
+            for bookmark in kept:
+                self._results.close(bookmark)
+            raise
         finally:
             request.take_in_all(states)
 
@@ -422,8 +511,13 @@ class PartQueries:
         return replica is not None and replica.is_leader
 
 
-def _budget(shared: Shared, *, is_on_loop: bool) -> Budget:
-    return Budget(on_loop=is_on_loop, can_hold_much=can_hold_much(shared.value.kind, shared.value.body))
+def _budget(shared: Shared, spill: Spill, *, is_on_loop: bool) -> Budget:
+    return Budget(on_loop=is_on_loop, can_hold_much=can_hold_much(shared.value.kind, shared.value.body), spill=spill)
+
+
+def _add_all(pager: Pager, chunks: list[bytes]) -> None:
+    for chunk in chunks:
+        pager.add(chunk)
 
 
 def numbered(places: Sequence[Place], spread: Spread) -> Parts:

@@ -48,7 +48,8 @@ class Operations:
         asked = {name: value for name, value in command.body.items() if name not in OPTIONS}
         source = await source_of(self._database, command, is_own=command.flag(OWN))
         found = await run_without_input(self._database, command, [source, {"$match": json_of(asked)}])
-        return {"inprog": [bson_document(each) for each in found], "ok": 1.0}
+        pages = self._database.results.pages(command.request, found)
+        return {"inprog": [bson_document(each) async for page in pages for each in page], "ok": 1.0}
 
     async def kill(self, command: Command) -> Body:
         opid = command.body.get("op")

@@ -9,21 +9,21 @@ from typing import Any, Final, TypeVar
 
 from bson.int64 import Int64
 
-from raftdoc.access.caller import Caller
 from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.document import DocumentId, JsonValue, encode_json
-from raftdoc.errors import AccessDenied, InvalidCursor, NotFound
+from raftdoc.errors import NotFound
 from raftdoc.errors.mongo_codes import INVALID_NAMESPACE, TYPE_MISMATCH
 from raftdoc.gateway.change_streams import STAGE, ChangeStream, refuse_start_time
 from raftdoc.gateway.command import Answer, Command, Row, checked_namespace, integer_of, shown_bson
+from raftdoc.gateway.commands.batches import Found, Made, Sources
 from raftdoc.gateway.commands.operations import lists_operations, of_stage, source_of
 from raftdoc.gateway.converter import Converter
-from raftdoc.gateway.cursors import BATCH_BYTES, FIRST_BATCH, Batch, Cursors
+from raftdoc.gateway.cursors import BATCH_BYTES, FIRST_BATCH, FIRST_PAGE, Cursors
 from raftdoc.gateway.databases import in_database
 from raftdoc.gateway.documents import CONVERTED_AT_ONCE_BYTES_MAX, encode_values
 from raftdoc.gateway.encoding import DocumentArray
-from raftdoc.gateway.failures import HISTORY_LOST, NOT_IN_TRANSACTIONS, QUERY_PLAN_KILLED, CommandRefused
+from raftdoc.gateway.failures import HISTORY_LOST, NOT_IN_TRANSACTIONS, CommandRefused
 from raftdoc.gateway.framing import Body
 from raftdoc.gateway.hints import Hints, in_order
 from raftdoc.gateway.outputs import Outputs
@@ -40,6 +40,7 @@ from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindAnswer, Work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.query.stages.stage import WRONG_STAGE_FORM
 from raftdoc.statemachine.outcome import StoredDocument
@@ -73,6 +74,7 @@ class Reads:
         self._cursors = cursors
         self._parser = parser
         self._converter = Converter(parser)
+        self._sources = Sources(database, self._converter, cursors)
         self._hints = Hints(database)
         self._pending = Pending(database, transactions, settings.document_bytes_max)
 
@@ -149,9 +151,17 @@ class Reads:
         request = await self._parse(
             command, collection, partial(requests.parse_find, limit=first, bytes_max=BATCH_BYTES), body
         )
-        found = _Found(self, command.database, collection, request, limit, is_single=is_single)
         namespace = command.namespace(collection)
-        return await self._cursors.open(command, namespace, found.fetch, size, held_bytes=found.held_bytes)
+        run = partial(self._run_find, command.database, collection)
+        found = Found(self._sources, run, (command.database, collection), request, limit, is_single=is_single)
+        return await self._cursors.open(
+            command, namespace, found.fetch, size, held_bytes=found.held_bytes, close=found.close
+        )
+
+    def _run_find(
+        self, database: str, collection: str, command: Command, request: ReadRequest[FindQuery], paging: Paging | None
+    ) -> Awaitable[FindAnswer | None]:
+        return self.run(command, database, collection, request, answers.find_work, paging)
 
     def _find_by_id(self, command: Command, collection: str, id: DocumentId) -> Answer:
         """Answer the most frequent of all queries: without a plan, and at once where this node leads."""
@@ -184,14 +194,21 @@ class Reads:
         return _one_batch(namespace, [] if document is None else await self.converted(command, [document.body]))
 
     async def run(
-        self, command: Command, database: str, collection: str, request: ReadRequest[Q], work: Callable[[Q], Work[T]]
+        self,
+        command: Command,
+        database: str,
+        collection: str,
+        request: ReadRequest[Q],
+        work: Callable[[Q], Work[T]],
+        paging: Paging | None = None,
     ) -> T | None:
         """Return the answer to a query; None: there is no such collection, or no such database."""
         transaction = self._transactions.around(command)
+        asked = Asked.of(request, work)
+        if paging is not None:
+            asked = asked.paged(paging, self._database.level)
         try:
-            query = self._database.run_query(
-                command.request, database, collection, Asked.of(request, work), max_time_ms=None
-            )
+            query = self._database.run_query(command.request, database, collection, asked, max_time_ms=None)
             if transaction is None:
                 return await query
             with seeing():
@@ -271,18 +288,15 @@ class Reads:
         else:
             await self._outputs.write(command, output, run)
             # Safety: a size of 0 keeps a cursor. If the node has no room for that, a driver sends the command again.
-            found, size = [], None
+            found, size = _whole([]), None
         namespace = command.namespace(collection or "$cmd.aggregate")
+        made = Made(self._sources, found, command.request.caller)
         return await self._cursors.open(
-            command,
-            namespace,
-            _Held(self, found, command.request.caller).fetch,
-            size,
-            held_bytes=sum(map(len, found)),
+            command, namespace, made.fetch, size, held_bytes=made.held_bytes, close=made.close
         )
 
-    async def _aggregated(self, command: Command, collection: str | None, pipeline: list[Any]) -> list[bytes]:
-        """Return the documents that a pipeline makes."""
+    async def _aggregated(self, command: Command, collection: str | None, pipeline: list[Any]) -> FindAnswer:
+        """Return the first page of what a pipeline makes."""
         if lists_operations(command.body):
             first, *rest = pipeline
             source = await source_of(self._database, command, is_own=of_stage(first))
@@ -295,7 +309,7 @@ class Reads:
         counted = _counted(pipeline)
         if counted is not None and "hint" not in command.body:
             count = await self._count(command, collection, {"filter": counted})
-            return [b'{"_id":1,"n":%d}' % count] if count else []
+            return _whole([b'{"_id":1,"n":%d}' % count] if count else [])
         body = {
             "pipeline": _in_order(pipeline, command.body.get("hint")),
             "hint": await self._hints.name(command, collection),
@@ -312,11 +326,10 @@ class Reads:
             return await run_without_collections(self._database, command, pipeline)
         return await run_without_input(self._database, command, pipeline) if found is None else found
 
-    async def _run_pipeline(self, command: Command, collection: str, body: dict[str, Any]) -> list[bytes] | None:
-        """Return the documents that a pipeline makes of a collection; None: there is no such collection."""
+    async def _run_pipeline(self, command: Command, collection: str, body: dict[str, Any]) -> FindAnswer | None:
+        """Return the first page of what a pipeline makes of a collection; None: there is no such collection."""
         request = await self._parse(command, collection, requests.parse_aggregate, body)
-        answer = await self.run(command, command.database, collection, request, answers.aggregate_work)
-        return None if answer is None else answer.documents
+        return await self.run(command, command.database, collection, request, answers.aggregate_work, FIRST_PAGE)
 
     async def _watch(self, command: Command, collection: str | None, pipeline: list[Any]) -> Body:
         """Open a change stream. A new one creates its database; one that is resumed has lost it."""
@@ -362,79 +375,8 @@ class Reads:
         return {"values": convert() if is_brief(values) else await self._parser.run_in_turn(convert), "ok": 1.0}
 
 
-class _Found:
-    """The batches of a find: each is a page that begins behind the one before."""
-
-    def __init__(
-        self,
-        reads: Reads,
-        database: str,
-        collection: str,
-        request: ReadRequest[FindQuery],
-        limit: int,
-        *,
-        is_single: bool,
-    ) -> None:
-        self._reads = reads
-        self._database = database
-        self._collection = collection
-        self._request = request
-        self.held_bytes = len(request.pending or b"")
-        """Each cursor of a transaction has its own copy of the writes that it shows."""
-        self._left = limit or None
-        """How many documents there may still be; None: any number."""
-        self._is_single = is_single
-        self._now_ms: int | None = None
-        """The `$$NOW` of the first batch. A later one would let a filter by it lose documents between batches."""
-
-    async def fetch(self, command: Command, size: int | None) -> Batch:
-        command.request.now_ms = self._now_ms = self._now_ms or self._reads.now_of(command)
-        wanted = min(size or LIST_LIMIT_MAX, self._left or LIST_LIMIT_MAX, LIST_LIMIT_MAX)
-        request, query = self._request, self._request.query
-        if query.limit != wanted:
-            query = replace(query, limit=wanted)
-            request = replace(request, query=query)
-        page: FindAnswer | None
-        try:
-            page = await self._reads.run(command, self._database, self._collection, request, answers.find_work)
-        except InvalidCursor:
-            # Another collection has the name.
-            page = None
-        if page is None:
-            if query.after is not None:
-                # An end here would look as if the client had read all documents.
-                raise CommandRefused(f"collection dropped: {self._database}.{self._collection}", QUERY_PLAN_KILLED)
-            return Batch([], is_last=True)
-        documents = await self._reads.converted(command, page.documents)
-        if self._left is not None:
-            self._left -= len(page.documents)
-        is_last = page.after is None or self._left == 0 or self._is_single
-        if page.after is not None and not is_last:
-            self._request = replace(self._request, query=requests.go_on(query, page.after))
-        return Batch(documents, is_last, self.held_bytes)
-
-
-class _Held:
-    """The batches of an answer that was made in one go."""
-
-    def __init__(self, reads: Reads, documents: list[bytes], reader: Caller | None) -> None:
-        """`reader`: who asked, with the rights that he had."""
-        self._reads = reads
-        self._reader = reader
-        self._documents = documents
-
-    async def fetch(self, command: Command, size: int | None) -> Batch:
-        caller = command.request.caller
-        if caller is not None and self._reader is not None and not caller.rights.are_those_of(self._reader.rights):
-            raise AccessDenied("what you may read has changed: send the query again")
-        stop = byte_count = 0
-        end = len(self._documents) if size is None else min(len(self._documents), size)
-        while stop < end and byte_count < BATCH_BYTES:
-            byte_count += len(self._documents[stop])
-            stop += 1
-        batch = await self._reads.converted(command, self._documents[:stop])
-        del self._documents[:stop]
-        return Batch(batch, not self._documents, sum(map(len, self._documents)))
+def _whole(documents: list[bytes]) -> FindAnswer:
+    return FindAnswer(documents, None, answers.Stats(0, 0, None))
 
 
 def _one_batch(namespace: str, documents: list[Any] | DocumentArray) -> Body:

@@ -6,7 +6,7 @@ The costs of an answer are in its Stats. The caller adds the time, because nothi
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import orjson
 
@@ -14,7 +14,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import DOCUMENT_ROOM_BYTES, LIST_BYTES_MAX, SCAN_SLICE_BYTES, VIOLATIONS_EXAMINED_MAX
-from raftdoc.query.context import Context
+from raftdoc.query.context import Budget, Context
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans.brevity import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.counters import Counters
@@ -35,6 +35,7 @@ from raftdoc.query.reads.find import (
     seen,
     wanted_of,
 )
+from raftdoc.query.reads.paging import Bookmark, Pager, Paging, Rest
 from raftdoc.query.reads.requests import AggregateQuery, DistinctQuery, GetManyQuery, ViolationsQuery
 from raftdoc.query.values.extent import encode_result
 
@@ -42,6 +43,9 @@ Answer = TypeVar("Answer")
 Steps: TypeAlias = Generator[Answer | None, None, None]
 Work: TypeAlias = Callable[[DocumentReader, Context], Steps[Answer]]
 """The steps of an answer. A caller that gives up early closes them."""
+
+COUNTED: Final = Paging(0, 0)
+"""Of a result that only `explain` looks at: its documents are empty."""
 
 
 class Stats(NamedTuple):
@@ -61,6 +65,8 @@ class FindAnswer(NamedTuple):
     documents: list[bytes]
     after: Position | None
     stats: Stats
+    rest: Rest | Bookmark | None = None
+    """What follows, if it is computed already: see `paging`. Only a request with a `Paging` gets one."""
 
 
 class ValuesAnswer(NamedTuple):
@@ -192,16 +198,45 @@ def get_each(query: GetManyQuery, reader: DocumentReader, context: Context) -> I
         yield place, body
 
 
-def aggregate_work(query: AggregateQuery) -> Work[FindAnswer]:
-    """Return the work of a pipeline. Its whole result is the answer."""
+def aggregate_work(query: AggregateQuery, paging: Paging | None = None) -> Work[FindAnswer]:
+    """Return the work of a pipeline. Without `paging`, its whole result is the answer."""
     pipeline = query.pipeline.after_filter
 
     def work(reader: DocumentReader, context: Context) -> Steps[FindAnswer]:
         counters = Counters(documents_max=query.selection.documents_max, budget=context.budget)
         source, stats = _source(query, reader, context, counters)
-        return whole_answer(pipeline.run(source, context), stats)
+        return pipeline_answer(pipeline.run(source, context), stats, paging, context.budget)
 
     return work
+
+
+def pipeline_answer(
+    documents: Iterable[Any],
+    stats: Callable[[], Stats],
+    paging: Paging | None,
+    budget: Budget,
+    write: Callable[[Any], bytes] = encode_result,
+) -> Steps[FindAnswer]:
+    """Yield None as pauses, and at last the first page of a pipeline with the rest. `stats` is called at the end.
+
+    Raises:
+        QueryOverBudget: a document is too large, the node has no room for the rest, or as `whole_answer` does.
+    """
+    if paging is None or paging is COUNTED or budget.spill is None:
+        yield from whole_answer(documents, stats, (lambda _: b"") if paging is COUNTED else write)
+        return
+    pager = Pager(paging, budget)
+    for document in documents:
+        if document is None:
+            yield None
+            continue
+        text = write(document)
+        if len(text) > LIST_BYTES_MAX + DOCUMENT_ROOM_BYTES:
+            detail = f"a document of the result is more than {LIST_BYTES_MAX} bytes: use $unwind or $project"
+            raise QueryOverBudget(detail, pointer="/pipeline", mongo_code=NO_DISK_USE_ALLOWED)
+        if pager.add(text):
+            yield None
+    yield FindAnswer(pager.documents, None, stats(), pager.rest())
 
 
 def whole_answer(
@@ -266,7 +301,7 @@ def _documents(rows: Rows) -> Iterator[Document | None]:
 
 def explain_work(query: FindQuery | AggregateQuery) -> Work[ValuesAnswer]:
     """Return the work of describing the plans of a request, and of running it to find its actual cost."""
-    run = find_work(query) if isinstance(query, FindQuery) else aggregate_work(query)
+    run = find_work(query) if isinstance(query, FindQuery) else aggregate_work(query, COUNTED)
     selection = query if isinstance(query, FindQuery) else query.selection
 
     def work(reader: DocumentReader, context: Context) -> Steps[ValuesAnswer]:

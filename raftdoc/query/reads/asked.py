@@ -19,6 +19,8 @@ from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import Answer, Steps, Work
 from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.long_finds import long_find_work
+from raftdoc.query.reads.paging import KEPT_SINCE, Paging
 from raftdoc.query.reads.requests import Query, ReadRequest, ViolationsQuery
 
 
@@ -49,6 +51,7 @@ class Asked(Generic[Answer]):
     value: AskedValue
     query: Any
     """The parsed query of the request."""
+    paging: Paging | None = None
 
     @classmethod
     def of(cls, request: ReadRequest[Query], work: Callable[[Query], Work[Answer]]) -> Asked[Answer]:
@@ -61,6 +64,13 @@ class Asked(Generic[Answer]):
         elif isinstance(query, ViolationsQuery):
             page = Page(None if query.after is None else query.after.encode(), query.limit, 0)
         return cls(work(query), AskedValue(request.kind, request.body, page, request.pending), query)
+
+    def paged(self, paging: Paging, level: int = KEPT_SINCE) -> Asked[Any]:
+        """Return the same find or pipeline for a caller who can read a kept result, if the cluster's level has them."""
+        if level < KEPT_SINCE:
+            return self
+        make = long_find_work if self.value.kind == "find" else answers.aggregate_work
+        return Asked(make(self.query, paging), self.value, self.query, paging)
 
     def __call__(self, reader: DocumentReader, context: Context) -> Steps[Answer]:
         return self.work(reader, context)

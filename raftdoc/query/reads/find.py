@@ -130,11 +130,13 @@ def _goes_on(after: Position, plan: Plan, *, is_sorted: bool) -> bool:
     return after.kind == ("s" if is_sorted else "p")
 
 
-def find(query: FindQuery, reader: DocumentReader, context: Context) -> Iterator[FoundPage | None]:
+def find(
+    query: FindQuery, reader: DocumentReader, context: Context, plans: Plans | None = None
+) -> Iterator[FoundPage | None]:
     """Yield None as pauses, and at last the page. Raises the errors of `choose`, the filter and the projection."""
     counters = Counters(documents_max=query.documents_max, budget=context.budget)
     skip = Skip(query.skip if query.after is None else 0)
-    run, rows = ordered_rows(choose(query, reader, None, context), query, reader, context, counters, skip)
+    run, rows = ordered_rows(plans or choose(query, reader, None, context), query, reader, context, counters, skip)
     documents: list[bytes] = []
     byte_count = 0
     for row in rows:

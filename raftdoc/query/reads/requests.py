@@ -33,6 +33,7 @@ FIND_MEMBERS: Final = ("filter", "sort", "projection", "limit", "skip", "cursor"
 COUNT_MEMBERS: Final = ("filter", *BUDGETS)
 DISTINCT_MEMBERS: Final = ("field", "filter", *BUDGETS)
 AGGREGATE_MEMBERS: Final = ("pipeline", *BUDGETS)
+PAGE_MEMBERS: Final = ("limit", "cursor")
 EXPLAIN_MEMBERS: Final = ("filter", "sort", "projection", "limit", "skip", "pipeline", *BUDGETS)
 GET_MANY_MEMBERS: Final = ("ids", "projection", "max_time_ms")
 
@@ -100,9 +101,7 @@ def parse_find(body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIS
         UnknownOption, InvalidQuery: with a pointer into the body.
     """
     check_members(body, FIND_MEMBERS)
-    cursor = body.get("cursor")
-    if cursor is not None and not isinstance(cursor, str):
-        raise _wrong(f"cursor must be a string, not {shown(cursor)}", "/cursor")
+    cursor = _cursor(body)
     return ReadRequest(_find_query(body, limit, bytes_max), _time(body), cursor, "find", body)
 
 
@@ -169,6 +168,17 @@ def parse_aggregate(body: Body) -> ReadRequest[AggregateQuery]:
     return ReadRequest(AggregateQuery(selection, pipeline), _time(body), None, "aggregate", body)
 
 
+def split_page(body: Body) -> tuple[Body, int | None, str | None]:
+    """Return the body of `C/aggregate` without the members that ask for a page, and these: its limit and its cursor.
+
+    Raises as `parse_find` does.
+    """
+    check_members(body, (*AGGREGATE_MEMBERS, *PAGE_MEMBERS, "pending"))
+    limit, cursor = _integer(body, "limit", 1, LIST_LIMIT_MAX), _cursor(body)
+    rest = {name: value for name, value in body.items() if name not in PAGE_MEMBERS}
+    return rest, limit or (None if cursor is None else LIST_LIMIT_DEFAULT), cursor
+
+
 def parse_explain(body: Body) -> ReadRequest[FindQuery | AggregateQuery]:
     """Return the request of `C/explain`: for an aggregation if it has a pipeline, otherwise for a query.
 
@@ -224,6 +234,13 @@ def _sort(body: Body) -> Sort | None:
         return None
     sort = parse_sort(spec, "/sort")
     return sort if sort.fields else None
+
+
+def _cursor(body: Body) -> str | None:
+    cursor = body.get("cursor")
+    if cursor is not None and not isinstance(cursor, str):
+        raise _wrong(f"cursor must be a string, not {shown(cursor)}", "/cursor")
+    return cursor
 
 
 def _hint(value: object) -> str | None:

@@ -5,6 +5,9 @@ first one, so everything that a page has of a part is of one moment.
 
 **Documents that are skipped** are not sent. A part passes over nearly its share of them, and answers how many they
 were, and the place of the last one. If this is beyond the beginning of the page, the part is asked again for all.
+
+**A part that has to sort** does that once: if the caller reads further pages, it sends the rows for all of them. Then
+the other parts are asked for as many, and the merge keeps what follows the first page.
 """
 
 from __future__ import annotations
@@ -20,10 +23,12 @@ from raftdoc.query.plans.execute import Skip
 from raftdoc.query.plans.position_token import Position, decode_position
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import FindAnswer, Stats, Steps
-from raftdoc.query.reads.find import FindQuery, may_go_on, ordered_rows, projected, seen, with_origin
+from raftdoc.query.reads.find import FindQuery, may_go_on, ordered_rows, projected, seen
+from raftdoc.query.reads.long_finds import sorted_answer
+from raftdoc.query.reads.paging import NO_LIMIT, Pager, Paging
 from raftdoc.query.spread.plans import PlansOfParts
 from raftdoc.query.spread.portions import least, most, most_bytes, rows_and_gap
-from raftdoc.query.spread.rows import Packer, Row, merged
+from raftdoc.query.spread.rows import Packer, merged
 from raftdoc.query.spread.share import (
     Again,
     Answers,
@@ -38,14 +43,16 @@ from raftdoc.query.spread.share import (
 from raftdoc.query.spread.targets import parts_for
 
 
-def split_find(query: FindQuery, parts: Parts) -> Spread[FindAnswer]:
+def split_find(query: FindQuery, parts: Parts, paging: Paging | None = None) -> Spread[FindAnswer]:
     """Return a page over many parts."""
     targets = parts_for(query.filter, parts)
     passed = least(_skip(query), len(targets))
     limit = most(_skip(query) + query.limit, len(targets)) - passed
-    first = dict.fromkeys(targets, _terms(query, passed, limit, most(_skip(query), len(targets)), len(targets)))
+    terms = _terms(query, passed, limit, most(_skip(query), len(targets)), len(targets))
+    if paging is not None and (paging.row_count > query.limit or query.after is not None):
+        terms = *terms, paging.row_count + _skip(query)
     told = {"parts_send": "documents", "order": "ids" if query.sort is None else "sort"}
-    return Spread(first, partial(_merge, query), told=told)
+    return Spread(dict.fromkeys(targets, terms), partial(_merge, query, paging), told=told)
 
 
 def _skip(query: FindQuery) -> int:
@@ -71,13 +78,25 @@ class Sent(NamedTuple):
     """The place of the last of them."""
     life: int
     """See `DocumentReader`."""
+    is_long: bool = False
+    """Whether the rows are those of all pages. It is sent only if so, because nodes of level 2 do not take it."""
 
 
 def find_share(
-    query: FindQuery, after: bytes | None, passed: int, limit: int, bytes_max: int, uncounted: int, part_count: int
+    query: FindQuery,
+    after: bytes | None,
+    passed: int,
+    limit: int,
+    bytes_max: int,
+    uncounted: int,
+    part_count: int,
+    long_count: int = 0,
+    is_long: bool = False,
 ) -> ShareWork:
     """Return the work of one part: `limit` rows after a position and `passed` documents, or less if they are more than
     its share of `bytes_max`. The size of the first `uncounted` ones does not count.
+
+    If the part has to sort, or if the merge says `is_long`, it goes through `long_count` documents instead. 0: never.
 
     A row is its place (the sort key and the id key), the length of the sort key, and the document.
     """
@@ -89,8 +108,12 @@ def find_share(
         counters = Counters(documents_max=query.documents_max, budget=context.budget)
         selected = seen(query, reader)
         skip, chosen = Skip(passed), plans.choose(selected, reader, None, context)
+        sends_all = is_long or (long_count > 0 and chosen.chosen.sort == "memory")
+        if sends_all:
+            selected = replace(selected, limit=long_count - passed)
         run, rows = ordered_rows(chosen, selected, reader, context, counters, skip)
-        packer = Packer("/skip" if uncounted else "/limit")
+        gathered = context.gathered if context.gathered.is_streamed else None
+        packer = Packer("/skip" if uncounted else "/limit", gathered, context.budget)
         row_count = byte_count = largest = share_bytes = 0
         is_full = False
         for row in rows:
@@ -107,15 +130,17 @@ def find_share(
                 share_bytes = most_bytes(bytes_max, largest, part_count)
             if query.projection is not None and context.budget.rest():
                 yield None
-            is_full = row_count >= limit or byte_count >= share_bytes
+            is_full = row_count >= selected.limit or (byte_count >= share_bytes and not sends_all)
             if is_full:
                 break
         passed_to = b"" if skip.last_id_key is None else _place_of_id(skip.last_id_key, query, reader)
-        sent = Sent(row_count, counters.documents_examined, passed - skip.left, passed_to, reader.life)
+        sent = Sent(row_count, counters.documents_examined, passed - skip.left, passed_to, reader.life, sends_all)
         # Documents that are examined from here on do not count for the query.
         counters.documents_max = None
         is_end = not is_full or not may_go_on(rows)
-        yield ShareAnswer(packer.chunks(), Stats.of(run.plan, counters), is_end, sent)
+        yield ShareAnswer(
+            packer.chunks(), Stats.of(run.plan, counters), is_end, sent if sends_all else sent[:-1], more=packer.more()
+        )
 
     return work
 
@@ -133,16 +158,23 @@ def _place_of_id(id_key: bytes, query: FindQuery, reader: DocumentReader) -> byt
     return b"".join(_place(Found(Position("p", 0, b"", id_key), reader.get(id_key), None), query))
 
 
-def _merge(query: FindQuery, answers: Answers, context: Context) -> Steps[FindAnswer | Again]:
+def _merge(query: FindQuery, paging: Paging | None, answers: Answers, context: Context) -> Steps[FindAnswer | Again]:
     sent = {part: Sent(*answer.rest) for part, answer in answers.items()}
+    pager = Pager(Paging(query.limit, query.bytes_max), context.budget)
+    is_long = any(each.is_long for each in sent.values())
+    if is_long:
+        assert paging is not None
+        query = replace(query, limit=paging.row_count, bytes_max=NO_LIMIT)
     to_skip = _skip(query) - sum(each.passed for each in sent.values())
-    lacking: dict[int, int] = {}
+    lacking = {
+        part: each.passed for part, each in sent.items() if is_long and not each.is_long and not answers[part].is_end
+    }
     """The parts that have to be asked again, and how many documents they may pass over."""
-    documents: list[bytes] = []
-    byte_count = used = 0
-    last: Row = []
+    count = byte_count = used = 0
     rows = merged(rows_and_gap(part, answer) for part, answer in answers.items())
     for row in rows:
+        if is_long and lacking:
+            break
         if row is None:
             yield None
             continue
@@ -155,28 +187,29 @@ def _merge(query: FindQuery, answers: Answers, context: Context) -> Steps[FindAn
         if to_skip:
             to_skip -= 1
             continue
-        if not documents:
+        if not count:
             lacking |= {part: 0 for part, each in sent.items() if each.last_passed > place}
-        documents.append(document)
+        count += 1
         byte_count += len(document)
-        last = row
-        if len(documents) >= query.limit or byte_count >= query.bytes_max:
+        if pager.add(document, place[: row[1]], place[row[1] :]):
+            yield None
+        if count >= query.limit or byte_count >= query.bytes_max:
             break
     if lacking:
-        wanted = _skip(query) + query.limit
-        yield Again({part: _terms(query, passed, wanted - passed, _skip(query)) for part, passed in lacking.items()})
+        yield Again({part: _terms_for_all(query, passed, is_long=is_long) for part, passed in lacking.items()})
         return
     unused = sum(each.row_count for each in sent.values()) - used
     check_examined(sum(each.examined for each in sent.values()) - unused, query.documents_max)
-    goes_on = any(row is not None for row in rows)
-    life = next(iter(sent.values())).life
-    after = with_origin(_position(last, query), life) if goes_on else None
-    yield FindAnswer(documents, after, total(answers.values()))
+    is_end = all(row is None for row in rows)
+    life, stats = next(iter(sent.values())).life, total(answers.values())
+    if query.sort is not None:
+        yield sorted_answer(pager, life, stats, is_end=is_end)
+    else:
+        yield FindAnswer(pager.documents, None if is_end else Position("p", life, *pager.last_keys), stats)
 
 
-def _position(row: Row, query: FindQuery) -> Position:
-    """Return the position of a row in the requested order, from which any plan can continue."""
-    place, key_length, _ = row
-    if query.sort is None:
-        return Position("p", 0, b"", place)
-    return Position("s", 0, place[:key_length], place[key_length:])
+def _terms_for_all(query: FindQuery, passed: int, *, is_long: bool) -> Terms:
+    """Return the terms of a part that may have all wanted documents."""
+    wanted = _skip(query) + query.limit
+    terms = _terms(query, passed, wanted - passed, _skip(query))
+    return (*terms, wanted, True) if is_long else terms

@@ -30,8 +30,9 @@ from raftdoc.query.external_sort import ExternalSorter
 from raftdoc.query.plans.counters import Counters
 from raftdoc.query.plans.execute import Rows
 from raftdoc.query.reader import DocumentReader
-from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, check_result_size, whole_answer
+from raftdoc.query.reads.answers import FindAnswer, Stats, Steps, check_result_size, pipeline_answer
 from raftdoc.query.reads.find import may_go_on, run_by_id, seen
+from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.requests import AggregateQuery
 from raftdoc.query.spread.groups import (
     GROUPING,
@@ -104,7 +105,7 @@ def _rows_needed(rest: tuple[Stage, ...], form: str) -> int | None:
     return needed(_after(rest)) if form in ("first", "sorted", "sample") else None
 
 
-def split_aggregate(query: AggregateQuery, parts: Parts) -> Spread[FindAnswer]:
+def split_aggregate(query: AggregateQuery, parts: Parts, paging: Paging | None = None) -> Spread[FindAnswer]:
     """Return a pipeline over many parts."""
     cut = cut_of(query.pipeline)
     targets = [0] if cut.form == "nothing" else parts_for(query.selection.filter, parts)
@@ -112,7 +113,7 @@ def split_aggregate(query: AggregateQuery, parts: Parts) -> Spread[FindAnswer]:
     count = _rows_needed(rest, cut.form)
     first = dict.fromkeys(targets, (*cut, None if count is None else most(count, len(targets))))
     told = {"parts_send": cut.form, "stages_before": cut.place, "stages_after": len(_after(rest))}
-    return Spread(first, partial(_merge, query, cut), told=told, joined=joined_by(rest))
+    return Spread(first, partial(_merge, query, cut, paging), told=told, joined=joined_by(rest))
 
 
 # The half of a part -------------------------------------------------------------------------------
@@ -141,14 +142,14 @@ def aggregate_share(
             sent = FORMS[form](rest, before.run(passing.documents(rows), context), passing, context)
         if form in ("all", "first") and _only_counts(rest):
             sent = _without_content(sent)
-        packer, count, byte_count = Packer(_pointer(place, rest), context.gathered), 0, 0
+        packer, count, byte_count = Packer(_pointer(place, rest), context.gathered, context.budget), 0, 0
         for row in sent:
             if row is None:
                 yield None
                 continue
             packer.add(row)
             count += 1
-            if not rest and not is_joined:
+            if not rest and not is_joined and not context.gathered.is_streamed:
                 byte_count += len(row[1])
                 check_result_size(byte_count, count)
             if count == row_count:
@@ -157,7 +158,7 @@ def aggregate_share(
         # Documents that are examined from here on do not count for the query.
         counters.documents_max = None
         is_end = count != row_count or not may_go_on(sent)
-        yield ShareAnswer(packer.chunks(), Stats.of(run.plan, counters), is_end, (count, examined))
+        yield ShareAnswer(packer.chunks(), Stats.of(run.plan, counters), is_end, (count, examined), more=packer.more())
 
     return work
 
@@ -273,7 +274,9 @@ OF_DOCUMENTS: Final = frozenset({"all", "first", "sorted", "sample", "nothing"})
 # The merge ----------------------------------------------------------------------------------------
 
 
-def _merge(query: AggregateQuery, cut: Cut, answers: Answers, context: Context) -> Steps[FindAnswer | Again | Needed]:
+def _merge(
+    query: AggregateQuery, cut: Cut, paging: Paging | None, answers: Answers, context: Context
+) -> Steps[FindAnswer | Again | Needed]:
     rest = query.pipeline.stages[cut.place :]
     check_memory(answers.values(), _pointer(cut.place, rest))
     ahead = 0
@@ -288,7 +291,7 @@ def _merge(query: AggregateQuery, cut: Cut, answers: Answers, context: Context) 
             ahead = max(0, sum(answer.rest[0] for answer in answers.values()) - count)
     examined = sum(answer.rest[1] for answer in answers.values())
     check_examined(examined - ahead, query.selection.documents_max)
-    yield from _finish(rest, cut.form, answers, context)
+    yield from _finish(rest, cut.form, paging, answers, context)
 
 
 def _lacking(answers: Answers, count: int) -> Generator[None, None, list[int]]:
@@ -306,7 +309,9 @@ def _lacking(answers: Answers, count: int) -> Generator[None, None, list[int]]:
     return lacking
 
 
-def _finish(rest: tuple[Stage, ...], form: str, answers: Answers, context: Context) -> Steps[FindAnswer | Needed]:
+def _finish(
+    rest: tuple[Stage, ...], form: str, paging: Paging | None, answers: Answers, context: Context
+) -> Steps[FindAnswer | Needed]:
     """Do the turn and the stages after it."""
     stats, rows = total(answers.values()), merged(map(rows_of, answers.values()))
     left = _after(rest)
@@ -314,13 +319,15 @@ def _finish(rest: tuple[Stage, ...], form: str, answers: Answers, context: Conte
         written = (None if row is None else row[1] for row in rows)
         if Pipeline(left).is_short and all(isinstance(stage, Limit | Skip) for stage in left):
             # Nothing looks into the documents any more.
-            yield from whole_answer(Pipeline(left).run(written, context), lambda: stats, bytes)
+            yield from pipeline_answer(
+                Pipeline(left).run(written, context), lambda: stats, paging, context.budget, bytes
+            )
             return
         documents: Items = (None if document is None else orjson.loads(document) for document in written)
     else:
         documents = _turned(form, rest[0], rows, context)
     documents, last = yield from run_with_joins(left, documents, context)
-    yield from whole_answer(Pipeline(tuple(last)).run(documents, context), lambda: stats)
+    yield from pipeline_answer(Pipeline(tuple(last)).run(documents, context), lambda: stats, paging, context.budget)
 
 
 def _after(rest: tuple[Stage, ...]) -> tuple[Stage, ...]:

@@ -11,6 +11,7 @@ from raftdoc.query.context import Context
 from raftdoc.query.plans.counters import over_documents_max
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import Stats, Steps
+from raftdoc.query.reads.paging import Bookmark, Rest
 
 Answer = TypeVar("Answer")
 Body: TypeAlias = dict[str, Any]
@@ -50,12 +51,20 @@ class ShareAnswer(NamedTuple):
     """What the kind answers besides, in msgpack's own types."""
     plans: Body | None = None
     """See `SharedValue.explains`."""
+    more: Rest | Bookmark | None = None
+    """The chunks after `chunks`, in place of documents. The merge needs them on its own node."""
+
+
+def plain_answer(answer: ShareAnswer) -> Sequence[Any]:
+    """Return an answer for msgpack. Nodes of level 2 take no `more`, and parts have none at that level."""
+    return answer[:-1] if answer.more is None else answer
 
 
 def read_answer(value: Sequence[Any]) -> ShareAnswer:
     """Return the ShareAnswer that msgpack made a list of."""
     chunks, stats, *others = value
-    return ShareAnswer(chunks, Stats(*stats), *others)
+    answer = ShareAnswer(chunks, Stats(*stats), *others)
+    return answer if answer.more is None else answer._replace(more=Bookmark(*others[-1]))
 
 
 ShareWork: TypeAlias = Callable[[DocumentReader, Context], Steps[ShareAnswer]]

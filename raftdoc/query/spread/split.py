@@ -15,8 +15,9 @@ from raftdoc.query.plans.planner import candidates
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads import requests
 from raftdoc.query.reads.advice import Advice, advice_for_all, advise
-from raftdoc.query.reads.answers import Stats, Steps, ValuesAnswer
+from raftdoc.query.reads.answers import COUNTED, Stats, Steps, ValuesAnswer
 from raftdoc.query.reads.find import FindQuery, Selection, choose, seen, wanted_of
+from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.query.spread import finds, lists, pipelines, totals
 from raftdoc.query.spread.share import (
@@ -139,9 +140,15 @@ def read_shared(value: Sequence[Any]) -> Shared:
     return Shared(SharedValue(kind, body, Moment(*moment), explains), WAYS[kind].parse(body).query)
 
 
-def split(shared: Shared, parts: Parts) -> Spread[Any]:
-    """Return how a request is answered by these parts."""
-    spread = WAYS[shared.value.kind].split(shared.query, parts)
+def split(shared: Shared, parts: Parts, paging: Paging | None = None) -> Spread[Any]:
+    """Return how a request is answered by these parts. `paging` is for a find or a pipeline."""
+    kind = shared.value.kind
+    if kind == "aggregate":
+        spread = pipelines.split_aggregate(shared.query, parts, COUNTED if shared.value.explains else paging)
+    elif kind == "find":
+        spread = finds.split_find(shared.query, parts, paging)
+    else:
+        spread = WAYS[kind].split(shared.query, parts)
     if not shared.value.explains:
         return spread
     return Spread(spread.first, partial(_merge_explained, spread))

@@ -1,0 +1,57 @@
+"""What the cursor of a page has in it, and how far a find that has to sort is computed ahead.
+
+a position                                      the list goes on without any state
+"k" | msgpack [node, result, offset, position]  a node keeps the result; a pipeline has no position
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+import msgpack
+
+from raftdoc.query.plans.position_token import Position, decode_position
+from raftdoc.query.reads.answers import FindAnswer
+from raftdoc.query.reads.paging import NO_LIMIT, Bookmark
+
+KEPT: Final = b"k"
+"""No position begins with it."""
+PAGES_AHEAD: Final = 1000
+"""Who asks for a second page may want a few more, or all. So this many are kept, and all others if he reads on."""
+_READ_AHEAD: Final = re.compile(rb"(?:^|,)\s*read-ahead=(all|[0-9]{1,15})\s*(?:$|[,;])")
+
+
+class Continuation(NamedTuple):
+    after: Position | None = None
+    bookmark: Bookmark | None = None
+
+    @classmethod
+    def of(cls, page: FindAnswer) -> Continuation:
+        assert page.rest is None or isinstance(page.rest, Bookmark), page.rest
+        return cls(page.after, page.rest)
+
+    def encode(self) -> bytes | None:
+        """Return the content of the cursor. None: the result has ended."""
+        position = None if self.after is None else self.after.encode()
+        return position if self.bookmark is None else KEPT + msgpack.packb((*self.bookmark, position))
+
+
+def decode_continuation(data: bytes) -> Continuation:
+    """Return what `encode` was given. `data` is from a cursor that this cluster has sealed."""
+    if not data.startswith(KEPT):
+        return Continuation(decode_position(data))
+    *bookmark, position = msgpack.unpackb(data[len(KEPT) :])
+    return Continuation(None if position is None else decode_position(position), Bookmark(*bookmark))
+
+
+def rows_ahead(prefer: bytes, limit: int, begin: Continuation) -> int | None:
+    """Return for how many documents to sort, from a page of `limit` on. None: for this page alone.
+
+    `prefer` is the header (RFC 7240). Unlike a member of the body, it does no harm at a node of an earlier release.
+    """
+    if (told := _READ_AHEAD.search(prefer)) is not None:
+        return NO_LIMIT if told[1] == b"all" else max(limit, int(told[1]))
+    if begin.after is None:
+        return None
+    return PAGES_AHEAD * limit if begin.bookmark is None else NO_LIMIT

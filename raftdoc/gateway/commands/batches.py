@@ -1,0 +1,259 @@
+"""The batches of the cursors of finds and pipelines. If a `fetch` fails, the next one returns the same batch.
+
+A driver needs about as long to decode a large batch as the node does to make it. So the node reads ahead meanwhile. It
+uses that batch only if it would still make the same one: a batch sees the writes before its `getMore`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from copy import copy
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from raftdoc.access.caller import Caller
+from raftdoc.database.database import Database
+from raftdoc.database.requests import Request
+from raftdoc.errors import AccessDenied, InvalidCursor, NotFound, RaftdocError
+from raftdoc.gateway.command import Command
+from raftdoc.gateway.converter import Converter
+from raftdoc.gateway.cursors import BATCH_BYTES, FIRST_PAGE, Batch, Cursors
+from raftdoc.gateway.encoding import DocumentArray
+from raftdoc.gateway.failures import CURSOR_NOT_FOUND, QUERY_PLAN_KILLED, CommandRefused
+from raftdoc.limits import KIB, LIST_LIMIT_MAX
+from raftdoc.query.reads import answers, requests
+from raftdoc.query.reads.answers import FindAnswer
+from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.paging import NO_LIMIT, Bookmark, Paging
+from raftdoc.query.reads.requests import ReadRequest
+
+READ_AHEAD_BYTES: Final = range(64 * KIB, 2 * BATCH_BYTES)
+"""The sizes of a batch after which the next one is read ahead."""
+AHEAD_HELD_BYTES: Final = 4 * BATCH_BYTES
+"""About what such a batch takes, as JSON and as BSON."""
+
+RunFind = Callable[[Command, ReadRequest[FindQuery], Paging | None], Awaitable[FindAnswer | None]]
+"""Returns a page; None: there is no such collection."""
+
+
+class Sources(NamedTuple):
+    database: Database
+    converter: Converter
+    cursors: Cursors
+
+
+class _Prepared(NamedTuple):
+    page: FindAnswer
+    documents: DocumentArray
+
+
+class _Ahead(NamedTuple):
+    """A batch that no driver has asked for yet."""
+
+    task: asyncio.Future[_Prepared | None]
+    request: Request
+    wanted: int
+
+
+class Found:
+    """The batches of a find: each is a page that begins behind the one before, or a page of its kept result."""
+
+    def __init__(
+        self,
+        sources: Sources,
+        run: RunFind,
+        names: tuple[str, str],
+        request: ReadRequest[FindQuery],
+        limit: int,
+        *,
+        is_single: bool,
+    ) -> None:
+        """`names`: of the database and the collection."""
+        self._database, self._converter, self._cursors = sources
+        self._run = run
+        self._names = names
+        self._request = request
+        self.held_bytes = len(request.pending or b"")
+        """Each cursor of a transaction has its own copy of the writes that it shows."""
+        self._left = limit or NO_LIMIT
+        """How many documents there may still be."""
+        self._is_single = is_single
+        self._now_ms: int | None = None
+        """The `$$NOW` of the first batch. A later one would let a filter by it lose documents between batches."""
+        self._bookmark: Bookmark | None = None
+        self._ahead: _Ahead | None = None
+        self._reads_ahead = True
+        """False: a batch was read in vain."""
+
+    async def fetch(self, command: Command, size: int | None) -> Batch:
+        request, is_first = command.request, self._request.query.after is None
+        request.now_ms = self._now_ms = self._now_ms or request.now_ms or self._database.wall_ms()
+        wanted = self._wanted(size)
+        prepared = None if self._ahead is None else await self._take_ahead(self._ahead, request, wanted)
+        prepared = prepared or await self._prepare(command, wanted)
+        if prepared is None:
+            return Batch([], is_last=True)
+        page, documents = prepared
+        self._left -= len(page.documents)
+        if isinstance(page.rest, Bookmark):
+            self._bookmark = page.rest
+        if page.after is None or self._left == 0 or self._is_single:
+            return Batch(documents, True, self.held_bytes)
+        self._request = replace(self._request, query=requests.go_on(self._request.query, page.after))
+        if is_first or not self._may_read_ahead(command, page):
+            return Batch(documents, False, self.held_bytes)
+        ahead = copy(command)
+        ahead.request = replace(request, indexes=(), oldest=(), group=None)
+        task = self._cursors.start(self._prepare_ahead(ahead, self._wanted(size)))
+        self._ahead = _Ahead(task, ahead.request, self._wanted(size))
+        return Batch(documents, False, AHEAD_HELD_BYTES, let_go=self._drop_ahead)
+
+    def close(self) -> None:
+        if self._ahead is not None:
+            self._drop_ahead()
+        self._drop_result()
+
+    def _wanted(self, size: int | None) -> int:
+        return min(size or LIST_LIMIT_MAX, self._left, LIST_LIMIT_MAX)
+
+    async def _prepare(self, command: Command, wanted: int) -> _Prepared | None:
+        """Return the next batch, without moving on. None: there is no collection."""
+        page = await self._page(command, wanted)
+        if page is None:
+            return None
+        try:
+            return _Prepared(page, await self._converter.convert(page.documents, command.request.deadline_ns))
+        except BaseException:
+            self._discard(page)
+            raise
+
+    def _discard(self, page: FindAnswer) -> None:
+        """Give up the result that was computed for a batch that is not sent."""
+        if self._bookmark is None:
+            self._database.results.close(page.rest)
+
+    def _drop_result(self) -> None:
+        if self._bookmark is not None:
+            self._database.results.close(self._bookmark)
+            self._bookmark = None
+
+    def _may_read_ahead(self, command: Command, page: FindAnswer) -> bool:
+        if not self._reads_ahead or command.is_in_transaction or sum(map(len, page.documents)) not in READ_AHEAD_BYTES:
+            return False
+        # Over parts, no single read tells whether one of them has changed.
+        record = self._database.record_of(self._names[0])
+        return self._bookmark is not None or (record is not None and not record.parts)
+
+    async def _prepare_ahead(self, command: Command, wanted: int) -> _Prepared | None:
+        try:
+            return await self._prepare(command, wanted)
+        except RaftdocError:
+            # The `getMore` tries again, and tells the error if it lasts.
+            return None
+
+    async def _take_ahead(self, ahead: _Ahead, request: Request, wanted: int) -> _Prepared | None:
+        """Return the batch that was read ahead, if it is the one that a request would get now."""
+        try:
+            if wanted == ahead.wanted and _has_same_rights(request.caller, ahead.request.caller):
+                prepared = await ahead.task
+                if prepared is not None and await self._is_current(request, ahead.request):
+                    self._ahead = None
+                    return prepared
+            return None
+        finally:
+            self._drop_ahead()
+
+    async def _is_current(self, request: Request, earlier: Request) -> bool:
+        """Return whether a read would be of the same state as an earlier one. A kept result never changes."""
+        if self._bookmark is not None:
+            request.group, request.indexes = earlier.group, earlier.indexes
+            return True
+        nothing = Asked.of(requests.parse_get_many({"ids": []}), answers.get_many_work)
+        try:
+            await self._database.run_query(request, *self._names, nothing, max_time_ms=None)
+        except NotFound:
+            return False
+        return bool(request.indexes) and request.indexes == earlier.indexes
+
+    def _drop_ahead(self) -> None:
+        ahead, self._ahead = self._ahead, None
+        if ahead is None:
+            return
+        self._reads_ahead = False
+        task = ahead.task
+        if not task.done():
+            task.cancel()
+        elif not task.cancelled() and task.exception() is None and (prepared := task.result()) is not None:
+            self._discard(prepared.page)
+
+    async def _page(self, command: Command, wanted: int) -> FindAnswer | None:
+        if self._bookmark is not None:
+            kept = await self._database.results.page_of_find(
+                command.request, self._bookmark, Paging(wanted, BATCH_BYTES)
+            )
+            if kept is not None:
+                return kept
+            self._drop_result()
+        request, query = self._request, self._request.query
+        if query.limit != wanted:
+            request = replace(request, query=replace(query, limit=wanted))
+        paging = None if query.sort is None or self._is_single else Paging(wanted, BATCH_BYTES, self._left)
+        try:
+            page = await self._run(command, request, paging)
+        except InvalidCursor:
+            # Another collection has the name.
+            page = None
+        if page is None and query.after is not None:
+            # An end here would look as if the client had read all documents.
+            raise CommandRefused(f"collection dropped: {'.'.join(self._names)}", QUERY_PLAN_KILLED)
+        return page
+
+
+class Made:
+    """The batches of a pipeline: its first page, which the cursor holds, and then pages of its kept result."""
+
+    def __init__(self, sources: Sources, first: FindAnswer, reader: Caller | None) -> None:
+        """`reader`: who asked, with the rights that he had."""
+        self._database, self._converter, _ = sources
+        self._reader = reader
+        self._first = first
+        self._documents = first.documents
+        self._next = first.rest
+
+    @property
+    def held_bytes(self) -> int:
+        return sum(map(len, self._documents))
+
+    async def fetch(self, command: Command, size: int | None) -> Batch:
+        if self._reader is not None and not _has_same_rights(command.request.caller, self._reader):
+            raise AccessDenied("what you may read has changed: send the query again")
+        if len(self._documents) < (size or 1) and self.held_bytes < BATCH_BYTES:
+            await self._fill(command)
+        stop = byte_count = 0
+        end = len(self._documents) if size is None else min(len(self._documents), size)
+        while stop < end and byte_count < BATCH_BYTES:
+            byte_count += len(self._documents[stop])
+            stop += 1
+        batch = await self._converter.convert(self._documents[:stop], command.request.deadline_ns)
+        del self._documents[:stop]
+        return Batch(batch, not self._documents and self._next is None, self.held_bytes)
+
+    def close(self) -> None:
+        if self._first.rest is not None:
+            self._database.results.close(self._first.rest)
+
+    async def _fill(self, command: Command) -> None:
+        if not isinstance(self._next, Bookmark):
+            return
+        try:
+            page = await self._database.results.page(command.request, self._next, FIRST_PAGE)
+        except InvalidCursor as error:
+            raise CommandRefused(error.detail, CURSOR_NOT_FOUND) from None
+        self._documents += page.documents
+        self._next = page.rest
+
+
+def _has_same_rights(caller: Caller | None, earlier: Caller | None) -> bool:
+    return caller is None or (earlier is not None and caller.rights.are_those_of(earlier.rights))

@@ -1,0 +1,104 @@
+"""Results that are computed once and read in pages.
+
+The work of a request answers the first page, and writes the `Rest` to a temporary file. The node keeps that, and puts a
+`Bookmark` in its place (`database.results`). A bookmark names a position, so a retry gets the same page.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Final, NamedTuple
+
+from raftdoc.ids import NodeId
+from raftdoc.query.context import Budget
+from raftdoc.query.plans.position_token import Position
+from raftdoc.query.spool import Spool
+
+KEPT_SINCE: Final = 3
+"""From this level of the cluster on, nodes keep results, and ask each other for their pages."""
+NO_LIMIT: Final = 1 << 60
+
+
+class Paging(NamedTuple):
+    """How a caller reads a result."""
+
+    limit: int
+    bytes_max: int
+    """The first page ends with `limit` documents, or as soon as it has this size."""
+    row_count: int = NO_LIMIT
+    """The documents that the caller of a find may read on all pages together."""
+
+
+class Rest(NamedTuple):
+    """What follows the first page."""
+
+    spool: Spool
+    """Each row is a document, its sort key and its id key."""
+    life: int | None = None
+    """Of a find: see `DocumentReader`. None: the rows have no keys, so nothing can continue from one of them."""
+    is_end: bool = True
+    """False: the find has more documents than were computed."""
+
+
+class Bookmark(NamedTuple):
+    """Where the next page of a kept result begins."""
+
+    node: NodeId
+    result: int
+    offset: int
+
+
+class Pager:
+    """Takes the documents of a result in their order."""
+
+    def __init__(self, paging: Paging, budget: Budget) -> None:
+        self.documents: list[bytes] = []
+        """The first page."""
+        self.last_keys = b"", b""
+        """Of its last document."""
+        self._limit = paging.limit
+        self._bytes_left = paging.bytes_max
+        self._budget = budget
+        self._spool: Spool | None = None
+
+    def add(self, document: bytes, sort_key: bytes = b"", id_key: bytes = b"") -> bool:
+        """Add a document. Return whether a pause is due.
+
+        Raises:
+            QueryOverBudget: the node has no room for it.
+        """
+        if self._spool is None:
+            if len(self.documents) < self._limit and self._bytes_left > 0:
+                self.documents.append(document)
+                self._bytes_left -= len(document)
+                self.last_keys = sort_key, id_key
+                return False
+            self._spool = Spool(self._budget)
+        return self._spool.add((document, sort_key, id_key), len(document) + len(sort_key))
+
+    def rest(self, life: int | None = None, *, is_end: bool = True) -> Rest | None:
+        """Return what follows the first page, if anything was added behind it. Raises as `add` does."""
+        if self._spool is None:
+            return None
+        self._spool.seal()
+        return Rest(self._spool, life, is_end)
+
+
+def read_page(
+    rest: Rest, offset: int, paging: Paging
+) -> Generator[tuple[list[bytes], Position | None] | None, None, None]:
+    """Yield None as pauses, and at last the documents from an offset on. Of a find, also the position of the last."""
+    documents: list[bytes] = []
+    bytes_left, sort_key, id_key = paging.bytes_max, b"", b""
+    for number, block in enumerate(rest.spool.blocks(offset, min(offset + paging.limit, len(rest.spool)))):
+        if number:
+            yield None
+        for row in block:
+            document, sort_key, id_key = row
+            documents.append(document)
+            bytes_left -= len(document)
+            if bytes_left <= 0:
+                break
+        if bytes_left <= 0:
+            break
+    yield documents, None if rest.life is None else Position("s", rest.life, sort_key, id_key)

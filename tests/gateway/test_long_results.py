@@ -1,0 +1,223 @@
+"""Long results are computed once and read in pages: over HTTP, by the Python client and by a driver."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+import aiohttp
+import orjson
+import pytest
+import pytest_asyncio
+from pymongo import AsyncMongoClient
+from pymongo.errors import OperationFailure
+from world import World
+
+from raftdoc import AsyncClient
+from raftdoc.access.caller import Caller, Identity
+from raftdoc.access.grants import Grant, Verb
+from raftdoc.access.rights import Rights
+from raftdoc.api.server import HttpServer
+from raftdoc.api.settings import HttpSettings
+from raftdoc.database.results import IDLE_S_MAX
+from raftdoc.errors import AccessDenied
+from raftdoc.gateway.server import GatewayServer
+from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.ids import NodeId
+from raftdoc.limits import NS_PER_S
+from raftdoc.query.reads.answers import aggregate_work
+from raftdoc.query.reads.asked import Asked
+from raftdoc.query.reads.paging import Paging
+from raftdoc.query.reads.requests import parse_aggregate
+from raftdoc.telemetry.metrics import Registry
+
+Body = dict[str, Any]
+COUNT = 300
+DOCUMENTS: list[Body] = [{"_id": n, "k": n * 7 % 40, "text": "x" * 600} for n in range(COUNT)]
+SORTED = sorted(DOCUMENTS, key=lambda document: -document["k"])
+BY_K: Body = {"sort": {"k": -1}}
+PIPELINE: list[Body] = [{"$sort": {"k": -1}}]
+with_and_without_parts = pytest.mark.parametrize("shop", [{}, {"parts": 3}], ids=["whole", "parts"], indirect=True)
+
+
+@dataclass
+class Shop:
+    world: World
+    urls: dict[str, str]
+    session: aiohttp.ClientSession
+    orders: Any
+    """As a driver has them, on n4."""
+
+    async def send(self, node: str, name: str, body: Body, **headers: str) -> bytes:
+        url = f"{self.urls[node]}/v1/dbs/shop/collections/orders/{name}"
+        async with self.session.post(url, json=body, headers=headers) as response:
+            return await response.read()
+
+    async def post(self, node: str, name: str, body: Body, **headers: str) -> Any:
+        return orjson.loads(await self.send(node, name, body, **headers))
+
+    def host(self) -> NodeId:
+        return next(id for id, process in self.world.processes.items() if process.directory.replica("shop"))
+
+    def keepers(self) -> list[NodeId]:
+        return [id for id, process in self.world.processes.items() if len(process.database.results)]
+
+    async def until_no_files(self) -> None:
+        members = self.world.members.values()
+        await self.world.until("no file is left", lambda: not any(member.spill.byte_count for member in members))
+
+
+@pytest_asyncio.fixture
+async def shop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
+    """Four nodes, of which three have each group. No answer can have a tenth of the documents."""
+    for module in ("query.reads.answers", "database.database"):
+        monkeypatch.setattr(f"raftdoc.{module}.LIST_BYTES_MAX", 15_000)
+    for module in ("gateway.commands.reads", "gateway.commands.batches"):
+        monkeypatch.setattr(f"raftdoc.{module}.FIRST_PAGE", Paging(25, 15_000))
+    monkeypatch.setattr("raftdoc.api.resources.queries.STREAMED", Paging(25, 15_000))
+    monkeypatch.setattr("raftdoc.database.results.STREAMED", Paging(25, 15_000))
+    async with World(4) as world, AsyncExitStack() as stack:
+        database, urls = world.database("n1"), {}
+        await database.create_database(world.request(), "shop", getattr(request, "param", {}))
+        items = [(document["_id"], orjson.dumps(document)) for document in DOCUMENTS]
+        await database.create_documents(world.request(), "shop", "orders", items, atomic=False)
+        for id, member in world.members.items():
+            member.spill.after_bytes = 20_000
+            server = HttpServer(world.database(id), HttpSettings(), Registry(), member.fatal.append)
+            await server.start("127.0.0.1", 0)
+            stack.push_async_callback(server.close, drain_s=5)
+            urls[str(id)] = f"http://127.0.0.1:{server.port}"
+        fatal = world.members[NodeId("n4")].fatal
+        gateway = GatewayServer(world.database("n4"), GatewaySettings(), Registry(), Random(1), fatal.append)
+        await gateway.start("127.0.0.1", 0)
+        stack.push_async_callback(gateway.close, drain_s=5)
+        driver: Any = await stack.enter_async_context(AsyncMongoClient("127.0.0.1", gateway.port))
+        yield Shop(world, urls, await stack.enter_async_context(aiohttp.ClientSession()), driver.shop.orders)
+
+
+@with_and_without_parts
+async def test_any_node_continues_a_result_that_was_computed_once_and_repeats_a_page(shop: Shop) -> None:
+    for name, body, passes in (("query", BY_K | {"skip": 50}, 2), ("aggregate", {"pipeline": PIPELINE}, 1)):
+        pages = [await shop.post("n4", name, body | {"limit": 20})]
+        while pages[-1]["cursor"] is not None:
+            asked = body | {"limit": 20, "cursor": pages[-1]["cursor"]}
+            pages.append(await shop.post(f"n{len(pages) % 4 + 1}", name, asked))
+        again = await shop.post("n1", name, asked)
+        assert (again["documents"], again["cursor"]) == (pages[-1]["documents"], None)
+        assert [each for page in pages for each in page["documents"]] == SORTED[body.get("skip", 0) :]
+        assert sum(page["stats"]["docs_examined"] for page in pages) == passes * COUNT
+
+
+@with_and_without_parts
+async def test_a_pipeline_without_a_limit_is_answered_whole(shop: Shop) -> None:
+    whole = await shop.post("n4", "aggregate", {"pipeline": PIPELINE})
+    assert (whole["documents"], whole["cursor"]) == (SORTED, None)
+    lines = await shop.send("n4", "aggregate", {"pipeline": [{"$unionWith": "orders"}]}, Accept="application/x-ndjson")
+    *documents, end = map(orjson.loads, lines.splitlines())
+    assert (documents, end["$end"]["count"]) == (DOCUMENTS * 2, 2 * COUNT)
+    assert (await shop.post("n4", "explain", {"pipeline": PIPELINE}))["returned"] == COUNT
+    await shop.until_no_files()
+
+
+@with_and_without_parts
+async def test_a_driver_reads_and_writes_long_results_and_their_files_end_with_its_cursors(shop: Shop) -> None:
+    orders = shop.orders
+    assert await orders.find().sort("k", -1).skip(5).limit(200).batch_size(30).to_list() == SORTED[5:205]
+    groups = [{"$group": {"_id": "$_id", "d": {"$first": "$$ROOT"}}}, {"$replaceWith": "$d"}, *PIPELINE]
+    assert await (await orders.aggregate(groups, batchSize=7)).to_list() == SORTED
+    for stage, name in (({"$out": "copy"}, "copy"), ({"$merge": "merged"}, "merged"), ({"$out": "orders"}, "orders")):
+        await orders.aggregate([*PIPELINE, stage])
+        assert await orders.database[name].find().to_list() == DOCUMENTS
+    for cursor in (orders.find().sort("k", -1).batch_size(2), await orders.aggregate(PIPELINE, batchSize=2)):
+        assert await cursor.next() == SORTED[0]
+        assert shop.keepers()
+        await cursor.close()
+    await shop.until_no_files()
+
+
+@pytest.mark.parametrize("sort", ["_id", "k"])
+async def test_a_batch_that_was_read_ahead_is_sent_only_if_it_would_be_made_again(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, sort: str
+) -> None:
+    monkeypatch.setattr("raftdoc.gateway.commands.batches.READ_AHEAD_BYTES", range(1 << 30))
+    ordered = sorted(DOCUMENTS, key=lambda document: document[sort])
+    assert await shop.orders.find().sort(sort).batch_size(40).to_list() == ordered
+    cursor = shop.orders.find().sort(sort).batch_size(40)
+    assert await cursor.to_list(120) == ordered[:120]
+    await shop.orders.delete_one({"_id": ordered[120]["_id"]})
+    # A result that had to be sorted is as of its first batch.
+    assert await cursor.to_list() == ordered[120 if sort == "k" else 121 :]
+    await shop.until_no_files()
+
+
+async def test_the_python_client_has_a_find_sorted_once_and_reads_a_pipeline_in_pages(shop: Shop) -> None:
+    async with AsyncClient([shop.urls["n4"]]) as client:
+        orders = client["shop"]["orders"]
+        cursor = orders.find(sort={"k": -1})
+        assert [document async for document in cursor] == SORTED
+        assert sum(page["docs_examined"] for page in cursor.stats) == COUNT
+        assert await orders.aggregate(PIPELINE) == SORTED
+        pages = [page async for page in orders.aggregate_pages(PIPELINE)]
+        assert len(pages) > 1
+        assert [document for page in pages for document in page] == SORTED
+
+
+async def test_without_its_node_a_find_goes_on_from_its_last_key_and_a_pipeline_fails(shop: Shop) -> None:
+    find, pipeline = BY_K | {"limit": 10}, {"pipeline": PIPELINE, "limit": 10}
+    node = shop.host()
+    found = await shop.post(node, "query", find, Prefer="read-ahead=all")
+    made = await shop.post(node, "aggregate", pipeline)
+    assert shop.keepers() == [node]
+    other = next(id for id in shop.world.ids if id != node)
+    await shop.world.kill(node)
+    assert (await shop.post(other, "query", find | {"cursor": found["cursor"]}))["documents"] == SORTED[10:20]
+    for cause in ("is lost", "has restarted"):
+        refusal = await shop.post(other, "aggregate", pipeline | {"cursor": made["cursor"]})
+        assert refusal["code"] == "invalid_cursor"
+        assert cause in refusal["detail"]
+        if node not in shop.world.processes:
+            await shop.world.start(node)
+            await shop.world.until("it is back", lambda: shop.world.node(other).answers(node))
+
+
+@with_and_without_parts
+async def test_a_query_past_the_quota_is_refused_and_leaves_no_files(shop: Shop) -> None:
+    for member in shop.world.members.values():
+        member.spill.bytes_max = 50_000
+    with pytest.raises(OperationFailure, match="spill_bytes_max of 50000") as refused:
+        await shop.orders.aggregate(PIPELINE)
+    assert refused.value.code == 292
+    await shop.until_no_files()
+
+
+async def test_a_page_is_only_for_the_rights_that_the_result_was_computed_with_and_it_expires(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def request_of(name: str) -> Any:
+        request = shop.world.request()
+        request.caller = Caller(Identity(name, "password"), Rights(name, (Grant("shop", "*", {Verb.READ: None}),)), 1)
+        return request
+
+    database, paging = shop.world.database(shop.host()), Paging(10, 10_000)
+    asked = Asked.of(parse_aggregate({"pipeline": []}), aggregate_work).paged(paging)
+    first = await database.run_query(request_of("ann"), "shop", "orders", asked, max_time_ms=None)
+    with pytest.raises(AccessDenied):
+        await database.results.page(request_of("bob"), first.rest, paging)
+    assert len((await database.results.page(request_of("ann"), first.rest, paging)).documents) == 10
+    later_ns = database.now_ns() + IDLE_S_MAX * NS_PER_S
+    monkeypatch.setattr(database.results, "_now_ns", lambda: later_ns)
+    database.results._expire()
+    await shop.until_no_files()
+
+
+async def test_no_node_keeps_a_result_while_an_older_release_runs() -> None:
+    async with World(3, old=["n3"], old_level=2) as world:
+        await world.create()
+        database = world.database("n1")
+        assert (
+            Asked.of(parse_aggregate({"pipeline": []}), aggregate_work).paged(Paging(1, 1), database.level).paging
+            is None
+        )
