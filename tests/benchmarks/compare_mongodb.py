@@ -1,0 +1,276 @@
+"""The same pymongo program on raftdoc and on MongoDB, in one run on one machine.
+
+    python -m tests.benchmarks.compare_mongodb --mongod PATH
+
+It needs `raftdoc[mongo]` and MongoDB's server. MongoDB is a replica set, and is asked for `w: majority, j: true`, which
+raftdoc always does. Its reads have the default concern, the fastest one, where raftdoc's are linearizable.
+
+The name of a row begins with its family. `point` rows use single documents. The others come from a suite: a module with
+`collections(count)`, `INDEXES` and `ROWS`, such as `shop_suite`. Each `page` row also runs as a `client` row, in which
+raftdoc's own Python client takes the place of pymongo on raftdoc's side.
+
+The systems take turns, and a document changes before each run. A ratio above 1 means that raftdoc is faster; it is that
+of the medians of 3 to 30 runs after a first one. The answers are compared: a row with another answer, or with an error,
+counts as 0.01. The last line has the geometric mean of each family.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import importlib
+import json
+import math
+import random
+import re
+import statistics
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from datetime import UTC, datetime
+from itertools import product
+from typing import Any, Final
+
+import pymongo
+from pymongo.errors import PyMongoError
+
+from raftdoc import Client
+from raftdoc.client.errors import RaftdocError
+
+from .machine import Machine, argument_parser, processor_s, program, run
+from .systems import MongoDB, Raftdoc
+
+FAILED: Final = 0.01
+PATIENCE_S: Final = 60
+BULK_PATIENCE_S: Final = 600
+RUNS_MIN, RUNS_MAX = 3, 30
+ROW_S: Final = 2.0
+"""After this time, a row ends with fewer runs."""
+SETTLE_S: Final = 0.03
+"""In this time the nodes finish a write, and leave the cores to the query."""
+TOUCHED: Final = "touched"
+"""A field that changes, and that no query reads."""
+POINTS_MAX: Final = 20_000
+POINT_ROUNDS: Final = 3
+PADDING: Final = "x" * 380
+
+Data = dict[str, list[dict[str, Any]]]
+Ask = Callable[[Any], Any]
+Row = dict[str, Any]
+
+
+class System:
+    """Running nodes, as pymongo reaches them."""
+
+    def __init__(self, machine: Machine, name: str, nodes: Raftdoc | MongoDB) -> None:
+        self.name = name
+        self.nodes = nodes
+        self.db = machine.enter_context(pymongo.MongoClient(nodes.mongo_uri, timeoutMS=BULK_PATIENCE_S * 1000)).bench
+        # This waits for the first election.
+        self.db.warm.insert_one({})
+
+    def touch(self, data: Data) -> None:
+        """Change a document of the largest collection."""
+        name = max(data, key=lambda name: len(data[name]))
+        self.db[name].update_one({"_id": random.choice(data[name])["_id"]}, {"$inc": {TOUCHED: 1}})
+
+
+def is_same(ours: Any, theirs: Any) -> bool:
+    """Return whether raftdoc's answer is MongoDB's. Sums of doubles depend on the order of their terms."""
+    if isinstance(ours, float) and isinstance(theirs, float):
+        return math.isclose(ours, theirs, rel_tol=1e-9)
+    if isinstance(ours, dict) and isinstance(theirs, datetime):
+        # raftdoc's client leaves a date as it comes.
+        return ours.keys() == {"$date"} and datetime.fromisoformat(ours["$date"]) == theirs.replace(tzinfo=UTC)
+    if isinstance(ours, dict) and isinstance(theirs, dict):
+        names = ours.keys() - {TOUCHED}
+        return names == theirs.keys() - {TOUCHED} and all(is_same(ours[name], theirs[name]) for name in names)
+    if isinstance(ours, list) and isinstance(theirs, list):
+        return len(ours) == len(theirs) and all(map(is_same, ours, theirs))
+    return bool(ours == theirs)
+
+
+# The rows of a suite ----------------------------------------------------------------------------------
+
+
+def suite_rows(
+    machine: Machine, ours: System, theirs: System, arguments: argparse.Namespace
+) -> Iterator[tuple[str, Row]]:
+    """Load the suite's documents, and yield the rows that are wanted. Bulks come last: they change the documents."""
+    suite = importlib.import_module(arguments.suite)
+    pages = {name: ask for name, ask in suite.ROWS.items() if name.startswith("page:")}
+    asks = pages | {name.replace("page", "client", 1): ask for name, ask in pages.items()} | suite.ROWS
+    asks = {name: ask for name, ask in asks.items() if arguments.only.search(name)}
+    if not asks:
+        return
+    data = suite.collections(arguments.documents)
+    drivers = [(theirs, theirs.db), (ours, ours.db)]
+    own = machine.enter_context(Client(ours.nodes.urls)).database("bench").with_options(timeout_s=PATIENCE_S)
+
+    def insert(db: Any) -> list[int]:
+        return [len(db[name].insert_many(documents, ordered=False).inserted_ids) for name, documents in data.items()]
+
+    def build(db: Any) -> list[str]:
+        return [db[name].create_index(fields) for name, fields in suite.INDEXES]
+
+    yield "bulk: insert", measure(drivers, insert, data, is_bulk=True)
+    yield "bulk: build indexes", measure(drivers, build, data, is_bulk=True)
+    for system in (ours, theirs) if arguments.writes else ():
+        keep_touching(machine, system, data, arguments.writes)
+    for name, ask in asks.items():
+        sides = [(theirs, theirs.db), (ours, own)] if name.startswith("client:") else drivers
+        yield name, measure(sides, ask, data, is_bulk=name.startswith("bulk:"))
+
+
+def measure(sides: Sequence[tuple[System, Any]], ask: Ask, data: Data, *, is_bulk: bool) -> Row:
+    """Return the figures of a row. A side is a system, and the database object that is asked. A bulk runs once."""
+    times_s: dict[str, list[float]] = defaultdict(list)
+    answers = {}
+    until_s = time.perf_counter() + ROW_S
+    for turn in range(1 if is_bulk else 1 + RUNS_MAX):
+        for system, db in sides:
+            try:
+                if not is_bulk:
+                    system.touch(data)
+                    time.sleep(SETTLE_S)
+                    system.db.command("ping")
+                with pymongo.timeout(BULK_PATIENCE_S if is_bulk else PATIENCE_S):
+                    began_s = time.perf_counter()
+                    answer = ask(db)
+                    times_s[system.name].append(time.perf_counter() - began_s)
+            except (PyMongoError, RaftdocError) as error:
+                return {"ratio": FAILED, "fault": f"{system.name}: {str(error)[:90]}"}
+            # Only now, because it takes time to free the answer before.
+            answers[system.name] = answer
+        if turn >= RUNS_MIN and time.perf_counter() > until_s:
+            break
+    row: Row = {name: statistics.median(runs[1:] or runs) * 1000 for name, runs in times_s.items()}
+    row["first_ratio"] = times_s["mongodb"][0] / times_s["raftdoc"][0]
+    if not is_same(answers["raftdoc"], answers["mongodb"]):
+        return row | {"ratio": FAILED, "fault": "another answer"}
+    return row | {"ratio": row["mongodb"] / row["raftdoc"]}
+
+
+def keep_touching(machine: Machine, system: System, data: Data, rate: float) -> None:
+    """Change this many documents a second, until the comparison ends."""
+    stop = threading.Event()
+
+    def work() -> None:
+        due_s = time.perf_counter()
+        while not stop.wait(max(0.0, due_s - time.perf_counter())):
+            system.touch(data)
+            due_s += 1 / rate
+
+    writer = threading.Thread(target=work)
+    writer.start()
+    machine.callback(writer.join)
+    machine.callback(stop.set)
+
+
+# Single documents -------------------------------------------------------------------------------------
+
+
+def point_calls(count: int) -> dict[str, Callable[[Any], Awaitable[Any]]]:
+    """Return what is done with one of so many documents of 400 bytes, or with two."""
+
+    async def transfer(db: Any) -> None:
+        first, second = sorted(random.sample(range(count), 2))
+
+        async def steps(session: Any) -> None:
+            await db.points.update_one({"_id": first}, {"$inc": {"n": -1}}, session=session)
+            await db.points.update_one({"_id": second}, {"$inc": {"n": 1}}, session=session)
+
+        async with db.client.start_session() as session:
+            await session.with_transaction(steps)
+
+    return {
+        "find by id": lambda db: db.points.find_one({"_id": random.randrange(count)}),
+        "find by index": lambda db: db.points.find_one({"key": f"k{random.randrange(count)}"}),
+        "insert": lambda db: db.inserted.insert_one({"n": 1, "pad": PADDING}),
+        "update by id": lambda db: db.points.update_one({"_id": random.randrange(count)}, {"$inc": {"n": 1}}),
+        "update by index": lambda db: db.points.update_one({"key": f"k{random.randrange(count)}"}, {"$inc": {"n": 1}}),
+        "transaction": transfer,
+    }
+
+
+async def point_rows(systems: Sequence[System], arguments: argparse.Namespace) -> dict[str, Row]:
+    """Show and return the rows that are wanted: calls from one task of a program, and from 32."""
+    count = min(arguments.documents, POINTS_MAX)
+    calls = product(point_calls(count).items(), (1, 32))
+    loads = {f"point: {name}, {tasks} at once": (call, tasks) for (name, call), tasks in calls}
+    loads = {name: load for name, load in loads.items() if arguments.only.search(name)}
+    if not loads:
+        return {}
+    for system in systems:
+        system.db.points.create_index("key", unique=True)
+        system.db.points.insert_many([{"_id": n, "key": f"k{n}", "n": 0, "pad": PADDING} for n in range(count)])
+    clients = {system.name: pymongo.AsyncMongoClient(system.nodes.mongo_uri) for system in systems}
+    rows = {}
+    for name, (call, tasks) in loads.items():
+        runs: dict[str, list[tuple[float, float]]] = defaultdict(list)
+        for _, system in product(range(POINT_ROUNDS), systems):
+            runs[system.name].append(await repeat(system, clients[system.name].bench, call, tasks, arguments.seconds))
+        row: Row = {who: statistics.median(ms for ms, _ in turns) for who, turns in runs.items()}
+        nodes_us = {who: statistics.median(us for _, us in turns) for who, turns in runs.items()}
+        rows[name] = row | {"ratio": row["mongodb"] / row["raftdoc"], "nodes_us": nodes_us}
+        show(name, rows[name])
+    for client in clients.values():
+        await client.close()
+    return rows
+
+
+async def repeat(
+    system: System, db: Any, call: Callable[[Any], Awaitable[Any]], tasks: int, seconds: float
+) -> tuple[float, float]:
+    """Return the ms for a call, and the us of the nodes' processor time."""
+    nodes_s, began_s = processor_s(system.nodes.process_ids), time.perf_counter()
+
+    async def work() -> int:
+        count = 0
+        while time.perf_counter() < began_s + seconds:
+            await call(db)
+            count += 1
+        return count
+
+    count = sum(await asyncio.gather(*[work() for _ in range(tasks)]))
+    took_s = time.perf_counter() - began_s
+    return took_s / count * 1000, (processor_s(system.nodes.process_ids) - nodes_s) / count * 1e6
+
+
+# The whole --------------------------------------------------------------------------------------------
+
+
+def show(name: str, row: Row) -> None:
+    times = "".join(f" {who} {row[who]:9.2f} ms" for who in ("raftdoc", "mongodb") if who in row)
+    nodes = "  nodes' us a call: {raftdoc:.0f} / {mongodb:.0f}".format(**row["nodes_us"]) if "nodes_us" in row else ""
+    first = f"  first run x{row['first_ratio']:.3f}" if name.startswith("report:") and "first_ratio" in row else ""
+    print(f"{name:52}{times}  x{row['ratio']:.3f}{first}{nodes}  {row.get('fault', '')}", flush=True)
+
+
+def compare(machine: Machine, arguments: argparse.Namespace) -> None:
+    mongodb, raftdoc = MongoDB(machine, program(arguments.mongod)), Raftdoc(machine, with_gateway=True)
+    ours, theirs = System(machine, "raftdoc", raftdoc), System(machine, "mongodb", mongodb)
+    rows = asyncio.run(point_rows((ours, theirs), arguments))
+    for name, row in suite_rows(machine, ours, theirs, arguments):
+        rows[name] = row
+        show(name, row)
+    families: dict[str, list[float]] = defaultdict(list)
+    for name, row in rows.items():
+        families[name.partition(":")[0]].append(row["ratio"])
+    means = {family: statistics.geometric_mean(ratios) for family, ratios in families.items()}
+    print("  ".join(f"{family} x{mean:.2f} (worst x{min(families[family]):.3f})" for family, mean in means.items()))
+    if arguments.json:
+        arguments.json.write_text(json.dumps({"rows": rows, "families": means}, indent=1))
+
+
+if __name__ == "__main__":
+    parser = argument_parser(__doc__)
+    parser.add_argument("--mongod", default="mongod", metavar="PATH", help="MongoDB's server (mongod)")
+    parser.add_argument("--suite", default=f"{__package__}.shop_suite", metavar="MODULE", help="(%(default)s)")
+    parser.add_argument(
+        "--only", type=re.compile, default="", metavar="PATTERN", help="only the rows whose names match"
+    )
+    parser.add_argument("--seconds", type=float, default=1.5, help="of each turn of a point row (1.5)")
+    parser.add_argument("--writes", type=float, default=0, help="updates a second, beside the rows of the suite (0)")
+    run(compare, parser)

@@ -1,0 +1,153 @@
+"""The servers of a comparison on this machine: their programs, ports, folders and processor time. Linux only."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final
+
+LOOPBACK: Final = "127.0.0.1"
+START_S_MAX: Final = 120
+POLL_S: Final = 0.1
+LOG_END_BYTES: Final = 2000
+
+
+class ComparisonFailed(Exception):
+    """A program is missing, or a system did not do what it was asked for. The message says which."""
+
+
+class Machine(ExitStack):
+    """Starts servers, on loopback and with temporary data. Leave it as a context: they stop, and their data goes."""
+
+    def __init__(self, first_port: int) -> None:
+        super().__init__()
+        self._first_port = first_port
+        self._taken: set[int] = set()
+        self._logs: dict[subprocess.Popen[bytes], Path] = {}
+
+    def folder(self) -> Path:
+        return Path(self.enter_context(tempfile.TemporaryDirectory(prefix="raftdoc-comparison-")))
+
+    def port(self, offsets: Collection[int] = (0,)) -> int:
+        """Reserve free ports at these distances from the one that is returned."""
+        first = self._first_port
+        while any(first + offset in self._taken or not _is_free(first + offset) for offset in offsets):
+            first += 1
+        self._taken.update(first + offset for offset in offsets)
+        return first
+
+    def start(self, command: Sequence[object], ending: signal.Signals, **options: Any) -> int:
+        """Start a server that this signal stops, and return its process id. `options` are those of `Popen`."""
+        log = self.folder() / "log"
+        with log.open("wb") as output:
+            # In a session of its own, it does not get Ctrl-C: the servers stop in the reverse order of their starts.
+            process = subprocess.Popen(
+                list(map(str, command)), stdout=output, stderr=output, start_new_session=True, **options
+            )
+        self.callback(process.wait)
+        self.callback(process.send_signal, ending)
+        self._logs[process] = log
+        return process.pid
+
+    def wait_until(self, what: str, holds: Callable[[], object]) -> None:
+        """Wait for a state of the servers.
+
+        Raises:
+            ComparisonFailed: a server has ended, or the state was not reached in time.
+        """
+        deadline_s = time.monotonic() + START_S_MAX
+        while not holds():
+            for process, log in self._logs.items():
+                if process.poll() is not None:
+                    told = log.read_bytes()[-LOG_END_BYTES:].decode(errors="replace")
+                    raise ComparisonFailed(f"{process.args[0]} has ended with code {process.returncode}:\n{told}")
+            if time.monotonic() > deadline_s:
+                raise ComparisonFailed(f"waited for {START_S_MAX} s in vain until {what}")
+            time.sleep(POLL_S)
+
+
+def program(name: str) -> str:
+    """Return the path of a program.
+
+    Raises:
+        ComparisonFailed: it is not installed.
+    """
+    found = shutil.which(name)
+    if found is None:
+        raise ComparisonFailed(f"{name} is not installed, or not in PATH: see docs/performance.md")
+    return found
+
+
+def output_of(command: Sequence[object], **options: Any) -> str:
+    """Run a program to its end, and return what it has printed. `options` are those of `Popen`.
+
+    Raises:
+        ComparisonFailed: its exit code is not 0.
+    """
+    words = list(map(str, command))
+    done = subprocess.run(words, capture_output=True, text=True, check=False, **options)
+    if done.returncode:
+        raise ComparisonFailed(f"{' '.join(words)} has ended with code {done.returncode}:\n{done.stdout}{done.stderr}")
+    return done.stdout
+
+
+def listens(port: int) -> bool:
+    with socket.socket() as caller:
+        return caller.connect_ex((LOOPBACK, port)) == 0
+
+
+def processor_s(process_ids: Collection[int]) -> float:
+    """Return the processor time that these processes and their running children have taken so far."""
+    ticks = 0
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        try:
+            fields = stat.read_text().rpartition(")")[2].split()
+        except OSError:
+            continue  # The process has ended.
+        if int(stat.parent.name) in process_ids or int(fields[1]) in process_ids:
+            ticks += int(fields[11]) + int(fields[12])
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def argument_parser(description: str | None) -> argparse.ArgumentParser:
+    """Return a parser with the flags of all comparisons."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--documents", type=int, default=100_000, help="(100000)")
+    parser.add_argument("--port", type=int, default=19300, help="servers take free ports from this one on (19300)")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to this file")
+    return parser
+
+
+def numbers(text: str) -> list[int]:
+    """Return the numbers in a flag such as `1,64,256`."""
+    return [int(part) for part in text.split(",")]
+
+
+def run(compare: Callable[[Machine, argparse.Namespace], None], parser: argparse.ArgumentParser) -> None:
+    """Run a comparison as a program. However it ends, its servers are stopped."""
+    arguments = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    try:
+        with Machine(arguments.port) as machine:
+            compare(machine, arguments)
+    except ComparisonFailed as error:
+        sys.exit(str(error))
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as listener:
+        try:
+            listener.bind((LOOPBACK, port))
+        except OSError:
+            return False
+    return True

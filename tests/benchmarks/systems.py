@@ -1,0 +1,171 @@
+"""The systems that are compared: three nodes each, of which two have every write on disk before it is acknowledged."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import sys
+import urllib.request
+from pathlib import Path
+from typing import Any, Final
+
+from raftdoc.client.control import NodeUnreachable, call
+
+from .machine import LOOPBACK, ComparisonFailed, Machine, listens, output_of, program
+
+NODES: Final = range(3)
+ROOT: Final = Path(__file__).resolve().parents[2]
+PEER_PORTS_BELOW: Final = 1000
+"""How far below its HTTP ports `raftdoc dev` has those for peers."""
+
+
+class Raftdoc:
+    """The nodes of `raftdoc dev`, from a checkout of the repository."""
+
+    def __init__(self, machine: Machine, checkout: Path = ROOT, *, with_gateway: bool = False) -> None:
+        self._options: dict[str, Any] = {"cwd": checkout, "env": os.environ | {"PYTHONPATH": str(checkout)}}
+        port = PEER_PORTS_BELOW + machine.port([*NODES, *(PEER_PORTS_BELOW + node for node in NODES)])
+        flags = ["--port", port, "--data", machine.folder()]
+        self.urls = [f"http://{LOOPBACK}:{port + node}" for node in NODES]
+        self.mongo_uri = ""
+        if with_gateway:
+            mongo_port = machine.port(NODES)
+            flags += "--mongo", mongo_port, "--replica-set", "rs"
+            self.mongo_uri = f"mongodb://{LOOPBACK}:{mongo_port}/?replicaSet=rs"
+        command = [sys.executable, "-m", "raftdoc", "dev", *flags]
+        self.process_ids = [machine.start(command, signal.SIGTERM, **self._options)]
+        machine.wait_until("raftdoc is ready", lambda: all(map(_is_ready, self.urls)))
+
+    def command(self, name: str, *flags: object) -> str:
+        """Return what a command of this checkout's `raftdoc` prints."""
+        return output_of([sys.executable, "-m", "raftdoc", name, "--url", self.urls[0], *flags], **self._options)
+
+
+class MongoDB:
+    """A replica set. Its URI asks for what raftdoc always does with a write; reads have the default concern."""
+
+    def __init__(self, machine: Machine, mongod: str) -> None:
+        import pymongo
+
+        ports = [machine.port() for _ in NODES]
+        flags = ["--bind_ip", LOOPBACK, "--nounixsocket", "--replSet", "rs", "--wiredTigerCacheSizeGB", 1]
+        self.process_ids = [
+            machine.start([mongod, *flags, "--port", port, "--dbpath", machine.folder()], signal.SIGKILL)
+            for port in ports
+        ]
+        machine.wait_until("MongoDB listens", lambda: all(map(listens, ports)))
+        members = [{"_id": number, "host": f"{LOOPBACK}:{port}"} for number, port in enumerate(ports)]
+        with pymongo.MongoClient(LOOPBACK, ports[0], directConnection=True) as client:
+            client.admin.command("replSetInitiate", {"_id": "rs", "members": members})
+        self.mongo_uri = f"mongodb://{LOOPBACK}:{ports[0]}/?replicaSet=rs&w=majority&journal=true"
+
+
+class Etcd:
+    """A cluster that is reached through its JSON gateway."""
+
+    def __init__(self, machine: Machine) -> None:
+        etcd = program("etcd")
+        self._urls = [f"http://{LOOPBACK}:{machine.port()}" for _ in NODES]
+        peers = {f"n{node}": f"http://{LOOPBACK}:{machine.port()}" for node in NODES}
+        for url, (name, peer) in zip(self._urls, peers.items(), strict=True):
+            options = {
+                "name": name,
+                "data-dir": machine.folder(),
+                "listen-client-urls": url,
+                "advertise-client-urls": url,
+                "listen-peer-urls": peer,
+                "initial-advertise-peer-urls": peer,
+                "initial-cluster": ",".join(map("=".join, peers.items())),
+                "quota-backend-bytes": 8 << 30,
+            }
+            machine.start([etcd, *(f"--{flag}={value}" for flag, value in options.items())], signal.SIGKILL)
+        machine.wait_until("etcd has a leader", self.leader_url)
+
+    def leader_url(self) -> str | None:
+        for url in self._urls:
+            try:
+                status = self.post(f"{url}/v3/maintenance/status", {})
+            except OSError:
+                continue  # It is still starting.
+            if status.get("leader") == status["header"]["member_id"]:
+                return url
+        return None
+
+    @staticmethod
+    def post(url: str, body: object) -> Any:
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with direct.open(url, json.dumps(body).encode(), timeout=10) as answer:
+            return json.load(answer)
+
+
+class Postgres:
+    """A primary with two standbys, one of which confirms each commit, and a table `documents` of ids and jsonb."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._programs = postgres_programs()
+        self.port, *standby_ports = [machine.port() for _ in NODES]
+        self.folder = machine.folder()
+        self._options: dict[str, Any] = {"cwd": self.folder}
+        if os.geteuid() == 0:
+            # PostgreSQL refuses to run as root.
+            shutil.chown(self.folder, "postgres")
+            self._options["user"] = "postgres"
+        self._address = ["-h", LOOPBACK, "-p", self.port, "-U", "postgres"]
+        output_of([self._programs / "initdb", "-D", "primary", "-A", "trust", "-U", "postgres"], **self._options)
+        self._start(machine, "primary", self.port)
+        machine.wait_until("PostgreSQL is ready", self._is_ready)
+        for port in standby_ports:
+            self.run("pg_basebackup", "-D", f"standby{port}", "-R", "-X", "stream", "-c", "fast")
+            self._start(machine, f"standby{port}", port)
+        standbys = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'"
+        machine.wait_until("both standbys follow", lambda: self.sql(standbys) == "2")
+        self.sql("CREATE TABLE documents (id text PRIMARY KEY, document jsonb)")
+
+    def run(self, name: str, *flags: object) -> str:
+        """Return what a program of PostgreSQL prints that calls the primary."""
+        return output_of([self._programs / name, *self._address, *flags], **self._options)
+
+    def sql(self, statement: str) -> str:
+        return self.run("psql", "-XAt", "-c", statement).strip()
+
+    def fill(self, count: int, document: str) -> None:
+        """Store this JSON under the ids k1, k2 and so on."""
+        self.sql(f"INSERT INTO documents SELECT 'k' || n, '{document}' FROM generate_series(1, {count}) n")
+
+    def _is_ready(self) -> bool:
+        try:
+            self.run("pg_isready")
+        except ComparisonFailed:
+            return False
+        return True
+
+    def _start(self, machine: Machine, data: str, port: int) -> None:
+        settings = {
+            "port": port,
+            "listen_addresses": LOOPBACK,
+            "unix_socket_directories": "",
+            "max_connections": 600,
+            "shared_buffers": "512MB",
+            "synchronous_standby_names": "ANY 1 (*)",
+        }
+        flags = [f"--{name}={value}" for name, value in settings.items()]
+        machine.start([self._programs / "postgres", "-D", data, *flags], signal.SIGQUIT, **self._options)
+
+
+def postgres_programs() -> Path:
+    """Return the folder of PostgreSQL's programs. Debian does not have it in PATH.
+
+    Raises:
+        ComparisonFailed: it is not installed.
+    """
+    of_debian = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
+    return (of_debian[-1] if of_debian else Path(program("initdb")).resolve()).parent
+
+
+def _is_ready(url: str) -> bool:
+    try:
+        return call("GET", f"{url}/readyz", timeout_s=2.0).status == 200
+    except NodeUnreachable:
+        return False

@@ -1,0 +1,89 @@
+"""The comparisons run, with few documents and for a moment, and every answer is that of the rival."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from . import shop_suite
+from .compare_mongodb import is_same
+from .machine import ComparisonFailed, program
+from .systems import ROOT, postgres_programs
+
+
+def require(*programs: str, postgres: bool = False) -> None:
+    try:
+        for name in programs:
+            program(name)
+        if postgres:
+            postgres_programs()
+    except ComparisonFailed as error:
+        pytest.skip(str(error))
+
+
+def start(name: str, port: int, *flags: object) -> subprocess.CompletedProcess[str]:
+    """Run a comparison. Tests that may run at the same time have different ports."""
+    command = [sys.executable, "-m", f"tests.benchmarks.{name}", "--documents", 200, "--port", port, *flags]
+    return subprocess.run(list(map(str, command)), cwd=ROOT, capture_output=True, text=True, check=False)
+
+
+def figures_of(name: str, port: int, place: Path, *flags: object) -> Any:
+    done = start(name, port, "--json", place / "figures.json", *flags)
+    assert (done.returncode, done.stderr) == (0, "")
+    return json.loads((place / "figures.json").read_text())
+
+
+def rates_of(rows: dict[str, Any]) -> dict[str, list[str]]:
+    """Return for each row the systems that did something."""
+    return {row: [name for name, figures in by_name.items() if figures["rate"] > 0] for row, by_name in rows.items()}
+
+
+@pytest.mark.processes
+def test_mongodb_is_compared_in_every_family_and_gives_the_same_answers(tmp_path: Path) -> None:
+    require("mongod")
+    only = "transaction, 1 at|^page: newest 50 of a|^client: newest 50 of a|sum by country|read all"
+    figures = figures_of("compare_mongodb", 31000, tmp_path, "--only", only, "--seconds", 0.1)
+    assert list(figures["families"]) == ["point", "bulk", "page", "client", "report"]
+    assert {name: row["fault"] for name, row in figures["rows"].items() if "fault" in row} == {}
+
+
+@pytest.mark.processes
+def test_etcd_and_postgresql_are_compared(tmp_path: Path) -> None:
+    require("wrk", "etcd", postgres=True)
+    rows = figures_of("compare", 31100, tmp_path, "--connections", 2, "--seconds", 1, "--rounds", 1)
+    assert rates_of(rows) == {row: ["raftdoc", "etcd", "postgres"] for row in ("put 2", "get 2")}
+
+
+@pytest.mark.processes
+def test_asyncpg_is_compared(tmp_path: Path) -> None:
+    pytest.importorskip("asyncpg")
+    require(postgres=True)
+    rows = figures_of("compare_python", 31200, tmp_path, "--tasks", 4, "--seconds", 0.1, "--rounds", 1)
+    assert rates_of(rows) == {row: ["raftdoc", "asyncpg"] for row in ("put 4", "get 4")}
+
+
+@pytest.mark.processes
+def test_two_checkouts_are_compared(tmp_path: Path) -> None:
+    flags = "--only", "get 1 client", "--seconds", 1, "--rounds", 1
+    assert rates_of(figures_of("compare_checkouts", 31300, tmp_path, ROOT, *flags)) == {
+        "get 1 client": ["there", "here"]
+    }
+
+
+def test_a_rival_that_is_missing_is_named(tmp_path: Path) -> None:
+    done = start("compare_mongodb", 31400, "--mongod", tmp_path / "mongod")
+    assert (done.returncode, f"{tmp_path}/mongod is not installed" in done.stderr) == (1, True)
+
+
+def test_answers_may_differ_only_in_last_digits_in_the_form_of_dates_and_in_the_touched_field() -> None:
+    (order, *_) = shop_suite.collections(10)["orders"]
+    ours = order | {"at": {"$date": "2025-01-01T00:00:00.000Z"}, "total": order["total"] * (1 + 1e-12), "touched": 1}
+    assert is_same([ours], [order])
+    others = [{"at": datetime(2025, 1, 2)}, {"total": 1.5}, {"lines": order["lines"] * 2}, {"more": None}]
+    assert [other for other in others if is_same([ours], [order | other])] == []
