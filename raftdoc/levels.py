@@ -129,6 +129,7 @@ LEVELS: Final[Mapping[int, Level]] = MappingProxyType(
             brings=(
                 "updates: a command does the statements of a driver up to the first that is refused (`Mode.PREFIX`)",
                 "queries: nodes keep long results, and ask each other for their pages; cursors name such a result",
+                "idempotency: the command PUT_MANY, whose puts share one record",
             ),
         ),
     }

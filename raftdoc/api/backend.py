@@ -31,6 +31,7 @@ from raftdoc.database.requests import (
     UpgradeInfo,
 )
 from raftdoc.database.store import CatalogStore, DocumentStore, IndexStore, QueryStore
+from raftdoc.database.writes.shared_puts import SharedPuts
 from raftdoc.document import DocumentId, JsonValue
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome
@@ -41,6 +42,7 @@ class DocumentBackend(DocumentStore, Protocol):
     """Documents. The bytes handed over and back are in normal form, `_id` first."""
 
     access: Gate
+    shared_puts: SharedPuts
 
     @property
     def level(self) -> int:

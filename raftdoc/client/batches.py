@@ -4,6 +4,7 @@ A call alone goes out at once, as a request of its own. Once a few requests to a
 and writes of single documents wait for the first of them to end, and then go together as the lines of one
 `POST /v1/dbs/{db}/batch`: that costs the client and the nodes a fraction of as many requests. Each call keeps its own
 deadline, idempotency key and outcome; what a lost answer leaves open is asked again, line by line under the same keys.
+The keys of a request's writes to one collection have the same stem, so that the cluster does them with one command.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import orjson
 from raftdoc.client.backoff import final_error, may_repeat, wait_s
 from raftdoc.client.call import NDJSON, Answer, make_call, path_of
 from raftdoc.client.errors import Lost, RaftdocError, error_of_problem
+from raftdoc.client.generated_ids import KeySource
 from raftdoc.client.options import CallOptions
 from raftdoc.client.retry import REMEMBERED_STATUSES, Retrier
 
@@ -34,9 +36,13 @@ WAIT_S_MAX: Final = 0.02
 """After that, calls that wait go together whatever is under way: a request that takes long holds up no others."""
 LINES_MAX: Final = 256
 BYTES_MAX: Final = 1024 * 1024
-"""Of the lines of a request, if there is more than one."""
+"""Of the arguments in the lines of a request, if there is more than one."""
 LINE_BYTES_MAX: Final = 64 * 1024
 """A larger document goes alone: to share a request saves it nothing."""
+
+STEM_LINES_MAX: Final = 128
+STEM_BYTES_MAX: Final = 64 * 1024
+"""Of the writes whose keys have one stem: what a node takes for one command."""
 
 WRONG_STATUSES: Final = frozenset({400, 413, 422})
 """Of a request that the cluster does not take. One wrong line is enough, and then it does none of them."""
@@ -66,20 +72,19 @@ class Line(NamedTuple):
 class _Waiting:
     """A call that shares a request."""
 
-    __slots__ = ("_line", "alone", "answered", "deadline_s", "is_asked_again", "key", "text", "was_unknown")
+    __slots__ = ("alone", "answered", "deadline_s", "is_asked_again", "key", "line", "was_unknown")
 
     def __init__(
         self,
         line: Line,
-        key: str | None,
         alone: Callable[[], Awaitable[Answer]],
         deadline_s: float,
         answered: asyncio.Future[Answer],
     ) -> None:
-        self._line = line
-        self.text = line.encode(key)
+        self.line = line
         self.alone = alone
-        self.key = key
+        self.key: str | None = None
+        """A write gets it when it is first sent, and keeps it."""
         self.deadline_s = deadline_s
         self.answered = answered
         self.was_unknown = False
@@ -93,14 +98,17 @@ class _Waiting:
         One that was given up writes nothing any more: its caller may have written something else since. It keeps its
         place, because answers name the places.
         """
-        return self._line.nothing() if self.answered.done() else self.text
+        return self.line.nothing() if self.answered.done() else self.line.encode(self.key)
 
 
 class Lane:
     """The reads, or the writes, of single documents of one database, with the same options."""
 
-    def __init__(self, retrier: Retrier, database: str, options: CallOptions, *, is_write: bool) -> None:
+    def __init__(
+        self, retrier: Retrier, keys: KeySource, database: str, options: CallOptions, *, is_write: bool
+    ) -> None:
         self._retrier = retrier
+        self._keys = keys
         self._database = database
         self._options = options
         self._is_write = is_write
@@ -115,9 +123,7 @@ class Lane:
         """Whether a call is under way, or waits."""
         return self._under_way > 0 or bool(self._queue)
 
-    async def do(
-        self, line: Line, next_key: Callable[[], str], alone: Callable[[], Awaitable[Answer]], deadline_s: float
-    ) -> Answer:
+    async def do(self, line: Line, alone: Callable[[], Awaitable[Answer]], deadline_s: float) -> Answer:
         """Return the answer of a call: sent by `alone`, or with others."""
         if self._under_way < UNDER_WAY_MAX or len(line.arguments) > LINE_BYTES_MAX:
             self._under_way += 1
@@ -126,8 +132,7 @@ class Lane:
             finally:
                 self._end()
         self._retrier.budget.on_call()
-        key = next_key() if self._is_write else None
-        waiting = _Waiting(line, key, alone, deadline_s, self._retrier.loop.create_future())
+        waiting = _Waiting(line, alone, deadline_s, self._retrier.loop.create_future())
         self._queue.append(waiting)
         if self._timer is None:
             self._timer = self._retrier.loop.call_later(WAIT_S_MAX, self._lose_patience)
@@ -151,6 +156,8 @@ class Lane:
             self._timer.cancel()
         self._timer = loop.call_later(WAIT_S_MAX, self._lose_patience) if self._queue else None
         if waiting:
+            if self._is_write:
+                self._give_keys(waiting)
             self._under_way += 1
             task = loop.create_task(self._send(waiting))
             self._tasks.add(task)
@@ -161,13 +168,26 @@ class Lane:
         taken: list[_Waiting] = []
         byte_count = 0
         while self._queue and len(taken) < LINES_MAX:
-            byte_count += len(self._queue[0].text)
+            byte_count += len(self._queue[0].line.arguments)
             if taken and byte_count > BYTES_MAX:
                 break
             waiting = self._queue.popleft()
             if not waiting.answered.done():
                 taken.append(waiting)
         return taken
+
+    def _give_keys(self, waiting: Sequence[_Waiting]) -> None:
+        """Give each write its key: a stem for those that a node can do together, and a number."""
+        stems: dict[str, tuple[str, int]] = {}
+        for number, each in enumerate(waiting):
+            collection, _, arguments = each.line
+            if not number % STEM_LINES_MAX:
+                stems.clear()
+            stem, byte_count = stems.get(collection) or ("", STEM_BYTES_MAX)
+            if byte_count + len(arguments) > STEM_BYTES_MAX:
+                stem, byte_count = self._keys.next_stem(), 0
+            each.key = f"{stem}{number % STEM_LINES_MAX:02x}"
+            stems[collection] = stem, byte_count + len(arguments)
 
     def _sent(self, waiting: Sequence[_Waiting], task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -313,8 +333,9 @@ class Lane:
 class Lanes:
     """The lanes of one client, by database and options."""
 
-    def __init__(self, retrier: Retrier) -> None:
+    def __init__(self, retrier: Retrier, keys: KeySource) -> None:
         self._retrier = retrier
+        self._keys = keys
         self._lanes: dict[tuple[str, bool, CallOptions], Lane] = {}
 
     def lane(self, database: str, options: CallOptions, *, is_write: bool) -> Lane | None:
@@ -333,6 +354,6 @@ class Lanes:
                 self._lanes = {key: lane for key, lane in self._lanes.items() if lane.is_busy}
             if len(self._lanes) >= LANES_MAX:
                 return None
-            lane = Lane(self._retrier, database, options, is_write=is_write)
+            lane = Lane(self._retrier, self._keys, database, options, is_write=is_write)
             self._lanes[database, is_write, options] = lane
         return lane

@@ -388,7 +388,7 @@ class AsyncClient(NamesElsewhere):
         lane = None if line is None else self._lane(details["database"], options, is_write=is_write)
         if line is None or lane is None:
             return await alone()
-        return await lane.do(line, self.keys.next_key, alone, deadline_s)
+        return await lane.do(line, alone, deadline_s)
 
     def _lane(self, database: str, options: CallOptions, *, is_write: bool) -> Lane | None:
         """Return the lane for a call of one document; None: it is a request of its own."""
@@ -494,7 +494,7 @@ class AsyncClient(NamesElsewhere):
         self._topology = Topology([parse_node(node.url) for node in self._nodes], options, loop)
         balancer = Balancer(options.balance, random)
         self._retrier = Retrier(self._topology, balancer, RetryBudget(options.retry_rate_max), random)
-        self._lanes = Lanes(self._retrier)
+        self._lanes = Lanes(self._retrier, self.keys)
 
 
 class AsyncClientView(NamesElsewhere):

@@ -46,6 +46,13 @@ class KeySource:
         self._last = last = max(wall_ms << _COUNTER_BITS, self._last + 1)
         return uuid7(last >> _COUNTER_BITS, last & (1 << _COUNTER_BITS) - 1)
 
+    def next_stem(self) -> str:
+        """Return the beginning of keys for writes that share a request. Two hexadecimal digits make each a UUIDv7.
+
+        The cluster keeps one record for all keys of a stem. Their order is given up for more random bits.
+        """
+        return uuid7(self._wall_ms(), int.from_bytes(urandom(2)) & (1 << _COUNTER_BITS) - 1)[:-4] + "00"
+
     def next_lasting_key(self) -> str:
         """Return a key for a request that may write minutes after it was sent.
 

@@ -77,6 +77,7 @@ from raftdoc.database.updates.task import Changed
 from raftdoc.database.updates.updates import Updates
 from raftdoc.database.writes.bulk import Bulk
 from raftdoc.database.writes.bulk_writes import BulkWrites
+from raftdoc.database.writes.shared_puts import SharedPuts
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import DocumentId, JsonValue
 from raftdoc.errors import DatabaseReplaced, InvalidRequest, NoLeader, RaftdocError, Unfinished
@@ -162,8 +163,8 @@ class Database:
         self.intents = intents
         self.early_checks = EarlyChecks(directory, places, road, self._reads, self._queries)
         self.refuse_write = transactions.refuse
-        self.get_document = self._reads.get
-        self.put_document = self._writes.put
+        self.get_document, self.put_document = self._reads.get, self._writes.put
+        self.shared_puts = SharedPuts(directory, router, places, self._writes)
         self.files = Files(self, random)
         self.output_lease = partial(OutputLease, router, places, node.clock.now_ns, random)
         self.outputs = Outputs(self)

@@ -13,7 +13,9 @@ import msgpack
 
 from raftdoc.statemachine.commands import Op, op_of, unordered_bulk_of
 
-HELD_OPS: Final = frozenset({Op.PUT, Op.PUT_IF, Op.DELETE, Op.MODIFY, Op.WRITE_MANY, Op.TRANSACTION, Op.PREPARE})
+HELD_OPS: Final = frozenset(
+    {Op.PUT, Op.PUT_IF, Op.PUT_MANY, Op.DELETE, Op.MODIFY, Op.WRITE_MANY, Op.TRANSACTION, Op.PREPARE}
+)
 
 
 class DocumentHold:

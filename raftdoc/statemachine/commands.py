@@ -21,9 +21,10 @@ A command is a msgpack array, encoded once at the edge; the same bytes go to the
      7  WRITE_MANY          1    collection, [changes], [steps], mode, resume or nil, document bytes max
      8  TRANSACTION         2    [collections], [checks], [changes], [[collection, step]], document bytes max,
                                  answer or nil, and true if missing documents are skipped
-     9  GUARDED             2    [[collection, filter (JSON)]], a command of 1-8, 10 or 11: see `guards`
+     9  GUARDED             2    [[collection, filter (JSON)]], a command of 1-8 or 10-12: see `guards`
     10  PREPARE             2    those of TRANSACTION, transaction, [[position of each check], [position of each write]]
     11  DECIDE              2    those of PREPARE, [group], [result of each write or nil], refusal or nil
+    12  PUT_MANY            3    collection, [[idempotency key, fingerprint, id key, document]]: see `shared_puts`
     32  CREATE_COLLECTION   1    name, options (JSON, sorted names); from level 2 on there are some
     33  DROP_COLLECTION     1    name
     34  SWEEP               1    keys_max
@@ -150,6 +151,7 @@ class Op(IntEnum):
     GUARDED = 9
     PREPARE = 10
     DECIDE = 11
+    PUT_MANY = 12
     CREATE_COLLECTION = 32
     DROP_COLLECTION = 33
     SWEEP = 34
@@ -276,6 +278,14 @@ def put(
         return _encode(Op.PUT, idempotency, collection, key, document, needs=needs)
     expected = 0 if if_match is None else NEVER if if_none_match else expected_revision(if_match)
     return _encode(Op.PUT_IF, idempotency, collection, key, document, expected, needs=needs)
+
+
+def put_many(collection: str, puts: Sequence[tuple[str, bytes, bytes, bytes]], idempotency: Idempotency) -> bytes:
+    """Do independent puts: key, fingerprint, id key and document of each. `idempotency` has their `shared_key`.
+
+    Outcome: ok, data = {ending of the key: (fingerprint, revision, created, broken rule or None)} of those done.
+    """
+    return _encode(Op.PUT_MANY, idempotency, collection, puts, needs=3)
 
 
 def expected_revision(if_match: int | None) -> int | None:

@@ -27,6 +27,7 @@ from raftdoc.statemachine.part_commands import align, begin_alignment, handlers_
 from raftdoc.statemachine.prepare_commands import finish, prepare
 from raftdoc.statemachine.refusal import Refused
 from raftdoc.statemachine.service import Service
+from raftdoc.statemachine.shared_puts import put_many
 from raftdoc.statemachine.transaction_commands import transact
 from raftdoc.statemachine.update_commands import UPDATE_HANDLERS
 from raftdoc.statemachine.update_steps import stored_reason
@@ -188,6 +189,7 @@ OPEN_HANDLERS: Final[dict[int, Handler[DatabaseSlice]]] = {
     **DOCUMENT_HANDLERS,
     **UPDATE_HANDLERS,
     **INDEX_HANDLERS,
+    Op.PUT_MANY: put_many,
     Op.TRANSACTION: transact,
     Op.GUARDED: do_guarded,
     Op.PREPARE: _locking(prepare),

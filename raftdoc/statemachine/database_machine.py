@@ -272,6 +272,8 @@ class DatabaseMachine:
                 # A new leader of a part may not have applied the PREPARE yet, which can have any size.
                 return ENTRY_BYTES_MAX
             return max(_FINISH_WEIGHT_MIN, 0 if locked is None else locked.byte_count)
+        if op == Op.PUT_MANY and self._log is not None and self._log.first_old is not None:
+            return ENTRY_BYTES_MAX
         if op == Op.MODIFY:
             fields = Modify(*msgpack.unpackb(command))
             name, id_key = fields.collection, fields.step[1]

@@ -22,6 +22,12 @@ full, new keys of this kind are refused, except those derived from a known key: 
 A caller may use its own key for another request after it has expired. If a request has several commands, the first
 one expires first. The remaining records then do not answer the new request, which replaces them with its own.
 
+Puts that come together share one record (PUT_MANY), if their keys are UUIDv7 that end with `00` and two more digits,
+and differ only in those. The record is stored under a key that is derived from their stem (`shared_key`). It has the
+fingerprint and the outcome of each put that was done, by the ending of its key. So the record of such a key is its own,
+or else its part of the shared one. Every command looks for both, and it does not matter with which others a put is
+sent again.
+
 If a command answers with a large document, the document is stored apart from its record (ANSWER), with an order of
 forgetting of its own (ANSWER_EXPIRY). If the document was forgotten before its record, a retry learns that the write
 was done and that the document is gone.
@@ -46,7 +52,7 @@ from raftdoc.limits import (
     IDEMPOTENCY_RECENT_BYTES_MAX,
     IDEMPOTENCY_RECORDS_MAX,
 )
-from raftdoc.statemachine.outcome import Outcome, RequestRecord, Whole
+from raftdoc.statemachine.outcome import OK, Outcome, RequestRecord, Whole
 from raftdoc.statemachine.refusal import Refused
 from raftdoc.statemachine.request_queues import Place, Queue, QueueSlice
 from raftdoc.statemachine.results import compact_data, expand_data
@@ -62,8 +68,15 @@ INLINE_BYTES_MAX: Final = 60 * 1024
 """The size of a document in a record. Larger documents are stored apart."""
 KEEPING_LEVEL: Final = 2
 """The level from which on callers' own keys stay until they expire, and large answers are remembered."""
+SHARING_LEVEL: Final = 3
+"""The level from which on puts can share a record."""
+STEM_LENGTH: Final = 34
+"""The characters that the keys of a shared record have in common."""
+SHARED_KEY_BYTES: Final = IDEMPOTENCY_RECENT_BYTES_MAX // IDEMPOTENCY_RECORDS_MAX
+"""What each key of a shared record counts. So the bound of the bytes keeps as many keys as that of the records."""
 PART_MARK: Final = "\x1f"
 """Separates a caller's key from the part that was added to derive another one. No caller's key has this character."""
+SHARED_ENDING: Final = f"00{PART_MARK}*"
 SESSION_PREFIX: Final = "m:"
 """Begins the keys of drivers' sessions. They expire much sooner than others, so they must not wait behind those.
 
@@ -101,6 +114,13 @@ def uuid7_time_ms(key: str) -> int | None:
     return None if match is None else int(match[1] + match[2], 16)
 
 
+def shared_key(key: str) -> str | None:
+    """Return the key of the record that a key may share with others. None: it shares none."""
+    if len(key) != STEM_LENGTH + 2 or not key.startswith("00", STEM_LENGTH - 2) or uuid7_time_ms(key) is None:
+        return None
+    return key[:STEM_LENGTH] + SHARED_ENDING
+
+
 def has_expired(record: RequestRecord, time_ms: int) -> bool:
     """Return whether a record is of a caller's own key, and its time is over. The group may still have it."""
     return record.expires_ms <= time_ms and uuid7_time_ms(record.key) is None
@@ -121,8 +141,10 @@ class Requests:
     def get(self, key: str) -> RequestRecord | None:
         """Return the record of a key, without a document that is stored apart."""
         stored = self._engine.get(self._keys.dedup(key))
-        record = None if stored is None else _decode(key, stored)
-        return None if record is None or self._is_left_over(record, self._engine.get) else record
+        if stored is None:
+            return self._shared(key, self._engine.get)
+        record = _decode(key, stored)
+        return None if self._is_left_over(record, self._engine.get) else record
 
     def once(
         self,
@@ -140,6 +162,8 @@ class Requests:
             known = _decode(key, stored)
             if staged.progress.feature_level < KEEPING_LEVEL or not self._is_free(known, staged):
                 return self._replay(known, fingerprint, staged)
+        elif (shared := self._shared(key, staged.get)) is not None:
+            return self._replay(shared, fingerprint, staged)
         refusal = self._refuse_new(key, staged)
         if refusal is not None:
             return refusal
@@ -180,6 +204,20 @@ class Requests:
         self._kept.commit(staged.kept)
         self._sessions.commit(staged.sessions)
         self._answers.commit(staged.answers)
+
+    def _shared(self, key: str, get: Callable[[bytes], bytes | None]) -> RequestRecord | None:
+        """Return what a shared record has about a key, as the record that a PUT would have left."""
+        name = shared_key(key)
+        stored = None if name is None else get(self._keys.dedup(name))
+        if stored is None:
+            return None
+        shared = _decode(key, stored)
+        done = shared.outcome.data.get(key[STEM_LENGTH:]) if shared.outcome.is_ok else None
+        if done is None:
+            return None
+        fingerprint, revision, created, _ = done
+        outcome = Outcome(OK, revision, created, time_ms=shared.outcome.time_ms)
+        return RequestRecord(key, fingerprint, outcome, shared.expires_ms)
 
     def _is_free(self, record: RequestRecord, staged: Staged) -> bool:
         """Return whether a key can be used again, although its record is not forgotten yet."""
@@ -313,6 +351,8 @@ class Requests:
             return
         _put(staged, record_key, value)
         byte_count = len(record_key) + len(value) if is_counted else None
+        if record.key.endswith(SHARED_ENDING) and record.outcome.is_ok:
+            byte_count = max(byte_count or 0, SHARED_KEY_BYTES * len(record.outcome.data))
         self._line_up(staged, ticket, record.key, record.expires_ms, byte_count)
         progress.request_count += 1
 

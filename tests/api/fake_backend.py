@@ -124,6 +124,13 @@ class FreeLease:
     keep = release = give_up = take
 
 
+class NoSharing:
+    """Every put of a batch goes alone."""
+
+    def divide(self, *_: object) -> list[object]:
+        return []
+
+
 class FakeBackend:
     def __init__(self) -> None:
         self.node = NODE
@@ -152,6 +159,7 @@ class FakeBackend:
         self.patch_document = updates.patch_document
         self.change_documents = updates.change_documents
         self.write_bulk = updates.write_bulk
+        self.shared_puts = NoSharing()
         self.commit_transaction = updates.commit_transaction
         self.transfers: list[tuple[GroupId, NodeId | None]] = []
         self.to_rebalance: tuple[RebalancingStep, ...] = ()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 
 import pytest
@@ -13,6 +14,7 @@ from raftdoc.client import errors
 from raftdoc.client.batches import LANES_MAX
 from raftdoc.client.client import AsyncClient
 from raftdoc.client.options import ClientOptions
+from raftdoc.statemachine.requests import shared_key
 from tests.client.scripted import answer
 from tests.client.virtual import Cluster, Health
 
@@ -34,6 +36,18 @@ def test_calls_that_are_made_at_once_share_requests() -> None:
     assert sorted(cluster.run(use), key=str) == sorted(range(1, CALLS + 1), key=str)
     assert cluster.nodes[0].asked.count("PUT") == 2
     assert cluster.nodes[0].asked.count("BATCH") <= 2
+
+
+def test_the_keys_of_shared_puts_to_a_collection_have_one_stem() -> None:
+    cluster = Cluster(level=2)
+
+    async def use(client: AsyncClient) -> None:
+        await warm(client)
+        await asyncio.gather(*[client.database("d").collection("ce"[n % 2]).put(str(n), {}) for n in range(CALLS)])
+
+    cluster.run(use)
+    stems = Counter(map(shared_key, cluster.done))
+    assert [count for _, count in stems.most_common(2)] == [CALLS // 2 - 1] * 2
 
 
 def test_a_call_alone_is_a_request_of_its_own() -> None:

@@ -291,7 +291,8 @@ def claims(ask: Ask, answer: Answer, names: set[str]) -> Iterator[tuple[str, set
         yield answer.json()["outcome"], names
     elif isinstance(ask.body, list) and b'"error"' in answer.body:
         for position, line in enumerate(answer.lines()):
-            id = line.get("_id") or ask.body[line.get("n", position)]["insert"]["_id"]
+            asked = ask.body[line.get("n", position)]
+            id = line.get("_id") or (asked.get("insert") or asked["replace"])["_id"]
             outcome = line["error"]["outcome"] if "error" in line else "applied"
             yield outcome, {name for name in names if name.endswith(f"/docs/{id}")}
     else:

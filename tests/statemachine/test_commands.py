@@ -88,6 +88,10 @@ EXAMPLES = [
         commands.decide(b"t" * 16, commands.Part(), groups=[GroupId(3)], results=[7], bytes_max=90, idempotency=KEY),
         [11, 2, ["k", b"f" * 16, 7], [], [], [], [], 90, None, b"t" * 16, [[], []], [3], [7], None],
     ),
+    (
+        commands.put_many("c", [("k0", b"p" * 16, A, DOCUMENT)], KEY),
+        [12, 3, ["k", b"f" * 16, 7], "c", [["k0", b"p" * 16, A, DOCUMENT]]],
+    ),
     (commands.finish(b"t" * 16, is_committed=True), [46, 2, None, b"t" * 16, True]),
     (commands.resolve(b"t" * 16), [47, 2, None, b"t" * 16]),
     (commands.create_collection("c"), [32, 1, None, "c", b"{}"]),

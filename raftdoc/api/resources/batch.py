@@ -6,6 +6,7 @@
 
 Writes have the forms of the lines of a bulk. Each line is an operation of its own, with its own outcome: one that fails
 or takes long holds up no other. All writes are proposed together, so that they share an entry of the log and an fsync.
+Puts whose keys have one stem also share a command and an idempotency record (`database.writes.shared_puts`).
 Reads begin only as fast as the client takes their answers: a short line can ask for a large document.
 """
 
@@ -25,7 +26,6 @@ from raftdoc.api.operations.operation import NDJSON as NDJSON_TYPE
 from raftdoc.api.protocol.errors import describe
 from raftdoc.api.protocol.exchange import NDJSON, Call, Reply, Response, Streamed
 from raftdoc.api.protocol.parsing import Parser
-from raftdoc.api.protocol.preconditions import tag_of
 from raftdoc.api.protocol.request_fields import accepted_media, check_idempotency_key, is_key_fresh, media_type
 from raftdoc.api.resources.bulk import Lines, identifier_of, read_lines
 from raftdoc.api.resources.bulk_lines import VERBS, Put, parse_put, parse_write
@@ -37,8 +37,9 @@ from raftdoc.database.access.permits import filter_of
 from raftdoc.database.fingerprints import Fingerprint
 from raftdoc.database.requests import Request
 from raftdoc.database.writes.bulk_writes import BulkItem, BulkResult
+from raftdoc.database.writes.shared_puts import KeyedPut, Share
 from raftdoc.document import DocumentId, check_id, id_text, parse_json
-from raftdoc.errors import InvalidRequest, LoginRequired, NotFound, RaftdocError, shown, unknown_member
+from raftdoc.errors import AccessDenied, InvalidRequest, LoginRequired, NotFound, RaftdocError, shown, unknown_member
 from raftdoc.limits import BODY_DEPTH_MAX, MIB
 from raftdoc.statemachine.outcome import Idempotency, Outcome, StoredDocument
 from raftdoc.statemachine.update_steps import Mode
@@ -93,14 +94,25 @@ class Batches:
         self._count_lines(read_count, len(lines) - read_count)
         is_fresh, answers = is_key_fresh(call.fields), Answers(len(lines))
         reads = deque[tuple[int, Line]]()
+
+        def request() -> Request:
+            return Request(call.request.deadline_ns, caller=call.request.caller, is_key_fresh=is_fresh)
+
+        def begin_alone(number: int) -> None:
+            self._begin(request(), database, lines[number], answers.expect(number, lines[number]))
+
+        shared = set[int]()
         for number, line in enumerate(lines):
             if number and not number % BEGUN_AT_ONCE:
                 await asyncio.sleep(0)
+            if read_count < len(lines) and not number % BEGUN_AT_ONCE:
+                for share in self._shares(request(), database, lines, number):
+                    shared.update([put.number for put in share.puts])
+                    self._begin_share(request(), database, share, answers, begin_alone)
             if line.is_read and not answers.has_room:
                 reads.append((number, line))
-                continue
-            request = Request(call.request.deadline_ns, caller=call.request.caller, is_key_fresh=is_fresh)
-            self._begin(request, database, line, answers.expect(number, line))
+            elif number not in shared:
+                begin_alone(number)
         if answers.is_one_piece:
             return Response(200, NDJSON, answers.take())
         return Streamed(200, NDJSON, self._pieces(call, database, reads, answers))
@@ -194,6 +206,37 @@ class Batches:
 
     # Doing ----------------------------------------------------------------------------------------
 
+    def _shares(self, request: Request, database: str, lines: list[Line], start: int) -> list[Share]:
+        """Return the commands that the puts among the next lines can share."""
+        following = enumerate(lines[start : start + BEGUN_AT_ONCE], start)
+        puts = [
+            KeyedPut(number, collection, asked.id, asked.document, key, fingerprint)
+            for number, (collection, asked, _, key, fingerprint) in following
+            if isinstance(asked, Put) and key is not None
+        ]
+        shares = self._backend.shared_puts.divide(request, database, puts) if len(puts) > 1 else []
+        return [share for share in shares if _may_write(request, database, share.collection)]
+
+    def _begin_share(
+        self, request: Request, database: str, share: Share, answers: Answers, begin_alone: Callable[[int], None]
+    ) -> None:
+        """Begin the command of several puts. Those that it leaves begin alone when it has ended."""
+
+        def answer(written: asyncio.Future[list[Outcome | None]]) -> None:
+            error = asyncio.CancelledError() if written.cancelled() else written.exception()
+            if error is not None:
+                for put in share.puts:
+                    answers.put(put.number, False, _refusal(error) if isinstance(error, RaftdocError) else error)
+                return
+            for put, outcome in zip(share.puts, written.result(), strict=True):
+                if outcome is None:
+                    begin_alone(put.number)
+                else:
+                    answers.put(put.number, False, _put_line(put.id, outcome, outcome.violations))
+
+        writing = self._backend.shared_puts.write(request, database, share, self._settings.idempotency_retention_ms)
+        asyncio.ensure_future(writing).add_done_callback(answer)
+
     def _begin(self, request: Request, database: str, line: Line, put: Callable[[bytes], None]) -> None:
         """Begin what a line asks for; `put` is called with its answer, at once or later."""
         if line.key is not None:
@@ -268,9 +311,9 @@ class Answers:
     def expect(self, number: int, line: Line) -> Callable[[bytes | BaseException], None]:
         """Note that a line begins, and return what takes its answer."""
         self._open_read_count += line.is_read
-        return partial(self._put, number, line.is_read)
+        return partial(self.put, number, line.is_read)
 
-    def _put(self, number: int, is_read: bool, line: bytes | BaseException) -> None:
+    def put(self, number: int, is_read: bool, line: bytes | BaseException) -> None:
         """Take the answer to a line: an object without its first brace, or what is no answer but a fault."""
         self.left -= 1
         self._open_read_count -= is_read
@@ -302,6 +345,14 @@ class Answers:
         await self._wake
 
 
+def _may_write(request: Request, database: str, collection: str) -> bool:
+    try:
+        filter_of(request, Verb.WRITE, database, collection)
+    except AccessDenied:
+        return False  # Alone, each line gets this refusal.
+    return True
+
+
 def _done(finish: Callable[[Any], bytes], put: Callable[[Any], None], future: asyncio.Future[Any]) -> None:
     if future.cancelled():
         put(asyncio.CancelledError())
@@ -328,18 +379,25 @@ def _document_line(id: DocumentId, document: StoredDocument | None) -> bytes:
 
 
 def _written_line(request: Request, id: DocumentId, outcome: Outcome) -> bytes:
-    members = {"status": 201 if outcome.created else 200, "_id": id, "etag": tag_of(outcome.revision).decode()}
-    return orjson.dumps(members | _more(request, is_replayed=outcome.replayed))[1:]
+    return _put_line(id, outcome, request.violations)
+
+
+def _put_line(id: DocumentId, outcome: Outcome, violations: tuple[int, str] | None) -> bytes:
+    status = 201 if outcome.created else 200
+    line = b'"status":%d,"_id":%b,"etag":"\\"%x\\""' % (status, orjson.dumps(id), outcome.revision)
+    more = _more(violations, is_replayed=outcome.replayed)
+    return line + (b"," + orjson.dumps(more)[1:] if more else b"}")
 
 
 def _item_line(request: Request, collection: str, item: BulkItem, bulk: BulkResult) -> bytes:
     (result,) = bulk.results
-    return orjson.dumps(result_line(collection, item, result) | _more(request, is_replayed=bulk.replayed))[1:]
+    more = _more(request.violations, is_replayed=bulk.replayed)
+    return orjson.dumps(result_line(collection, item, result) | more)[1:]
 
 
-def _more(request: Request, *, is_replayed: bool) -> dict[str, Any]:
+def _more(violations: tuple[int, str] | None, *, is_replayed: bool) -> dict[str, Any]:
     """Return what only some answers have."""
     members: dict[str, Any] = {"replayed": True} if is_replayed else {}
-    if request.violations is not None:
-        members["violation"] = request.violations[1]
+    if violations is not None:
+        members["violation"] = violations[1]
     return members

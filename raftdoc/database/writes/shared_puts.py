@@ -1,0 +1,112 @@
+"""Independent puts of one batch, done by one command with one idempotency record: see `statemachine.shared_puts`.
+
+This is a short cut that changes no answer. The caller sends every put alone that it does not do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from raftdoc.cluster.directory import Directory
+from raftdoc.database.fingerprints import NO_FINGERPRINT
+from raftdoc.database.places import Places
+from raftdoc.database.requests import Request
+from raftdoc.database.router import Router
+from raftdoc.database.writes.bulk import CHUNK_BYTES, CHUNK_DOCUMENTS
+from raftdoc.database.writes.writes import Writes
+from raftdoc.document import DocumentId, id_key
+from raftdoc.errors import RaftdocError
+from raftdoc.ids import GroupId
+from raftdoc.statemachine import commands
+from raftdoc.statemachine.outcome import OK, Idempotency, Outcome
+from raftdoc.statemachine.requests import SHARING_LEVEL, STEM_LENGTH, shared_key
+
+PUTS_MIN: Final = 2
+
+
+class KeyedPut(NamedTuple):
+    """A document that is created or replaced without conditions, under an idempotency key."""
+
+    number: int
+    """By which the caller knows it."""
+    collection: str
+    id: DocumentId
+    document: bytes
+    key: str
+    fingerprint: bytes
+
+
+class Share(NamedTuple):
+    """The puts of one command."""
+
+    key: str
+    collection: str
+    part: GroupId | None
+    """None: the database has no parts."""
+    puts: list[KeyedPut]
+
+
+class SharedPuts:
+    def __init__(self, directory: Directory, router: Router, places: Places, writes: Writes) -> None:
+        self._directory = directory
+        self._router = router
+        self._places = places
+        self._writes = writes
+
+    def divide(self, request: Request, database: str, puts: Sequence[KeyedPut]) -> list[Share]:
+        """Return the commands that puts can share. A put that is in none has to be sent alone."""
+        is_one_group = self._directory.replica(database) is not None
+        # With parts, home has to claim every key that another request could have.
+        if self._directory.level < SHARING_LEVEL or not (is_one_group or request.is_key_fresh):
+            return []
+        candidates: dict[tuple[str, str, GroupId | None], dict[str, KeyedPut]] = {}
+        for put in puts:
+            key = shared_key(put.key)
+            replica = None if is_one_group else self._places.replica(request, database, put.collection, put.id)
+            if key is not None and (is_one_group or replica is not None):
+                part = None if replica is None else replica.group
+                candidates.setdefault((key, put.collection, part), {}).setdefault(put.key, put)
+        shares = [Share(*names, _fitting([*by_key.values()])) for names, by_key in candidates.items()]
+        return [share for share in shares if len(share.puts) >= PUTS_MIN]
+
+    async def write(self, request: Request, database: str, share: Share, retention_ms: int) -> list[Outcome | None]:
+        """Return the outcome of each put. None: the command has not done it, and never will.
+
+        Raises:
+            RaftdocError: it is unknown which puts were done.
+        """
+        key = Idempotency(share.key, NO_FINGERPRINT, retention_ms)
+        request = replace(request, idempotency=key, part=share.part)
+        puts = [(put.key, put.fingerprint, id_key(put.id), put.document) for put in share.puts]
+        command = commands.put_many(share.collection, puts, key)
+        try:
+            outcome = await self._writes.write(request, database, command, collection=share.collection)
+        except RaftdocError as error:
+            if error.outcome != "not_applied":
+                raise
+            return [None] * len(puts)
+        return [self._outcome_of(request, put, outcome) for put in share.puts]
+
+    def _outcome_of(self, request: Request, put: KeyedPut, shared: Outcome) -> Outcome | None:
+        # The record may be of an earlier batch, with other puts.
+        done = shared.data.get(put.key[STEM_LENGTH:])
+        if done is None or done[0] != put.fingerprint:
+            return None
+        _, revision, created, violation = done
+        outcome = Outcome(OK, revision, created, shared.replayed, None, shared.time_ms)
+        if violation is not None and not shared.replayed:
+            outcome = outcome._replace(violations=(1, violation))
+            self._router.note_violations(request, outcome)
+        return outcome
+
+
+def _fitting(puts: list[KeyedPut]) -> list[KeyedPut]:
+    """Return the first puts, as many as a chunk of a bulk may have."""
+    byte_count = 0
+    for count, put in enumerate(puts[:CHUNK_DOCUMENTS]):
+        byte_count += len(put.document)
+        if byte_count > CHUNK_BYTES:
+            return puts[:count]
+    return puts[:CHUNK_DOCUMENTS]
