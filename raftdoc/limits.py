@@ -139,12 +139,12 @@ INDEX_WORK_MAX: Final = 512_000
 INDEX_SHARE_MAX: Final = 64_000
 """What one index may take of that."""
 TTL_S_MAX: Final = (1 << 31) - 1
-INDEX_STEP_DOCUMENTS_MAX: Final = 500
+INDEX_STEP_DOCUMENTS_MAX: Final = 400
 INDEX_STEP_BYTES_MAX: Final = 128 * KIB
 """One step of a build is applied in one go, some 3 ms."""
 INDEX_STEPS_IN_FLIGHT_MAX: Final = 8
 INDEX_STEPS_IN_FLIGHT_MAX_BUSY: Final = 8
-"""While others write: they go with their turns. All of them in one entry are applied in some 4 ms."""
+"""While others write: they go with their turns. All of them together are applied in some 3 ms."""
 INDEX_STEP_DOCUMENTS_MAX_BUSY: Final = 52
 INDEX_STEP_INTERVAL_MS_BUSY: Final = 3
 """Size and interval of build steps while clients write: 17,000 documents per second, about 20 % of a core on each

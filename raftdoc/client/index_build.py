@@ -10,6 +10,8 @@ from raftdoc.client.errors import IndexNotReady, NotFound, RaftdocError
 
 PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.5
+PAUSE_GROWTH: Final = 1.05
+"""So the caller waits about a twentieth longer than the build, at most."""
 DEFINITION: Final = ("fields", "unique", "sparse", "partial", "expire_after_s")
 
 
@@ -36,7 +38,7 @@ async def wait_until_built(
             )
             raise IndexNotReady(detail, code="index_building", retryable=True, index=index)
         await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, PAUSE_S_MAX)
+        pause_s = min(PAUSE_GROWTH * pause_s, PAUSE_S_MAX)
         try:
             index = await look()
         except NotFound:

@@ -251,12 +251,13 @@ class Assembly:
             random,
         )
         readiness = Readiness(directory, node.clock.now_ns, road.own_request, self.database.list_indexes)
+        self._index_driver = IndexDriver(node, directory, chores, readiness)
         self.caretakers = (
             Steward(
                 node, directory, router, catalog, home, settings.me, settings.cluster_id, surroundings, random, chores
             ),
             Conductor(node, directory, router, views, group_calls, chores),
-            IndexDriver(node, directory, chores, readiness),
+            self._index_driver,
             keeper,
             FileKeeper(node, directory, callers, self.database, chores),
         )
@@ -314,6 +315,8 @@ class Assembly:
     def _applied(self, replica: Replica) -> None:
         if replica.group == CATALOG_GROUP:
             self.reconciler.run()
+        else:
+            self._index_driver.applied(replica)
 
 
 def _reporting_machine(platform: Platform, engine: Engine, keys: GroupKeys) -> StateMachine:

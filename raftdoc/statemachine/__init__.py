@@ -7,7 +7,8 @@
 
 `commands` encodes each command, and `dispatch` runs those of one entry. A module `*_commands` has their effect, a
 `*_slice` collects the changes, and `*_records` says how something is stored. `document_writes` stores and removes every
-document; `validation` checks its rules, and `index_maintenance` updates its indexes.
+document; `validation` checks its rules, and `index_maintenance` updates its indexes. The modules `*_batches` are short
+cuts to the same bytes for many documents.
 
 The caller's duties:
 1. Apply every committed entry once and in order, whatever its kind, from applied_index + 1 on.

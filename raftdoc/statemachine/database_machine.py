@@ -95,7 +95,7 @@ SWEEP_PER_ENTRY_MAX: Final = 256
 
 _WITH_SIZE: Final = frozenset((Op.CREATE_MANY, Op.WRITE_MANY, Op.TRANSACTION, Op.PREPARE, Op.DECIDE))
 """The commands whose number of documents `bulk_size` knows."""
-_OF_MANY_DOCUMENTS: Final = _WITH_SIZE - {Op.CREATE_MANY} | {Op.GUARDED}
+_OF_MANY_DOCUMENTS: Final = _WITH_SIZE - {Op.CREATE_MANY} | {Op.GUARDED, Op.BUILD_INDEX}
 _WITH_OLD: Final = frozenset((Op.PUT, Op.PUT_IF, Op.DELETE))
 """The commands that end one document, whatever it holds."""
 _FINISH_WEIGHT_MIN: Final = ENTRY_BYTES_MAX * 2 * ATOMIC_STEPS_MAX >> REVISION_ORDINAL_BITS
@@ -152,6 +152,8 @@ class DatabaseMachine:
         for collection in self._collections.values():
             self._note_driven(collection)
         self._outlook = ExpiryOutlook(engine)
+        self.has_new_build = False
+        """Apply sets this when it has created an index that has to be built. The driver of builds clears it."""
         self._revisions_above = load_number(engine, keys, REVISIONS_NAME, 0)
         self._revisions_begin = load_number(engine, keys, REVISIONS_BEGIN_NAME, 0)
         closed = engine.get(keys.meta(CLOSED_NAME))
@@ -256,7 +258,8 @@ class DatabaseMachine:
         changes.
 
         A small change of a large document takes as long as the document. So does its replacement or its deletion, if
-        the change log keeps old documents. A bulk has an entry of its own. A FINISH does the writes of its PREPARE.
+        the change log keeps old documents. A bulk has an entry of its own, and so has the step of a build. A FINISH
+        does the writes of its PREPARE.
         """
         op, size = command[1], len(command)
         if op == Op.FENCED:
@@ -364,6 +367,8 @@ class DatabaseMachine:
                 self._collections[name] = collection
                 if collection.indexes or name in self._driven:
                     self._note_driven(collection)
+                if collection.next_index_id != before.next_index_id and builds([collection]):
+                    self.has_new_build = True
         self._next_collection_id = target.next_collection_id
         self._dropped = target.dropped
         self._closed = target.closed

@@ -1,4 +1,4 @@
-"""The one place where documents are stored and removed, with their indexes, counts and revision."""
+"""Stores and removes documents, with their indexes, counts and revision. `document_batches` has short cuts for many."""
 
 from __future__ import annotations
 

@@ -11,6 +11,7 @@ import pytest
 from world import World
 
 from raftdoc.database.indexes.build_pace import HASTE_MAX, haste
+from raftdoc.database.indexes.driver import ROUND_INTERVAL_S
 from raftdoc.limits import INDEX_STEP_BYTES_MAX, KIB
 from raftdoc.statemachine import index_commands
 
@@ -32,6 +33,17 @@ async def test_a_build_ends_beside_inserts_that_are_faster_than_its_usual_pace()
             if (state := (await database.operation(world.request(), index.operation)).state) != "running":
                 break
         assert state == "done"
+
+
+async def test_a_build_begins_without_waiting_for_the_next_round_of_the_driver() -> None:
+    async with World(1) as world:
+        await world.create()
+        database = world.database("n1")
+        await database.create_documents(world.request(), "shop", "c", [(1, b'{"_id":1}')], atomic=False)
+        for name in "abcd":
+            _, index = await database.create_index(world.request(), "shop", "c", {"fields": {name: 1}})
+            await asyncio.sleep(ROUND_INTERVAL_S / 5)
+            assert (await database.operation(world.request(), index.operation)).state == "done"
 
 
 @pytest.mark.parametrize(("added", "factor"), [(-50_000, 1), (0, 1), (60_000, 1), (1_000_000, HASTE_MAX)])

@@ -43,21 +43,25 @@ class Pace:
         self._step_count = 0
         self._activity = self._look_around()
         self._busy_until_ns = 0
+        self._is_filling = True
         self._next_ns = 0
         """When the next step may begin, if there are other writers."""
         self.is_busy = False
         """Whether there were other writers at the last check. A step then goes with one of their turns."""
 
-    def look(self) -> tuple[int, int]:
-        """Return how many steps may be in flight now, and how many documents a step may have."""
+    def look(self, in_flight_count: int) -> int:
+        """Return how many documents the next step may have. 0: one of the steps in flight has to end first."""
         now_ns, activity = self._node.clock.now_ns(), self._look_around()
         if activity != self._activity:
             self._activity = activity
             self._busy_until_ns = now_ns + INDEX_BUSY_MS * NS_PER_MS
         self.is_busy = now_ns < self._busy_until_ns
         if self.is_busy:
-            return INDEX_STEPS_IN_FLIGHT_MAX_BUSY, INDEX_STEP_DOCUMENTS_MAX_BUSY
-        return INDEX_STEPS_IN_FLIGHT_MAX, INDEX_STEP_DOCUMENTS_MAX
+            return INDEX_STEP_DOCUMENTS_MAX_BUSY if in_flight_count < INDEX_STEPS_IN_FLIGHT_MAX_BUSY else 0
+        # Half of the steps are replaced at a time, so that they share a turn, an fsync and the messages.
+        has_room = in_flight_count < INDEX_STEPS_IN_FLIGHT_MAX
+        self._is_filling = has_room and (self._is_filling or in_flight_count <= INDEX_STEPS_IN_FLIGHT_MAX // 2)
+        return INDEX_STEP_DOCUMENTS_MAX if self._is_filling else 0
 
     def next_step_s(self) -> float:
         """Count a step; return how long to wait before the next."""

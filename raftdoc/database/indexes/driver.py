@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
+from contextlib import suppress
 from typing import Final
 
 from raftdoc.cluster.directory import Directory
@@ -45,6 +46,15 @@ class IndexDriver:
         self._chores = chores
         self._readiness = readiness
         self._busy: set[GroupId] = set()
+        self._has_news = asyncio.Event()
+
+    def applied(self, replica: Replica) -> None:
+        """Look for work at once if a group that this node leads has a new build: a client waits for it."""
+        machine = replica.machine
+        if isinstance(machine, DatabaseMachine) and machine.has_new_build:
+            machine.has_new_build = False
+            if replica.is_leader:
+                self._has_news.set()
 
     async def run(self) -> None:
         """Look for work in the groups that this node leads, five times a second; runs until cancelled."""
@@ -54,7 +64,10 @@ class IndexDriver:
                     machine = replica.machine
                     if isinstance(machine, DatabaseMachine) and replica.is_leader and replica.group not in self._busy:
                         self._begin(tasks, replica, machine)
-                await asyncio.sleep(ROUND_INTERVAL_S)
+                self._has_news.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(ROUND_INTERVAL_S):
+                        await self._has_news.wait()
 
     def _begin(self, tasks: asyncio.TaskGroup, replica: Replica, machine: DatabaseMachine) -> None:
         """Begin the work of a group, if it has any."""
@@ -102,8 +115,8 @@ class IndexDriver:
         stops: deque[bytes | None] = deque()
         try:
             while steps or start is not None:
-                step_count_max, documents_max = pace.look()
-                if start is not None and len(steps) < step_count_max:
+                documents_max = pace.look(len(steps))
+                if start is not None and documents_max:
                     built, count = machine.build_counts(build.ref)
                     factor = haste(built=built - built_before, added=count - count_before) if pace.is_busy else 1
                     # Safety: only the bytes of a step bound the memory of the entries that it makes of arrays.
@@ -114,8 +127,8 @@ class IndexDriver:
                     steps.append(self._start(replica, command, is_patient=pace.is_busy))
                     stops.append(stop)
                     start = stop
-                    # An entry is applied in one go. If nobody else writes, the turn makes an entry of each step.
-                    await asyncio.sleep(pace.next_step_s())
+                    if pause_s := pace.next_step_s():
+                        await asyncio.sleep(pause_s)
                     continue
                 outcome = await steps.popleft()
                 if outcome.data != "building" or not replica.is_leader:

@@ -59,6 +59,8 @@ AMBIGUOUS_INDEX_KEY: Final = 181
 INDEX_BUILD_ABORTED: Final = 276
 BUILD_LOOK_S: Final = 0.01
 BUILD_LOOK_S_MAX: Final = 0.5
+BUILD_LOOK_GROWTH: Final = 1.05
+"""Of each pause between two looks at a build. So the client waits about a twentieth longer than the build, at most."""
 BREAKS_OFF: Final = (*NOT_NOW, AccessDenied, LoginRequired)
 """Errors that can come between any two steps of a command, and say nothing about an index."""
 SIZED_AT_ONCE: Final = 64
@@ -444,7 +446,7 @@ class Catalog:
             if now_ns >= command.request.deadline_ns:
                 raise DeadlineExceeded(f"the deadline passed before the index {name} was ready, and its build goes on")
             await asyncio.sleep(min(pause_s, (command.request.deadline_ns - now_ns) / NS_PER_S))
-            pause_s = min(2 * pause_s, BUILD_LOOK_S_MAX)
+            pause_s = min(BUILD_LOOK_GROWTH * pause_s, BUILD_LOOK_S_MAX)
 
     async def drop_indexes(self, command: Command) -> Body:
         collection = command.collection()
