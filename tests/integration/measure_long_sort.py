@@ -1,0 +1,115 @@
+"""Measure the memory of a node that sorts more than it may hold, and see that a crash leaves no files:
+
+    python tests/integration/measure_long_sort.py [--mib 2048] [--document-bytes 2000] [--parts 1] [--port 27117]
+
+One node takes the documents. A driver reads them sorted, by a find and by a pipeline, and then grouped. The peak of the
+node's resident memory is taken for each query. At last the node is killed while it spills. The exit code is 1 if a
+result is wrong, a peak is above 1 GiB, or a file is left. It needs Linux, and free space of four times the documents.
+"""
+
+from __future__ import annotations
+
+import argparse
+import base64
+import sys
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from pymongo import MongoClient
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
+from raftdoc import Client
+from raftdoc.testing import LocalCluster
+
+MIB = 1 << 20
+PEAK_MIB_MAX = 1024
+LOADED_AT_ONCE_BYTES = 4 * MIB
+
+
+def load(orders: Any, count: int, document_bytes: int) -> None:
+    random, step = Random(1), max(1, LOADED_AT_ONCE_BYTES // document_bytes)
+    for start in range(0, count, step):
+        orders.insert_many(
+            {
+                "_id": id,
+                "k": random.random(),
+                "text": base64.b64encode(random.randbytes(document_bytes * 3 // 4)).decode(),
+            }
+            for id in range(start, min(count, start + step))
+        )
+
+
+def peak_mib(pid: int) -> int:
+    """Return the most resident memory since the last call."""
+    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+    return int(status["VmHWM"].split()[0]) // 1024
+
+
+def spill_file_count(pid: int, data: Path) -> int:
+    """Return how many files without a name a process has in a directory."""
+    count = 0
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        try:
+            target = descriptor.readlink()
+        except FileNotFoundError:
+            continue
+        count += target.parent == data.resolve() and target.name.endswith("(deleted)")
+    return count
+
+
+def count_in_order(documents: Iterable[Any]) -> int:
+    """Return the number of documents up to the first that is out of order."""
+    count, last = 0, -1.0
+    for document in documents:
+        if document["k"] < last:
+            break
+        count, last = count + 1, document["k"]
+    return count
+
+
+def measure(mib: int, document_bytes: int, parts: int, port: int) -> bool:
+    count, is_right = mib * MIB // document_bytes, True
+    with LocalCluster(1, settings={"mongo": f"127.0.0.1:{port}"}) as cluster:
+        with Client(cluster.urls) as client:
+            client.create_database("shop", **({"parts": parts} if parts > 1 else {}))
+        driver: Any = MongoClient("127.0.0.1", port, retryReads=False)
+        orders, pid, data = driver.shop.orders, cluster.pid("n1"), cluster.data("n1")
+        load(orders, count, document_bytes)
+        print(f"{count} documents, {mib} MiB; peak of the load {peak_mib(pid)} MiB", flush=True)
+        group = {"$group": {"_id": "$_id", "k": {"$first": "$_id"}, "text": {"$push": "$text"}}}
+        queries: dict[str, Callable[[], Iterable[Any]]] = {
+            "find": lambda: orders.find().sort("k"),
+            "$sort": lambda: orders.aggregate([{"$sort": {"k": 1}}]),
+            "$group": lambda: orders.aggregate([group]),
+        }
+        for name, query in queries.items():
+            began = time.monotonic()
+            found, peak = count_in_order(query()), peak_mib(pid)
+            print(f"{name}: {found} in order, {time.monotonic() - began:.1f} s, peak {peak} MiB", flush=True)
+            is_right &= found == count and peak <= PEAK_MIB_MAX
+        with driver, ThreadPoolExecutor(1) as pool:
+            names = {path.name for path in data.iterdir()}
+            sorting = pool.submit(queries["$sort"])
+            while not wait([sorting], timeout=0.02).done and not spill_file_count(pid, data):
+                continue
+            print(f"killed with {spill_file_count(pid, data)} temporary files")
+            cluster.kill("n1")
+        left = {path.name for path in data.iterdir()} - names
+        print(f"left: {sorted(left)}")
+    return is_right and not left
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--mib", type=int, default=2048)
+    parser.add_argument("--document-bytes", type=int, default=2000)
+    parser.add_argument("--parts", type=int, default=1)
+    parser.add_argument("--port", type=int, default=27117, help="for MongoDB's protocol")
+    arguments = parser.parse_args()
+    sys.exit(not measure(arguments.mib, arguments.document_bytes, arguments.parts, arguments.port))
