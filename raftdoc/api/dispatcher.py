@@ -66,6 +66,7 @@ from raftdoc.errors import (
     NotReady,
     OutcomeKind,
     RaftdocError,
+    TooLarge,
     Unavailable,
     UnsupportedMediaType,
     UnsupportedVersion,
@@ -150,11 +151,13 @@ class Dispatcher:
         self._retention_ms = settings.idempotency_retention_ms
         self._body_bytes_max = settings.document_bytes_max
         self._body_room = text_room(settings.document_bytes_max)
+        query_bytes_max = max(QUERY_BODY_BYTES_MAX, self._body_bytes_max + self._body_room)
         self._other_bytes_max = {
-            Body.OBJECT: max(QUERY_BODY_BYTES_MAX, self._body_bytes_max + self._body_room),
+            Body.OBJECT: query_bytes_max,
+            Body.READ: max(query_bytes_max, settings.transaction_bytes_max),
             Body.OPTIONS: OPTIONS_BYTES_MAX,
             Body.ACCOUNT: ACCOUNT_BYTES_MAX,
-            Body.WRITES: settings.atomic_bytes_max,
+            Body.WRITES: settings.transaction_bytes_max,
         }
         self.underway = Underway()
         self.waiting = self.underway.calls
@@ -460,7 +463,10 @@ class Dispatcher:
         return self._receive(call, route, limit, room)
 
     def _call(self, call: Call, route: Route) -> Answer:
-        if route.body not in self._other_bytes_max:
+        if route.body is Body.READ and len(call.body) > (limit := self._other_bytes_max[Body.OBJECT]):
+            if b'"pending"' not in call.body:
+                raise TooLarge("a query without pending writes", limit=limit, came=len(call.body))
+        elif route.body not in self._other_bytes_max:
             check_text_length(call.body, self._body_bytes_max, "the body")
         if b"idempotency-key" in call.fields:
             note_key(call, self._retention_ms)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftdoc import limits
+from raftdoc.statemachine.transaction_limits import LARGE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -15,6 +16,7 @@ class HttpSettings:
     bulk_bytes_max: int = limits.BULK_BYTES_MAX
     bulk_documents_max: int = limits.BULK_DOCUMENTS_MAX
     atomic_bytes_max: int = limits.ATOMIC_BATCH_BYTES_MAX
+    transaction_bytes_max: int = LARGE.command_bytes
     request_timeout_ms: int = limits.REQUEST_TIMEOUT_MS
     """Of a request that names no Raftdoc-Timeout."""
     connections_max: int = limits.HTTP_CONNECTIONS_MAX

@@ -28,7 +28,7 @@ def note_slow(log: SlowLog, call: Call, status: int, took_ns: int) -> None:
 
 def _query_of(call: Call) -> dict[str, Any] | None:
     """Return what a call asks for; None: it is no query, or too long to be kept."""
-    if call.route.body is Body.OBJECT:
+    if call.route.body in (Body.OBJECT, Body.READ):
         if len(call.body) > QUERY_BYTES_MAX:
             return None
         asked = _value(call.body)

@@ -9,10 +9,10 @@
 
     order_id = await shop.transaction(buy)
 
-Nothing is kept on a server meanwhile. What is read is remembered as checks; writes are held back, and sent with every
-later read, which answers as if they were done. At the end one request has the checks and the writes. If a check does
-not hold, the function runs again. If an answer is lost, the same request is sent again under its key, and the function
-does not run again for that.
+Nothing is kept on a server meanwhile. What is read is remembered as checks; writes are held back, and sent with each
+later read that can depend on them, which answers as if they were done. At the end one request has the checks and the
+writes. If a check does not hold, the function runs again. If an answer is lost, the same request is sent again under
+its key, and the function does not run again for that.
 """
 
 from __future__ import annotations
@@ -45,10 +45,12 @@ from raftdoc.client.errors import (
     missing_is_answer,
 )
 from raftdoc.client.exchange import KEY_REUSED
+from raftdoc.client.held_writes import HeldWrites
 from raftdoc.client.operations import DeleteOne, InsertOne, Operation, ReplaceOne, Update, UpdateOne, request_of
 from raftdoc.client.options import CallOptions, indexes_of_documents
 from raftdoc.client.typed import read_typed
 from raftdoc.client.values import Document, DocumentId, Json, as_dict, encode
+from raftdoc.wire.equalities import key_of, required_keys
 from raftdoc.wire.id_lists import id_lists
 from raftdoc.wire.reads import read_by
 
@@ -56,6 +58,12 @@ Body = dict[str, Any]
 
 RANGES: Final = frozenset({"$gt", "$gte", "$lt", "$lte", "$ne", "$nin", "$regex", "$options", "$regularExpression"})
 """A query that has only these operators for `_id` asks all parts, unless it compares with null."""
+FEW: Final = 16
+"""A read is sent with all writes while there are no more than this."""
+PROBED_MIN: Final = 32
+"""With this many writes in a collection, it is quicker to ask first which stored documents a query is about."""
+PROBED_MAX: Final = 1000
+"""If there are more of these, the query is sent with all writes of its collection."""
 SINCE_POINTER: Final = re.compile(r"/checks/\d+/since")
 _OUTER_RUNS: Final[ContextVar[tuple[Run, ...]]] = ContextVar("outer_runs", default=())
 """The runs whose functions have called the current code, or have started its task."""
@@ -72,8 +80,10 @@ class Run:
         self._deadline_s = deadline_s
         self.checks: dict[bytes, Body] = {}
         self._seen: dict[str, tuple[str, dict[bytes, Json]]] = {}
-        """By collection: the state of the first query that has seen held updates, and the ids that all have seen."""
+        """By collection: the oldest state of a query that has seen held updates, and the ids that all have seen."""
         self.writes: list[Body] = []
+        self.held: dict[str, HeldWrites] = {}
+        """The same by collection."""
         self.moment_count = 0
         """Of how many moments the reads are: two need not be of the same, nor need the parts of a database."""
         self.is_over = False
@@ -129,9 +139,15 @@ class Run:
                 # The index names only the parts of these ids, so a check of other documents would never hold.
                 filter = naming
             else:
-                _, ids = self._seen.setdefault(collection, (index, {}))
-                ids.update({orjson.dumps(id): id for id in updated})
+                self.check_updated(collection, index, updated)
         self.check(collection=collection, filter=filter, since=index)
+
+    def check_updated(self, collection: str, index: str, updated: list[Json]) -> None:
+        """Have the commit check that these documents have not changed since a state that names all their parts."""
+        first, ids = self._seen.get(collection, (index, {}))
+        ids.update({orjson.dumps(id): id for id in updated})
+        # Safety: the answers to the reads of several tasks can overtake each other.
+        self._seen[collection] = _oldest(first, index), ids
 
     def all_checks(self) -> list[Body]:
         """Return the checks of the reads, and those of the updated documents that queries have seen."""
@@ -153,7 +169,19 @@ class Run:
         request = request_of(operation)
         if not request.is_line:
             raise InvalidUse("a write of a transaction must name its document: {'_id': ...}; read it first")
-        self.writes.append({"collection": collection, request.kind: self.plain(request.members)})
+        members = self.plain(request.members)
+        if collection not in self.held:
+            self.held[collection] = HeldWrites()
+        self.held[collection].add(len(self.writes), request.kind, members)
+        self.writes.append({"collection": collection, request.kind: members})
+
+
+def _oldest(one: str, other: str) -> str:
+    """Return the token with the lower index of each group."""
+    lowest: dict[str, int] = {}
+    for group, index in re.findall(r"(\d+):(\d+)", f"{one},{other}"):
+        lowest[group] = min(int(index), lowest.get(group, int(index)))
+    return ",".join(f"{group}:{index}" for group, index in lowest.items())
 
 
 def _naming(filter: Body) -> Body:
@@ -167,6 +195,13 @@ def _naming(filter: Body) -> Body:
     return kept
 
 
+def _may_name(filter: Body) -> bool:
+    """Return whether a filter, which need not be valid, may ask only the parts of some ids."""
+    parts = filter.get("$and", [])
+    is_valid = isinstance(parts, list) and all(isinstance(part, dict) for part in parts)
+    return not is_valid or ("_id" in filter and not _is_range(filter["_id"])) or any(map(_may_name, parts))
+
+
 def _is_range(condition: Json) -> bool:
     return isinstance(condition, dict) and set() < condition.keys() <= RANGES and None not in condition.values()
 
@@ -174,11 +209,13 @@ def _is_range(condition: Json) -> bool:
 class Question:
     """One read of a run, for which it is the Caller: all its pages see the writes that were held back when it began."""
 
-    def __init__(self, run: Run, pending: Sequence[Body] | None = None) -> None:
-        """With `pending` given, these writes are seen, and the caller remembers by itself what is to be checked."""
+    def __init__(self, run: Run, *, sees_writes: bool = True, is_checked: bool = True) -> None:
+        """Unless it `is_checked`, the caller remembers by itself what is to be checked."""
         self._run = run
-        self._pending = pending
-        self._is_checked = pending is None
+        self._pending: Sequence[Body] | None = None if sees_writes else ()
+        self._is_checked = is_checked
+        self._probed: dict[str, str] = {}
+        """By collection, the state by which writes were left out."""
         self._groups: set[str] | None = None
         """Those that have answered the first page. None: it has no check."""
         self.keys = run.keys
@@ -189,19 +226,82 @@ class Question:
         if is_write:
             raise InvalidUse("a pipeline in a transaction cannot write by $out or $merge: use the methods of txn")
         run = self._run
-        if run.is_over:
-            # The writes may be done by now, and the read would do them a second time.
-            raise InvalidUse("the transaction has ended: read before its function returns, a cursor with to_list()")
+        if self._pending is not None:
+            return await self._send(method, path, details)
+        count = len(run.writes)
+        self._pending = await self._concerned(path, details, count)
+        try:
+            return await self._send(method, path, details, is_final=len(self._pending) == count)
+        except RaftdocError as error:
+            if len(self._pending) == count or not _is_of_held_write(error):
+                raise
+        # A write that was left out may have made room for another one, in a unique index.
+        self._pending = run.writes[:count]
+        return await self._send(method, path, details)
+
+    async def _concerned(self, path: str, details: dict[str, Any], count: int) -> list[Body]:
+        """Return those of the first `count` writes that a read can depend on, in their order."""
+        run, positions = self._run, list[int]()
+        try:
+            # A collection that is joined comes last, with all its documents.
+            reads = None if count <= FEW else dict(read_by(_collection_of(path), orjson.loads(details["body"])))
+        except (AttributeError, LookupError, TypeError):
+            # The cluster says what is wrong with this body.
+            reads = None
+        if reads is None:
+            return run.writes[:count]
+        for name, filter in reads.items():
+            if name in run.held:
+                positions += run.held[name].positions(await self._documents_for(name, filter))
+        return [run.writes[position] for position in sorted(positions) if position < count]
+
+    async def _documents_for(self, collection: str, filter: Json) -> set[bytes] | None:
+        """Return the written documents that may match a filter, before or after their writes. None: all may."""
+        held = self._run.held[collection]
+        if (named := required_keys(filter).get("_id")) is not None:
+            return named
+        if not isinstance(filter, dict):
+            return None
+        if not held.needs_stored:
+            return held.candidates(filter)
+        conditions = held.of_stored(filter) if held.count >= PROBED_MIN else {}
+        stored = await self._probe(collection, conditions) if conditions and not _may_name(filter) else None
+        return None if stored is None else stored | held.candidates(filter)
+
+    async def _probe(self, collection: str, filter: Body) -> set[bytes] | None:
+        """Return the stored documents that match a filter. None: there are too many, or only the query can tell."""
+        run = self._run
+        path = path_of("dbs", run.database, "collections", collection, "query")
+        body = orjson.dumps({"filter": filter, "projection": {"_id": 1}, "limit": PROBED_MAX})
+        probe = Question(run, sees_writes=False, is_checked=False)
+        try:
+            answer = await probe.call("POST", path, run.options, database=run.database, body=body)
+        except (NotFound, InvalidRequest) as error:
+            if error.code != "collection_not_found" or not error.as_of:
+                return None
+            self._probed[collection] = error.as_of
+            return set()
+        page = answer.object()
+        if page.get("cursor") is not None:
+            return None
+        self._probed[collection] = answer.fields.get("Raftdoc-Index", "")
+        return {key_of(document["_id"]) or b"" for document in page["documents"]}
+
+    async def _send(self, method: str, path: str, details: dict[str, Any], *, is_final: bool = True) -> Answer:
+        """Send a read with its writes. Unless it `is_final`, the refusal of one of them does not end the run."""
+        run = self._run
+        _refuse_late_read(run)
         run.moment_count += 1
-        if self._pending is None:
-            self._pending = tuple(run.writes)
         if self._pending:
-            details["body"] = orjson.dumps(orjson.loads(details["body"]) | {"pending": self._pending})
+            details = details | {"body": orjson.dumps(orjson.loads(details["body"]) | {"pending": self._pending})}
         try:
             answer = await run.caller.call(method, path, run.left(), **details)
         except RaftdocError as error:
             run.is_cancelled |= error.code == "cancelled"
-            if run.is_cancelled or self._has_lost_source(error) or (self._pending and _is_of_held_write(error)):
+            is_of_write = bool(self._pending) and _is_of_held_write(error)
+            if is_of_write and not is_final:
+                raise
+            if run.is_cancelled or self._has_lost_source(error) or is_of_write:
                 # The query was not done, and not every part was asked: there is nothing to check.
                 run.refusal = run.refusal or error
             elif isinstance(error, NotFound | InvalidRequest) and error.as_of and indexes_of_documents(error.as_of):
@@ -231,16 +331,32 @@ class Question:
         groups = set(indexes_of_documents(index))
         if self._is_checked and (self._groups is None or self._groups.isdisjoint(groups)):
             self._groups = self._groups or groups
-            *_, collection, _ = path.split("/")
             run, updates = self._run, [write for write in self._pending or () if "update" in write]
-            for name, filter in read_by(collection, orjson.loads(details["body"])):
+            for name, filter in read_by(_collection_of(path), orjson.loads(details["body"])):
                 ids = [write["update"]["_id"] for write in updates if write["collection"] == name]
-                run.check_query(name, filter, index, ids)
+                probed = self._probed.get(name)
+                if probed is not None:
+                    # Safety: a document that was left out may have changed before the query, and so come to match.
+                    run.check_updated(name, probed, run.held[name].take_updated())
+                    run.check_query(name, filter, probed, [])
+                if probed is None or set(indexes_of_documents(probed)) != groups:
+                    run.check_query(name, filter, index, ids)
 
     def stream(
         self, method: str, path: str, options: CallOptions, *, is_write: bool = False, **details: Any
     ) -> AsyncIterator[bytes]:
         raise InvalidUse("a transaction reads pages, no streams")
+
+
+def _refuse_late_read(run: Run) -> None:
+    if run.is_over:
+        # The writes may be done by now, and the read would do them a second time.
+        raise InvalidUse("the transaction has ended: read before its function returns, a cursor with to_list()")
+
+
+def _collection_of(path: str) -> str:
+    *_, collection, _ = path.split("/")
+    return collection
 
 
 def _is_of_held_write(error: RaftdocError) -> bool:
@@ -269,16 +385,16 @@ class AsyncTransactionCollection:
         run = self._run
         # Safety: another task may change a dict during the read, and the check must name the same document.
         id = copied(id)
-        found = await self._ask(()).get_versioned(id)
+        found = await self._ask(sees_writes=False, is_checked=False).get_versioned(id)
         if found is None:
             run.check(collection=self.name, id=id, absent=True)
         else:
             run.check(collection=self.name, id=id, etag=found.revision)
-        if own := [write for write in run.writes if self._is_of(write, run.plain(id))]:
+        held = run.held.get(self.name)
+        if own := [] if held is None else [run.writes[position] for position in held.of_document(run.plain(id))]:
             # Safety: an update may meet another document than the first read, which holds again at the commit.
             is_query = any("update" in write for write in own)
-            # All writes are seen: one of them may have made room for another, in a unique index.
-            documents = await self._ask(None if is_query else tuple(run.writes)).get_many([id])
+            documents = await self._ask(is_checked=is_query).get_many([id])
             return documents[0] if documents else None
         return None if found is None else found.document
 
@@ -341,13 +457,10 @@ class AsyncTransactionCollection:
         """Delete the document `{"_id": ...}`; the transaction fails if there is none."""
         self._run.hold(self.name, DeleteOne(filter))
 
-    def _ask(self, pending: Sequence[Body] | None = None) -> AsyncCollection[Document]:
+    def _ask(self, *, sees_writes: bool = True, is_checked: bool = True) -> AsyncCollection[Document]:
         """Return the collection for one question; see there."""
-        return AsyncCollection(Question(self._run, pending), self._run.database, self.name, self._run.options)
-
-    def _is_of(self, write: Body, id: Json) -> bool:
-        arguments = next(value for name, value in write.items() if name != "collection")
-        return write["collection"] == self.name and _may_be_same(arguments["_id"], id)
+        question = Question(self._run, sees_writes=sees_writes, is_checked=is_checked)
+        return AsyncCollection(question, self._run.database, self.name, self._run.options)
 
 
 def _may_be_same(one: Json, other: Json) -> bool:

@@ -158,7 +158,7 @@ class Database:
         )
         self.create_documents = places.bound_to_newest(bulks.create)
         self.write_bulk = places.bound_to_newest(bulks.write)
-        transactions = Transactions(road, self._reads, self._writes, places, over_groups)
+        transactions = Transactions(road, self._reads, self._queries, self._writes, places, over_groups)
         self.commit_transaction = places.newest(transactions.commit)
         self.intents = intents
         self.early_checks = EarlyChecks(directory, places, road, self._reads, self._queries)

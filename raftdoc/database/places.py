@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 
 from raftdoc.cluster.directory import Directory, database_machine
@@ -77,6 +78,16 @@ class Places:
         async for position, id in paced(enumerate(ids)):
             pieces.setdefault(self._group(record, spread, id), []).append(position)
         return pieces
+
+    def locator(self, database: str, collection: str) -> Callable[[DocumentId], GroupId]:
+        """Return a function that tells the group of a document as this node knows it now. A thread may call it.
+
+        Raises NotFound as `of_document` does.
+        """
+        record = self._directory.database(database)
+        if record is None:
+            raise NotFound("database", database)
+        return partial(self._group, record, self._spread(record, collection))
 
     def replica(self, request: Request, database: str, collection: str, id: DocumentId) -> Replica | None:
         """Return this node's replica of the group that has a document, in a database with parts.

@@ -35,6 +35,7 @@ from raftdoc.query.reads.answers import FindAnswer, Work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.paging import Rest
 from raftdoc.query.spill import Spill, SpillFile, SpillStore
+from raftdoc.statemachine.commands import bulk_size
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
@@ -186,14 +187,19 @@ class Queries:
         """
         try:
             if numbers is not None:
-                draft.create_collections(Transaction(*msgpack.unpackb(pending)).collections)
-            outcome = draft.do_briefly(command) or await self.aside(draft.do, command)
+                draft.create_collections(bulk_size(pending)[0])
+            outcome = await self.do_in_draft(draft, command)
             if not outcome.is_ok and not _is_failed_trial(pending, outcome):
                 raise _refusal_of_pending(pending, outcome, numbers)
             return draft.reader()
         except BaseException:
             draft.close()
             raise
+
+    async def do_in_draft(self, draft: Draft, command: bytes) -> Outcome:
+        """Return the outcome that a command would have. A thread works it out, unless that is brief."""
+        outcome = draft.do_briefly(command)
+        return await self.aside(draft.do, command) if outcome is None else outcome
 
     def aside(self, work: Callable[[*Ts], T], *args: *Ts) -> Awaitable[T]:
         """Return the result of work that runs in a thread; no other code may use its objects until then."""

@@ -41,7 +41,6 @@ from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.statemachine import update_steps
-from raftdoc.statemachine.transaction_limits import TransactionLimits
 from raftdoc.statemachine.update_steps import Answer, EncodedChange
 
 T = TypeVar("T")
@@ -54,6 +53,8 @@ REPEATED_BYTES_MAX: Final = 512
 new documents instead: a list of a thousand ids would be sent and parsed a thousand times."""
 RESULT_BYTES_MAX: Final = 1 * KIB
 """The update of one document of up to this size holds its result, so that no replica has to parse the update."""
+RESULTS_MAX: Final = 1000
+"""After this many writes, the size of the commit matters more."""
 CHUNK_WRITES: Final = 500
 """The writes of a statement are held and tried in chunks, with a pause for others behind each."""
 CHECKED_EVERY: Final = 256
@@ -100,7 +101,7 @@ class HeldWrites:
         largest = plan.change_size + max(map(len, found), default=0)
         budget = Budget(on_loop=plan.is_all_brief and largest <= LARGE_DOCUMENT_BYTES)
         changed, writes = await self._database.finish_steps(
-            _changed(plan, found, transaction.limits), budget, request.deadline_ns, cancellation=request.cancellation
+            _changed(plan, found, transaction), budget, request.deadline_ns, cancellation=request.cancellation
         )
         if (refused := await self._hold(transaction, command, collection, iter(writes))) is not None:
             raise refused.error
@@ -292,7 +293,7 @@ def _plan(wanted: Wanted, now_ms: int, *, seed: int) -> Plan:
 
 
 def _changed(
-    plan: Plan, found: list[bytes], limits: TransactionLimits
+    plan: Plan, found: list[bytes], transaction: Transaction
 ) -> answers.Steps[tuple[Changed, list[HeldWrite]]]:
     """Work out what becomes of documents, and the writes that do it.
 
@@ -300,7 +301,7 @@ def _changed(
         TooLarge: no transaction can hold the new documents.
     """
     wanted, changed, writes = plan.wanted, Changed(matched=len(found)), list[HeldWrite]()
-    change = _change_to_hold(plan, found)
+    change, bytes_max = _change_to_hold(plan, found, len(transaction.writes)), transaction.limits.work_bytes
     shown, document, byte_count = b"null", None, 0
     for before in found:
         document = orjson.loads(before)
@@ -309,9 +310,14 @@ def _changed(
             writes.append(HeldWrite(BulkItem(id, update_steps.delete(id_key(id)), None, 0), before, None))
         elif (after := with_id(plan.changed(document), id)) != before:
             step = plan.result_step(id_key(id), after) if change is None else update_steps.update(id_key(id))
-            writes.append(HeldWrite(BulkItem(id, step, change, len(after)), before, after))
+            writes.append(
+                HeldWrite(
+                    BulkItem(id, step, change, len(after) if change is None else _bytes_of(change)), before, after
+                )
+            )
             byte_count += len(after)
-            limits.check_bytes(byte_count)
+            if byte_count > bytes_max:
+                raise TooLarge("what a transaction changes", limit=bytes_max)
         shown = after if wanted.answer == Answer.AFTER else before
         plan.rest()
         yield None
@@ -326,11 +332,19 @@ def _changed(
     yield changed, writes
 
 
-def _change_to_hold(plan: Plan, found: Sequence[bytes]) -> EncodedChange | None:
+def _change_to_hold(plan: Plan, found: Sequence[bytes], held_count: int) -> EncodedChange | None:
     """Return the change that the commit does to each document. None: it stores the results."""
-    if plan.wanted.is_delete or not found or (len(found) == 1 and len(found[0]) <= RESULT_BYTES_MAX):
+    if (
+        plan.wanted.is_delete
+        or not found
+        or (len(found) == 1 and len(found[0]) <= RESULT_BYTES_MAX and held_count < RESULTS_MAX)
+    ):
         return None
     change = next(iter(plan.changes()), None)
-    if len(found) > 1 and change is not None and sum(len(text or b"") for text in change[1:]) > REPEATED_BYTES_MAX:
+    if len(found) > 1 and change is not None and _bytes_of(change) > REPEATED_BYTES_MAX:
         return None
     return change
+
+
+def _bytes_of(change: EncodedChange) -> int:
+    return sum([len(text or b"") for text in change[1:]])

@@ -87,8 +87,8 @@ class Pending:
             if (written := transaction.written.get(name)) is not None:
                 keys = await self._concerned(written, filter, command.request.deadline_ns)
                 writes += await self._database.aside_if_large(0, written.writes_for, keys, is_brief=_are_few(keys))
-        if len(writes) > len(transaction.writes):
-            # They would not fit a command in every case.
+        if len(writes) > len(transaction.writes) or _bytes_of(writes) > transaction.limits.byte_count:
+            # These may not fit a command, but the writes themselves do.
             writes = transaction.writes
         return await self.encoded(writes) if writes else None
 
@@ -118,6 +118,10 @@ class Pending:
 
 def _are_few(things: Collection[object]) -> bool:
     return len(things) <= ON_LOOP_MAX
+
+
+def _bytes_of(writes: list[TransactionWrite]) -> int:
+    return sum([write.item.byte_count for write in writes])
 
 
 def _required(filter: JsonValue) -> dict[str, set[bytes]]:

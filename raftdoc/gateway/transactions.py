@@ -96,7 +96,7 @@ class Transaction:
     written: dict[str, WriteSet] = field(default_factory=dict)
     """By collection."""
     written_bytes: int = 0
-    """Of the stored documents and the unique values in these. The new documents count in `byte_count`."""
+    """Of the documents and unique values in these, as far as they are not in the writes."""
     unchecked: Unchecked | None = None
     """None: no command is writing."""
     made: list[tuple[Handler, Body]] = field(default_factory=list)
@@ -110,7 +110,7 @@ class Transaction:
     failure: str = ""
     """The error that has ended it; empty: none has, or one after which it may be begun again."""
     byte_count: int = 0
-    """Of the documents that it is to write."""
+    """Of the documents and changes in its writes."""
     is_over: bool = False
     """It was aborted, it took too long, or its session has begun another one."""
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -255,6 +255,7 @@ class Transactions:
         if transaction.is_over:
             raise gone(transaction.key)
         byte_count = sum([len(write.before or b"") for write in writes if write.key not in written.documents])
+        byte_count += sum([len(write.after or b"") for write in writes if write.item.change is not None])
         byte_count += sum([VALUE_BYTES + len(value) for move in moves for values in move for value in values])
         self._reserve(byte_count)
         transaction.written_bytes += byte_count

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 from typing import Final
 
 from raftdoc.errors import TooLarge
@@ -14,12 +15,18 @@ from raftdoc.statemachine.update_steps import StepResult, reason_of
 LEVEL: Final = 2
 """The level of the cluster from which on this limit applies."""
 
-TOO_MANY_KEYS: Final = StepResult(
-    "too_large",
-    reason=reason_of(
-        TooLarge("what an atomic command changes", limit=ATOMIC_KEYS_MAX, unit="documents and entries of indexes")
-    ),
-)
+
+@cache
+def too_many_bytes(limit: int) -> StepResult:
+    return StepResult("too_large", reason=reason_of(TooLarge("what an atomic command writes", limit=limit)))
+
+
+def too_many_keys(limit: int) -> StepResult:
+    error = TooLarge("what an atomic command changes", limit=limit, unit="documents and entries of indexes")
+    return StepResult("too_large", reason=reason_of(error))
+
+
+TOO_MANY_KEYS: Final = too_many_keys(ATOMIC_KEYS_MAX)
 
 
 def key_count_min(document_count: int, indexes: Sequence[IndexDefinition]) -> int:

@@ -4,8 +4,8 @@ So both new and removed documents are noticed, and writes that a query does not 
 tell, because it began later or has too many changes to examine, the answer is no. That costs the caller another try,
 but never leads to a wrong commit. The first question switches the log on, with old documents.
 
-All queries of a transaction are judged in one pass over the changes: it may have read a thousand documents one by one,
-and other writes of the group wait.
+All queries of a transaction are judged in one pass over the changes: it may have made thousands of them, and other
+writes of the group wait.
 """
 
 from __future__ import annotations
@@ -26,13 +26,19 @@ from raftdoc.statemachine.change_commands import follow
 from raftdoc.statemachine.change_log import ChangeLog, end_of
 from raftdoc.statemachine.changes import Change, decode_change
 from raftdoc.statemachine.database_slice import DatabaseSlice
-from raftdoc.statemachine.effort import DOCUMENT, effort_of_change
+from raftdoc.statemachine.effort import BYTES_PER_US, DOCUMENT, effort_of_change
+from raftdoc.statemachine.filter_index import FilterIndex
 from raftdoc.statemachine.staging import Staged
 from raftdoc.storage.keyspace import KeyKind, change_position
 
 CHANGES_MAX: Final = 10_000
 """The number of changes that are examined, in all collections. That takes some 100 ms."""
 BYTES_MAX: Final = 8 << 20
+CHANGES_PER_QUERY: Final = 2
+BYTES_PER_QUERY: Final = 2 << 10
+"""Where that is more than the two above. The 1000 checks of level 2 never reach it."""
+TESTS_MAX: Final = 10_000_000
+"""Of changes by queries. Level 2 never exceeds it."""
 RENEWAL_MS: Final = CHANGES_UNREAD_MS_MAX // 7
 """The interval at which the log is told that it has a reader."""
 NOWHERE: Final = -1
@@ -92,28 +98,56 @@ def changed(staged: Staged, queries: Sequence[Query]) -> set[int]:
     found = set[int]()
     if not queries:
         return found
-    places: dict[tuple[str, bytes], list[Query]] = {}
-    for query in queries:
-        places.setdefault((query.collection, query.id_key), []).append(query)
-    byte_count = 0
+    readers = _Readers(queries, staged.progress.feature_level)
+    # A transaction with many queries takes long, so more happens meanwhile.
+    count_max = max(CHANGES_MAX, CHANGES_PER_QUERY * len(queries))
+    bytes_max = max(BYTES_MAX, BYTES_PER_QUERY * len(queries))
+    byte_count = test_count = 0
     for count, (key, value) in enumerate(_records(staged, min([query.after for query in queries])), start=1):
         byte_count += len(value)
-        if count > CHANGES_MAX or byte_count > BYTES_MAX:
+        if count > count_max or byte_count > bytes_max or test_count > TESTS_MAX:
             return {query.number for query in queries}
         staged.spend(DOCUMENT)
         position = change_position(key)
         change, _ = decode_change(position, value)
-        if change.id_key:
-            concerned = [query for id in (change.id_key, b"") for query in places.get((change.collection, id), ())]
-        else:
-            concerned = [query for query in queries if _has_other_documents(change, query.collection)]
+        concerned = readers.of(change, staged)
+        test_count += len(concerned)
         concerned = [query for query in concerned if query.after < position and query.number not in found]
-        documents = _parsed(change.old, change.document) if any(query.filter for query in concerned) else []
+        documents = parsed(change.old, change.document) if any(query.filter for query in concerned) else []
         for query in concerned:
-            staged.spend(0 if query.condition is None else effort_of_change((0, b"", None, query.condition), value))
-            if not change.id_key or _matches(query.filter, documents):
+            if query.condition is not None:
+                staged.spend(DOCUMENT + effort_of_change((0, b"", None, query.condition), value))
+            if not change.id_key or matches(query.filter, documents):
                 found.add(query.number)
     return found
+
+
+class _Readers:
+    """Finds the queries that a change may concern."""
+
+    def __init__(self, queries: Sequence[Query], level: int) -> None:
+        self._queries = queries
+        self._by_id: dict[tuple[str, bytes], list[Query]] = {}
+        others: dict[str, list[tuple[bytes | None, Query]]] = {}
+        for query in queries:
+            if query.id_key:
+                self._by_id.setdefault((query.collection, query.id_key), []).append(query)
+            else:
+                others.setdefault(query.collection, []).append((query.condition, query))
+        self._others = {collection: FilterIndex(filters, level) for collection, filters in others.items()}
+
+    def of(self, change: Change, staged: Staged) -> list[Query]:
+        if not change.id_key:
+            # The documents of a collection that was dropped, or got or gave up its name, have no records of their own.
+            is_swap = change.operation in ("drop_collection", "rename_collection")
+            return [query for query in self._queries if change.is_of(query.collection)] if is_swap else []
+        named, index = self._by_id.get((change.collection, change.id_key), []), self._others.get(change.collection)
+        if index is None:
+            return named
+        if not index.is_hashed:
+            return named + index.values
+        staged.spend(change.byte_count // BYTES_PER_US)
+        return named + index.candidates(parsed(change.old, change.document))
 
 
 def _reaches(log: ChangeLog, after: int, *, with_old: bool) -> bool:
@@ -131,25 +165,13 @@ def _records(staged: Staged, after: int) -> Iterator[tuple[bytes, bytes]]:
             yield key, value
 
 
-def concerns(filter: Filter | None, *documents: bytes | None) -> bool:
-    """Return whether a filter matches one of these documents, or cannot tell. None: it matches all."""
-    return filter is None or _matches(filter, _parsed(*documents))
-
-
-def _parsed(*documents: bytes | None) -> list[Any]:
+def parsed(*documents: bytes | None) -> list[Any]:
     return [orjson.loads(document) for document in documents if document is not None]
 
 
-def _matches(filter: Filter | None, documents: Sequence[Any]) -> bool:
+def matches(filter: Filter | None, documents: Sequence[Any]) -> bool:
+    """Return whether a filter matches one of these documents, or cannot tell. None: it matches all."""
     try:
         return filter is None or any(filter.matches(document) for document in documents)
     except InvalidRequest:
         return True
-
-
-def _has_other_documents(change: Change, collection: str) -> bool:
-    """Return whether a change of a collection or an index has changed which documents there are under a name.
-
-    Those of a collection that was dropped, or got or gave up its name, have no records of their own.
-    """
-    return change.operation in ("drop_collection", "rename_collection") and change.is_of(collection)

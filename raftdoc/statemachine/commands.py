@@ -105,9 +105,10 @@ from raftdoc.limits import COMMAND_BYTES_MAX, DOCUMENT_BYTES_MAX, NODE_GROUPS_MA
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.sharding.view import NodeState
 from raftdoc.statemachine import update_steps
-from raftdoc.statemachine.checks import CHECKS_MAX, Check
+from raftdoc.statemachine.checks import Check
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.requests import PART_MARK
+from raftdoc.statemachine.transaction_limits import LARGE, LARGE_LEVEL, SMALL, limits_at
 from raftdoc.statemachine.update_steps import (
     ATOMIC_STEPS_MAX,
     PREFIX_LEVEL,
@@ -407,23 +408,17 @@ def transaction(
         TooLarge: more writes or checks than one command may have.
     """
     fields = _transaction_fields(Part(checks, writes, changes, skips_missing=skips_missing), bytes_max, answer)
-    return _encode(Op.TRANSACTION, idempotency, *fields, needs=2)
+    return _encode(Op.TRANSACTION, idempotency, *fields, needs=_level_of_size(len(checks), len(writes)))
 
 
-def check_counts(check_count: int, write_count: int) -> None:
-    """Check the size of a transaction, whatever the number of its groups: the results of all are in one record.
-
-    Raises:
-        TooLarge: it has too many checks or writes.
-    """
-    for what, count, most in (("writes", write_count, ATOMIC_STEPS_MAX), ("checks", check_count, CHECKS_MAX)):
-        if count > most:
-            raise TooLarge("a transaction", limit=most, unit=what, came=count)
+def _level_of_size(check_count: int, write_count: int) -> int:
+    """Return the level that a transaction of this size needs."""
+    return 2 if SMALL.has_room(check_count, write_count) else LARGE_LEVEL
 
 
 def _transaction_fields(part: Part, bytes_max: int, answer: bytes | None = None) -> tuple[Any, ...]:
     checks, writes = part.checks, part.writes
-    check_counts(len(checks), len(writes))
+    LARGE.check_counts(len(checks), len(writes))
     names = dict.fromkeys([name for name, _ in (*checks, *writes)])
     positions = {name: position for position, name in enumerate(names)}
     numbered = [(positions[name], *check) for name, check in checks]
@@ -452,7 +447,8 @@ def prepare(
     {"transaction"}: another one has locked a document; aborted: the transaction is over.
     """
     fields = _transaction_fields(part, bytes_max)
-    return _encode(Op.PREPARE, None, *fields, id, tuple(map(tuple, part.numbers)), needs=2)
+    needs = _level_of_size(len(part.checks), len(part.writes))
+    return _encode(Op.PREPARE, None, *fields, id, tuple(map(tuple, part.numbers)), needs=needs)
 
 
 def decide(
@@ -485,7 +481,7 @@ def decide(
         tuple(groups),
         tuple(results),
         refusal,
-        needs=2,
+        needs=_level_of_size(len(part.checks), max(len(part.writes), len(results))),
     )
 
 
@@ -1128,9 +1124,16 @@ def refuse_early(command: bytes, level: int) -> None:
         TooLarge: it is longer than any may be.
     """
     if len(command) > COMMAND_BYTES_MAX:
-        raise TooLarge("what is to be written at once", limit=COMMAND_BYTES_MAX, came=len(command))
+        bytes_max = limits_at(level).command_bytes if _is_of_transaction(command) else COMMAND_BYTES_MAX
+        if len(command) > bytes_max:
+            raise TooLarge("what is to be written at once", limit=bytes_max, came=len(command))
     if command[2] > level and command[1] != Op.RAISE_LEVEL:
         raise UpgradeUnfinished(command[2], level)
+
+
+def _is_of_transaction(command: bytes) -> bool:
+    inner = unguarded(command) if command[1] == Op.GUARDED else command
+    return inner[1] in (Op.TRANSACTION, Op.PREPARE, Op.DECIDE)
 
 
 _LEVEL_BYTES: Final = tuple(bytes((level,)) for level in range(LEVEL_MAX + 1))

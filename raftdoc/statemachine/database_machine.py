@@ -16,7 +16,7 @@ from raftdoc.document import JsonValue
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import Fatal, Moved, NotFound
 from raftdoc.ids import REVISION_ORDINAL_BITS, Index
-from raftdoc.limits import APPLY_WORK_BYTES_MAX, ENTRY_BYTES_MAX, LONG_COMMAND_US
+from raftdoc.limits import APPLY_WORK_BYTES_MAX, ENTRY_BYTES_MAX, KIB, LONG_COMMAND_US
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.change_log import DEFAULT_BOUNDS as DEFAULT_CHANGE_BOUNDS
@@ -46,6 +46,7 @@ from raftdoc.statemachine.effort import (
     ENDLESS,
     INDEX_ENTRY,
     JUDGEMENT,
+    READ_BYTES_PER_US,
     TakesLong,
     effort_of_updates,
 )
@@ -83,12 +84,16 @@ from raftdoc.statemachine.service import (
     spread_of,
 )
 from raftdoc.statemachine.staging import Ahead, Locked, Staged, load_number, load_progress, state_format
+from raftdoc.statemachine.transaction_commands import Transaction
+from raftdoc.statemachine.transaction_limits import LARGE_LEVEL
 from raftdoc.statemachine.unique_lookup import Lookup, look_up
 from raftdoc.statemachine.update_commands import Modify
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX
 from raftdoc.storage.engine import Engine, EngineBusy, EngineReads
 from raftdoc.storage.keyspace import GroupKeys, prefix_stop
 
+SEALED_KEYS_MIN: Final = 2000
+"""The thread that has worked out an entry with this many changes also makes the batch for the engine."""
 SWEEP_PER_ENTRY_MAX: Final = 256
 """The number of keys of dropped collections and indexes that each entry of commands removes in addition."""
 
@@ -96,11 +101,14 @@ SWEEP_PER_ENTRY_MAX: Final = 256
 _WITH_SIZE: Final = frozenset((Op.CREATE_MANY, Op.WRITE_MANY, Op.TRANSACTION, Op.PREPARE, Op.DECIDE))
 """The commands whose number of documents `bulk_size` knows."""
 _OF_MANY_DOCUMENTS: Final = _WITH_SIZE - {Op.CREATE_MANY} | {Op.GUARDED, Op.BUILD_INDEX}
+_SHARING_BYTES_MAX: Final = 8 * KIB
+"""A transaction of up to this size shares its entry with other commands."""
 _WITH_OLD: Final = frozenset((Op.PUT, Op.PUT_IF, Op.DELETE))
 """The commands that end one document, whatever it holds."""
 _FINISH_WEIGHT_MIN: Final = ENTRY_BYTES_MAX * 2 * ATOMIC_STEPS_MAX >> REVISION_ORDINAL_BITS
 """With this weight, the FINISH commands of an entry use at most half of its positions in the change log. It does not
-depend on the transaction, because a new leader may not have applied the PREPARE yet."""
+depend on the transaction, because a new leader may not have applied the PREPARE yet. One with more writes than
+ATOMIC_STEPS_MAX weighs more by its bytes."""
 
 
 def _effort_in(collection: Collection, command: bytes, document_count: int, update_count: int) -> int:
@@ -237,7 +245,8 @@ class DatabaseMachine:
                     raise
                 # The slice is dropped, with everything that it did for this entry.
                 return self._apply(entries[: len(outcomes)])
-        target.finish()
+        if not staged.is_sealed:
+            target.finish()
         try:
             self._engine.write(staged.changes)
         except EngineBusy:
@@ -249,7 +258,7 @@ class DatabaseMachine:
 
     def _is_full(self, staged: Staged) -> bool:
         # An entry that was worked out beside the loop also exceeds this limit, and is applied alone.
-        if staged.effort >= self._effort_max // 4:
+        if staged.is_sealed or staged.effort >= self._effort_max // 4:
             return True
         return self._changes_max is not None and len(staged.changes) >= self._changes_max
 
@@ -258,12 +267,14 @@ class DatabaseMachine:
         changes.
 
         A small change of a large document takes as long as the document. So does its replacement or its deletion, if
-        the change log keeps old documents. A bulk has an entry of its own, and so has the step of a build. A FINISH
-        does the writes of its PREPARE.
+        the change log keeps old documents. A bulk has an entry of its own, and so have the step of a build and a long
+        transaction. A FINISH does the writes of its PREPARE.
         """
         op, size = command[1], len(command)
         if op == Op.FENCED:
             return max(size, self.weight(unfenced(command)))
+        if op == Op.TRANSACTION and size <= _SHARING_BYTES_MAX and self._progress.feature_level >= LARGE_LEVEL:
+            return size + self._bytes_of_writes(Transaction(*msgpack.unpackb(command)))
         if op in _OF_MANY_DOCUMENTS or (op == Op.CREATE_MANY and self.estimate(command)):
             return max(size, ENTRY_BYTES_MAX)
         if size >= ENTRY_BYTES_MAX:
@@ -287,6 +298,12 @@ class DatabaseMachine:
         collection = self._collections.get(name)
         stored = None if collection is None else self._engine.get(collection.prefix + id_key)
         return size + len(stored or b"")
+
+    def _bytes_of_writes(self, fields: Transaction) -> int:
+        """Estimate the size of the documents that a transaction changes. Apply puts off what does not fit."""
+        collections = [self._collections.get(name) for name in fields.collections]
+        means = [0 if each is None else each.document_bytes // max(1, each.document_count) for each in collections]
+        return sum([means[number] for number, _ in fields.writes])
 
     def estimate(self, command: bytes) -> int:
         """Return the effort of a bulk that takes long to apply (see `effort`), or 0 for any other command."""
@@ -316,7 +333,11 @@ class DatabaseMachine:
 
     def _apply_in_order(self, target: DatabaseSlice, entry: Entry) -> list[Outcome]:
         outcomes = self._apply_entry(target, entry)
-        target.staged.put_in_order()
+        staged = target.staged
+        staged.put_in_order()
+        if len(staged.changes) >= SEALED_KEYS_MIN:
+            target.finish()
+            staged.changes, staged.is_sealed = self._engine.seal(staged.changes), True
         return outcomes
 
     def _slice(self, effort_max: int | None = None) -> DatabaseSlice:
@@ -345,6 +366,7 @@ class DatabaseMachine:
         target.staged.begin(entry)
         if not holds_commands(entry):
             return []
+        target.staged.afford(len(entry.payload) // READ_BYTES_PER_US)
         self._requests.forget(target.staged)
         forget_ended(target.staged)
         if target.log is not None:

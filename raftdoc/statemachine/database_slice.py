@@ -20,6 +20,7 @@ from raftdoc.statemachine.changes import (
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.dispatch import Command, Handler
+from raftdoc.statemachine.filter_index import FilterIndex
 from raftdoc.statemachine.guards import Guards
 from raftdoc.statemachine.index_records import CollectionIndex
 from raftdoc.statemachine.outcome import Outcome
@@ -121,7 +122,7 @@ class DatabaseSlice:
         self._change_bounds = change_bounds
         self.guards: Guards | None = None
         """The guards of the current command, if its sender may not write all documents."""
-        self.conditions: dict[str, list[tuple[bytes, Filter | None]]] = {}
+        self.conditions: dict[str, FilterIndex[tuple[bytes, Filter | None]]] = {}
         """What `locks.conditions_in` has read, by collection."""
         self.writer: ChangeWriter | None = None
         """The log for changes. None: they are not logged."""

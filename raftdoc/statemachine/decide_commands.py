@@ -24,6 +24,7 @@ from raftdoc.storage.keyspace import KeyKind
 def decide(target: DatabaseSlice, command: Command) -> Outcome:
     *transaction, id, numbers, groups, results, refusal = command
     staged = target.staged
+    staged.afford(len(results))
     if refusal is not None:
         # Another group has refused its part. The key remembers that, unless it remembers a commit.
         code, data = refusal

@@ -21,6 +21,8 @@ CHANGE: Final = 2
 """Writing it to the change log."""
 BYTES_PER_US: Final = 20
 """Decoding, changing and encoding a stored document, in bytes per microsecond."""
+READ_BYTES_PER_US: Final = 400
+"""Reading a stored value, or decoding an entry of the log."""
 TESTS_PER_US: Final = 4
 """Conditions or operators on one element of an array, per microsecond."""
 PARSED_VALUE: Final = 5

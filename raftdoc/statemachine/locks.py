@@ -20,6 +20,7 @@ without open transactions never come here: their commands have other handlers (`
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -30,13 +31,14 @@ from raftdoc.errors import InvalidRequest
 from raftdoc.query.filters.filter import Filter, parse_filter
 from raftdoc.query.spec_size import SHORT
 from raftdoc.statemachine.changes import REPLACE
-from raftdoc.statemachine.changes_since import concerns
+from raftdoc.statemachine.changes_since import matches, parsed
 from raftdoc.statemachine.checks import CheckKind
 from raftdoc.statemachine.collection import DOCUMENT_HEADER
 from raftdoc.statemachine.commands import Op
 from raftdoc.statemachine.database_slice import ABOUT_ONE_DOCUMENT, DatabaseSlice
 from raftdoc.statemachine.dispatch import Command, Handler
-from raftdoc.statemachine.effort import BYTES_PER_US, effort_of_parsing
+from raftdoc.statemachine.effort import BYTES_PER_US, DOCUMENT, ENDLESS, PARSED_UPDATE, effort_of_parsing
+from raftdoc.statemachine.filter_index import LEVEL, FilterIndex
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import LOCKED, Refused, Undecided
 from raftdoc.statemachine.service import EVERYTHING
@@ -58,9 +60,14 @@ FORGET_EACH_ENTRIES: Final = 16
 """How many entries of the log pass before ended transactions are looked for again. The search goes over all that were
 deleted since the last compaction."""
 FORGET_AT_ONCE_MAX: Final = 2048
+TESTS_MAX: Final = 1_000_000
+"""Of documents by conditions, for one command. From level 3 on, a command that needs more waits as for a lock."""
 
 Document = tuple[str, bytes]
 """The collection and the id key."""
+Conditions = FilterIndex[tuple[bytes, Filter | None]]
+"""Filters with their transactions."""
+NO_CONDITIONS: Final = Conditions((), 0)
 
 
 class Lock(NamedTuple):
@@ -129,6 +136,7 @@ def lock_of(staged: Staged, document: Document) -> Lock | None:
 
 def locks_in(staged: Staged, collection: str) -> list[tuple[bytes, Lock]]:
     """Return all locked documents of a collection, by id key."""
+    staged.afford(DOCUMENT * sum([len(locked.documents) for locked in staged.prepared.values()]))
     documents = {document for locked in staged.prepared.values() for document in locked.documents}
     found = []
     for document in sorted(document for document in documents if document[0] == collection):
@@ -138,19 +146,20 @@ def locks_in(staged: Staged, collection: str) -> list[tuple[bytes, Lock]]:
     return found
 
 
-def conditions_in(target: DatabaseSlice, collection: str) -> list[tuple[bytes, Filter | None]]:
+def conditions_in(target: DatabaseSlice, collection: str) -> Conditions:
     """Return the conditions about a collection, with their transactions."""
     staged = target.staged
     if not staged.progress.condition_count:
-        return []
-    known = target.conditions.get(collection)
-    if known is None:
-        prefix = staged.keys.lock_prefix(KeyKind.CONDITION, collection)
-        known = target.conditions[collection] = []
+        return NO_CONDITIONS
+    known, level = target.conditions.get(collection), staged.progress.feature_level
+    # Safety: replicas cut their slices differently, so what is kept in one must not decide anything.
+    if known is None or known.level != level:
+        prefix, found = staged.keys.lock_prefix(KeyKind.CONDITION, collection), []
         for id in sorted(id for id, locked in staged.prepared.items() if collection in locked.conditions):
             filters = staged.get(prefix + id)
             assert filters is not None, (collection, id)
-            known += [(id, _filter_of(staged, filter)) for filter in msgpack.unpackb(filters)]
+            found += [(filter, (id, _filter_of(staged, filter))) for filter in msgpack.unpackb(filters)]
+        known = target.conditions[collection] = FilterIndex(found, level)
     return known
 
 
@@ -167,20 +176,24 @@ def judge_beside_locks(target: DatabaseSlice, fields: Transaction) -> None:
     Raises:
         Undecided: one of them does.
     """
+    staged, queries = target.staged, dict[str, list[tuple[bytes | None, tuple[bytes, Filter | None]]]]()
+    staged.afford(DOCUMENT * len(fields.checks))
     for number, kind, subject, *_ in fields.checks:
         name = fields.collections[number]
         if kind != CheckKind.SINCE:
-            lock = lock_of(target.staged, (name, subject))
+            lock = lock_of(staged, (name, subject))
             if lock is not None and lock.revision:
                 raise _met(target, lock.holders[0])
             continue
-        try:
-            filter = _filter_of(target.staged, subject)
-        except InvalidRequest:
-            # The judge refuses it, with the reason.
-            continue
-        for id_key, lock in locks_in(target.staged, name):
-            if lock.revision and _concerns(target, filter, stored(target, (name, id_key)), lock.document):
+        # The judge refuses a filter that is not valid, with the reason.
+        with suppress(InvalidRequest):
+            filter = _filter_of(staged, subject)
+            queries.setdefault(name, []).append((subject, (b"", filter)))
+    tests = _Tests(staged)
+    for name, filters in queries.items():
+        conditions = FilterIndex(filters, staged.progress.feature_level)
+        for id_key, lock in locks_in(staged, name):
+            if lock.revision and tests.holder(conditions, stored(target, (name, id_key)), lock.document) is not None:
                 raise _met(target, lock.holders[0])
 
 
@@ -190,19 +203,20 @@ def write_beside_locks(target: DatabaseSlice, documents: Collection[Document], w
     Raises:
         Undecided: one of them is locked, or a condition is about it as it was or as it would be.
     """
+    target.staged.afford(DOCUMENT * len(documents))
     for document in documents:
         lock = lock_of(target.staged, document)
         if lock is not None:
             raise _met(target, lock.holders[0])
-    watched = [document for document in documents if conditions_in(target, document[0])]
+    watched = [document for document in documents if conditions_in(target, document[0]).values]
     if not watched:
         return write()
     before = [(document, stored(target, document)) for document in watched]
     savepoint = target.savepoint()
-    outcome = write()
+    outcome, tests = write(), _Tests(target.staged)
     for document, old in before:
         new = stored(target, document)
-        holder = None if new == old else _holder(target, document[0], old, new)
+        holder = None if new == old else tests.holder(conditions_in(target, document[0]), old, _body(new))
         if holder is not None:
             target.roll_back(savepoint)
             raise _met(target, holder)
@@ -211,7 +225,9 @@ def write_beside_locks(target: DatabaseSlice, documents: Collection[Document], w
 
 def is_held(target: DatabaseSlice, document: Document, old: bytes) -> bool:
     """Return whether a stored document may not be removed now."""
-    return lock_of(target.staged, document) is not None or _holder(target, document[0], old, None) is not None
+    if lock_of(target.staged, document) is not None:
+        return True
+    return _Tests(target.staged).holder(conditions_in(target, document[0]), old, None) is not None
 
 
 def beside_locks(handler: Handler[DatabaseSlice]) -> Handler[DatabaseSlice]:
@@ -266,7 +282,7 @@ def _concerned(target: DatabaseSlice, name: str, id_before: int | None) -> bytes
     collection, locks = target.collection(name), locks_in(target.staged, name)
     is_closed = target.service is not None and name in target.service.closed
     if is_closed or (None if collection is None else collection.id) != id_before:
-        holders = [lock.holders[0] for _, lock in locks] + [holder for holder, _ in conditions_in(target, name)]
+        holders = [lock.holders[0] for _, lock in locks] + [holder for holder, _ in conditions_in(target, name).values]
         return holders[0] if holders else None
     if collection is None or collection.rules is None:
         return None
@@ -310,25 +326,34 @@ def _documents_of(command: Command) -> Collection[Document]:
     return dict.fromkeys([(name[number], step[1]) for number, step in fields[2]])
 
 
-def _holder(target: DatabaseSlice, collection: str, old: bytes | None, new: bytes | None) -> bytes | None:
-    """Return the transaction that has a condition about a change between two stored values."""
-    body = None if new is None else new[DOCUMENT_HEADER.size :]
-    for holder, filter in conditions_in(target, collection):
-        if _concerns(target, filter, old, body):
-            return holder
-    return None
+class _Tests:
+    """Counts the tests of one command."""
+
+    def __init__(self, staged: Staged) -> None:
+        self._staged = staged
+        self._left = TESTS_MAX if staged.progress.feature_level >= LEVEL else ENDLESS
+
+    def holder(self, conditions: Conditions, old: bytes | None, new: bytes | None) -> bytes | None:
+        """Return the transaction of a condition that matches the stored value or the new document."""
+        if not conditions.values:
+            return None
+        effort = DOCUMENT + (len(old or b"") + len(new or b"")) // BYTES_PER_US
+        self._staged.spend(effort)
+        documents = parsed(_body(old), new)
+        for holder, filter in conditions.candidates(documents):
+            self._staged.spend(effort)
+            self._left -= 1
+            if self._left < 0 or matches(filter, documents):
+                return holder
+        return None
 
 
-def _concerns(target: DatabaseSlice, filter: Filter | None, old: bytes | None, new: bytes | None) -> bool:
-    """Return whether a filter matches the stored value or the new document."""
-    for document in (old, new):
-        if document is not None:
-            target.staged.spend(len(document) // BYTES_PER_US)
-    return concerns(filter, None if old is None else old[DOCUMENT_HEADER.size :], new)
+def _body(stored: bytes | None) -> bytes | None:
+    return None if stored is None else stored[DOCUMENT_HEADER.size :]
 
 
 def _filter_of(staged: Staged, condition: bytes | None) -> Filter | None:
-    staged.spend(effort_of_parsing(condition))
+    staged.spend(PARSED_UPDATE + effort_of_parsing(condition))
     return None if condition is None else parse_filter(orjson.loads(condition), "/filter", limits=SHORT)
 
 

@@ -44,6 +44,9 @@ from raftdoc.storage.keyspace import KeyKind
 ABORTED: Final = "aborted"
 """The code for a transaction that ended without a commit, or whose time is over. It can never be done any more."""
 
+LOCK_EFFORT: Final = 10
+"""Releasing one lock: see `effort`."""
+
 Numbers = tuple[Sequence[int], Sequence[int]]
 """The positions of the checks and of the writes of one group in the whole request."""
 
@@ -144,6 +147,8 @@ def finish(target: DatabaseSlice, command: Command) -> Outcome:
     _, _, _, id, is_committed = command
     staged = target.staged
     progress, keys = staged.progress, staged.keys
+    if (locked := staged.prepared.get(id)) is not None:
+        staged.afford(LOCK_EFFORT * len(locked.documents))
     decision, prepared = keys.transaction(KeyKind.DECISION, id), keys.transaction(KeyKind.PREPARED, id)
     waiting = staged.get(prepared)
     if waiting is not None:

@@ -182,6 +182,7 @@ class Staged:
         "freed_bytes",
         "index",
         "index_bytes",
+        "is_sealed",
         "kept",
         "keys",
         "ordinal",
@@ -204,6 +205,8 @@ class Staged:
         self.keys = keys
         self.progress = progress.copy()
         self.changes: Changes = {}
+        self.is_sealed = False
+        """The changes are complete: see `Engine.seal`."""
         self.foreseen: list[bytes] = []
         """The keys that `get` will probably need next, in this order."""
         self.fetched: dict[bytes, bytes | None] = {}

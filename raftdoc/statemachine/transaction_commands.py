@@ -19,9 +19,12 @@ from raftdoc.statemachine.checks import Check, CheckKind
 from raftdoc.statemachine.collection import stored_document
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.dispatch import Command
-from raftdoc.statemachine.effort import effort_of_change, effort_of_parsing
+from raftdoc.statemachine.document_writes import check_room
+from raftdoc.statemachine.effort import DOCUMENT, PARSED_UPDATE, READ_BYTES_PER_US, effort_of_change, effort_of_parsing
+from raftdoc.statemachine.index_room import check_index_room
 from raftdoc.statemachine.outcome import Outcome
-from raftdoc.statemachine.update_commands import LIMIT_OF_ATOMIC, Run, do_all
+from raftdoc.statemachine.transaction_limits import LARGE_LEVEL, limits_at
+from raftdoc.statemachine.update_commands import Run, do_all
 from raftdoc.statemachine.update_steps import EncodedChange, Step, stored_reason
 
 CONFLICT: Final = "transaction_conflict"
@@ -46,6 +49,10 @@ class Transaction(NamedTuple):
 
 def transact(target: DatabaseSlice, command: Command) -> Outcome:
     fields = Transaction(*command)
+    if target.staged.progress.feature_level >= LARGE_LEVEL:
+        # Short transactions share an entry.
+        check_room(target)
+        check_index_room(target.staged)
     runs = begin(target, fields)
     refusal = judge(target, fields)
     if refusal is not None:
@@ -58,13 +65,15 @@ def transact(target: DatabaseSlice, command: Command) -> Outcome:
 
 def begin(target: DatabaseSlice, fields: Transaction) -> list[Run]:
     """Return a run for each collection. From now on, what is read counts for the limits."""
+    target.staged.afford(DOCUMENT * (len(fields.checks) + len(fields.writes)))
     return [Run(target, name, fields.changes, bytes_max=fields.bytes_max) for name in fields.collections]
 
 
 def do_writes(target: DatabaseSlice, fields: Transaction, runs: Sequence[Run]) -> Outcome:
     """Do all writes, or nothing."""
     steps = [(runs[collection], step) for collection, step in fields.writes]
-    outcome, _ = do_all(target, steps, None, level=fields.level, skips_missing=fields.skips_missing)
+    limits = limits_at(target.staged.progress.feature_level)
+    outcome, _ = do_all(target, steps, None, level=fields.level, skips_missing=fields.skips_missing, limits=limits)
     return outcome
 
 
@@ -72,17 +81,18 @@ def judge(target: DatabaseSlice, fields: Transaction) -> Outcome | None:
     """Return the refusal that names all failed checks. None: all checks passed."""
     staged = target.staged
     failed, queries = set[int](), []
-    stop_bytes = staged.work_bytes + LIMIT_OF_ATOMIC.work_bytes
+    bytes_max = limits_at(staged.progress.feature_level).work_bytes
+    stop_bytes = staged.work_bytes + bytes_max
     for position, (collection, *check) in enumerate(fields.checks):
         name, (kind, subject, argument, *_) = fields.collections[collection], check
         try:
             if kind == CheckKind.SINCE:
-                staged.spend(effort_of_parsing(subject))
+                staged.spend(PARSED_UPDATE + effort_of_parsing(subject))
                 queries.append(query_of(position, name, subject, dict(argument).get(staged.keys.group)))
             elif not _holds(target, name, check):
                 failed.add(position)
             if staged.work_bytes > stop_bytes:
-                raise TooLarge("what the checks of a transaction read", limit=LIMIT_OF_ATOMIC.work_bytes)
+                raise TooLarge("what the checks of a transaction read", limit=bytes_max)
         except InvalidRequest as error:
             reason = stored_reason(error, fields.level) | {"pointer": f"/checks/{position}{error.pointer or ''}"}
             return Outcome(error.code, data=reason, time_ms=staged.time_ms)
@@ -95,6 +105,7 @@ def _holds(target: DatabaseSlice, name: str, check: Sequence[Any]) -> bool:
     kind, id_key, argument = check
     collection = target.collection(name)
     stored = None if collection is None else target.staged.get(collection.prefix + id_key)
+    target.staged.spend(DOCUMENT + len(stored or b"") // READ_BYTES_PER_US)
     if kind == CheckKind.REVISION:
         return bool((0 if stored is None else stored_document(stored).revision) == argument)
     assert kind == CheckKind.FILTER, kind

@@ -18,7 +18,7 @@ class TransactionLimits(NamedTuple):
     byte_count: int
     """Of the documents and changes that it brings."""
     command_bytes: int
-    """Of these with all ids and checks. A command is one entry, which has to fit a frame and a peer's queue."""
+    """Of these with all ids and checks. It has to leave others room in UNCOMMITTED_BYTES_MAX_GROUP."""
     work_bytes: int
     """Of the stored documents that its writes read or write in one group. Its checks may read as much."""
     key_count: int
@@ -34,6 +34,9 @@ class TransactionLimits(NamedTuple):
             raise TooLarge("a transaction", limit=self.write_count, unit="writes", came=write_count)
         if check_count > self.check_count:
             raise TooLarge("a transaction", limit=self.check_count, unit="checks", came=check_count)
+
+    def has_room(self, check_count: int, write_count: int) -> bool:
+        return write_count <= self.write_count and check_count <= self.check_count
 
     def check_bytes(self, byte_count: int) -> None:
         """Raises: TooLarge: the writes of a transaction are too long."""
@@ -53,7 +56,7 @@ LARGE: Final = TransactionLimits(
     write_count=100_000,
     check_count=200_000,
     byte_count=32 * MIB,
-    command_bytes=48 * MIB,
+    command_bytes=40 * MIB,
     work_bytes=64 * MIB,
     key_count=500_000,
 )

@@ -10,7 +10,7 @@ import orjson
 from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import InvalidRequest, PatchConflict, TooLarge
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB
-from raftdoc.statemachine.atomic_limit import TOO_MANY_KEYS, keys_max
+from raftdoc.statemachine.atomic_limit import keys_max, too_many_bytes, too_many_keys
 from raftdoc.statemachine.changes import DELETE, INSERT, REPLACE, UPDATE
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, revision_of
 from raftdoc.statemachine.commands import Op
@@ -22,6 +22,7 @@ from raftdoc.statemachine.effort import ENDLESS, effort_of_change, effort_of_par
 from raftdoc.statemachine.index_room import check_index_room, has_index_room
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import Refused, Undecided
+from raftdoc.statemachine.transaction_limits import TransactionLimits
 from raftdoc.statemachine.update_changes import Change
 from raftdoc.statemachine.update_steps import (
     DEFERRED,
@@ -38,7 +39,6 @@ from raftdoc.statemachine.update_steps import (
     StepResult,
     creates_document,
     encode_results,
-    reason_of,
     stored_reason,
 )
 
@@ -71,12 +71,7 @@ LIMIT_OF_CHUNK: Final = WriteLimit(2 * MIB, STALE)
 """For an update by filter. The remaining documents are examined again, and come with the next chunk."""
 LIMIT_OF_BULK: Final = WriteLimit(2 * ATOMIC_BATCH_BYTES_MAX, NO_ROOM)
 """At level 1."""
-LIMIT_OF_ATOMIC: Final = WriteLimit(
-    2 * ATOMIC_BATCH_BYTES_MAX,
-    StepResult(
-        "too_large", 0, 0, reason_of(TooLarge("what an atomic command writes", limit=2 * ATOMIC_BATCH_BYTES_MAX))
-    ),
-)
+LIMIT_OF_ATOMIC: Final = WriteLimit(2 * ATOMIC_BATCH_BYTES_MAX, too_many_bytes(2 * ATOMIC_BATCH_BYTES_MAX))
 
 
 class Written(NamedTuple):
@@ -362,12 +357,19 @@ def do_all(
     *,
     level: int,
     skips_missing: bool = False,
+    limits: TransactionLimits | None = None,
 ) -> tuple[Outcome, list[StepResult]]:
-    """Do all steps, or nothing. If nothing, the last result is of the refused step, and the outcome has its reason."""
+    """Do all steps, or nothing. If nothing, the last result is of the refused step, and the outcome has its reason.
+
+    `limits` are those of a transaction. None: those of an atomic bulk.
+    """
+    limit, key_count = LIMIT_OF_ATOMIC, keys_max(level)
+    if limits is not None:
+        limit, key_count = WriteLimit(limits.work_bytes, too_many_bytes(limits.work_bytes)), limits.key_count
     savepoint = target.savepoint()
     mode = Mode.ORDERED_PAST_MISSING if skips_missing else Mode.ORDERED
     try:
-        results = _do_steps(steps, mode=mode, limit=LIMIT_OF_ATOMIC, keys_max=keys_max(level), is_atomic=True)
+        results = _do_steps(steps, mode=mode, limit=limit, keys_max=key_count, is_atomic=True)
     except Undecided:
         target.roll_back(savepoint)
         raise
@@ -411,7 +413,7 @@ def _do_steps(
         has_room = run.work_bytes < limit.work_bytes and (run.has_index_room or is_atomic)
         result = run.do(step)[0] if has_room else limit.rest
         if run.work_keys > keys_max:
-            result = TOO_MANY_KEYS
+            result = too_many_keys(keys_max)
         results.append(result)
         if mode != Mode.UNORDERED and not mode.goes_on(result.code):
             break

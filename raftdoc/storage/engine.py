@@ -73,6 +73,13 @@ class Engine(Protocol):
         """Return the value of each key, in their order: for RocksDB half the work of as many `get`."""
         ...
 
+    def seal(self, changes: Changes) -> Changes:
+        """Return the same changes, which `write` takes in less time. They must not be changed any more.
+
+        This does not touch the state, and may run in any thread.
+        """
+        ...
+
     def write(self, changes: Changes) -> None:
         """Apply all changes at once, or none.
 

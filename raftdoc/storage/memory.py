@@ -103,6 +103,9 @@ class MemoryEngine:
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         return [self.get(key) for key in keys]
 
+    def seal(self, changes: Changes) -> Changes:
+        return changes
+
     def write(self, changes: Changes) -> None:
         if self.busy_writes > 0:
             self.busy_writes -= 1

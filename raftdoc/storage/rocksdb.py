@@ -282,6 +282,30 @@ class RocksSnapshot:
         return self._iterator
 
 
+def _batch_of(changes: Changes) -> WriteBatch:
+    batch = WriteBatch(True)
+    put = batch.put
+    for key, value in changes.items():
+        if value is None:
+            batch.delete(key)
+        else:
+            put(key, value)
+    return batch
+
+
+class _Sealed(dict[bytes, bytes | None]):
+    """Changes with their batch. To fill it takes longer than to write it, and lets other threads run."""
+
+    def __init__(self, changes: Changes) -> None:
+        super().__init__(changes)
+        self._batch: WriteBatch | None = _batch_of(changes)
+
+    def take_batch(self) -> WriteBatch:
+        """Return the batch. A write uses it up, also one that is refused."""
+        batch, self._batch = self._batch, None
+        return _batch_of(self) if batch is None else batch
+
+
 class RocksEngine:
     """See Engine."""
 
@@ -338,14 +362,11 @@ class RocksEngine:
             values: list[bytes | None] = self._db.get(list(keys))  # type: ignore[assignment]  # a list for a list
             return values
 
+    def seal(self, changes: Changes) -> Changes:
+        return _Sealed(changes)
+
     def write(self, changes: Changes) -> None:
-        batch = WriteBatch(True)
-        put = batch.put
-        for key, value in changes.items():
-            if value is None:
-                batch.delete(key)
-            else:
-                put(key, value)
+        batch = changes.take_batch() if isinstance(changes, _Sealed) else _batch_of(changes)
         try:
             with self._translated:
                 self._db.write(batch, self._write_options)

@@ -28,6 +28,7 @@ SMALL = HttpSettings(
     bulk_bytes_max=1 << 20,
     bulk_documents_max=1000,
     atomic_bytes_max=128 * 1024,
+    transaction_bytes_max=128 * 1024,
     linger_s_max=5,
 )
 

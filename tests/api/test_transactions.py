@@ -121,7 +121,7 @@ async def test_body_may_be_as_large_as_an_atomic_bulk_and_no_larger(stock: Api) 
     large = {"collection": "orders", "insert": {"text": text}}
     assert (await commit(stock, writes=[large])).status == 200
     answer = await commit(stock, writes=[large] * 3)
-    assert (answer.status, answer.json()["limit"]) == (413, SMALL.atomic_bytes_max)
+    assert (answer.status, answer.json()["limit"]) == (413, SMALL.transaction_bytes_max)
 
 
 async def test_lookup_of_its_key_tells_what_became_of_it(stock: Api) -> None:

@@ -39,6 +39,7 @@ from raftdoc.errors import (
 )
 from raftdoc.ids import NodeId
 from raftdoc.limits import ATOMIC_BATCH_BYTES_MAX, MIB, NS_PER_S
+from raftdoc.statemachine import transaction_limits
 from raftdoc.statemachine.outcome import Idempotency
 from raftdoc.statemachine.requests import RequestBounds
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX
@@ -506,8 +507,8 @@ async def test_an_out_goes_on_if_another_attempt_was_refused_under_the_key_of_it
 
 
 async def test_a_step_of_an_out_that_is_too_large_is_divided(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("outputs.replacing", "writes.bulk"):
-        monkeypatch.setattr(f"raftdoc.database.{module}.ATOMIC_BATCH_BYTES_MAX", 20)
+    monkeypatch.setattr("raftdoc.database.outputs.replacing.ATOMIC_BATCH_BYTES_MAX", 20)
+    monkeypatch.setattr(transaction_limits, "LARGE", transaction_limits.LARGE._replace(byte_count=20))
     made = [{"_id": id} for id in "abc"]
 
     async def be_overtaken() -> None:
@@ -522,16 +523,16 @@ async def test_a_step_of_an_out_that_is_too_large_is_divided(world: World, monke
 @pytest.mark.parametrize("at", range(1, 4))
 @pytest.mark.parametrize(
     "limit",
-    [("database.writes.bulk.ATOMIC_BATCH_BYTES_MAX", 20), ("statemachine.atomic_limit.ATOMIC_KEYS_MAX", 1)],
+    [{"byte_count": 20}, {"key_count": 1}],
     ids=["before the log", "at apply"],
 )
 async def test_a_step_of_a_merge_that_is_too_large_is_divided_and_done_once(
-    world: World, monkeypatch: pytest.MonkeyPatch, limit: tuple[str, int], at: int, is_done: bool
+    world: World, monkeypatch: pytest.MonkeyPatch, limit: dict[str, int], at: int, is_done: bool
 ) -> None:
     stage, made = {"$merge": {"into": "report", "whenMatched": ADD}}, [{"_id": id, "n": 1} for id in "abc"]
     await write(world, {"$out": "report"}, made)
     with monkeypatch.context() as patch:
-        patch.setattr(f"raftdoc.{limit[0]}", limit[1])
+        patch.setattr(transaction_limits, "LARGE", transaction_limits.LARGE._replace(**limit))
         with pytest.raises(DeadlineExceeded):
             await write(world, stage, made, key="k", store=Shaky(world.database("n1"), at, lose, is_done=is_done))
     await write(world, stage, made, key="k")

@@ -12,6 +12,7 @@ from writing_outputs import write
 from raftdoc.database.outputs.merging import Merging
 from raftdoc.database.store import get
 from raftdoc.limits import KIB
+from raftdoc.statemachine import transaction_limits
 
 APPEND = [{"$set": {"v": {"$concat": ["$v", "$$new.v"]}}}]
 CASES = {
@@ -37,7 +38,7 @@ async def test_a_retry_that_meets_the_writes_of_its_first_attempt_succeeds(
         await write(world, stage, made, key="key")
         return await step(*arguments)
 
-    monkeypatch.setattr("raftdoc.database.writes.bulk.ATOMIC_BATCH_BYTES_MAX", 700 * KIB)
+    monkeypatch.setattr(transaction_limits, "LARGE", transaction_limits.LARGE._replace(byte_count=700 * KIB))
     async with World(1) as world:
         await world.database("n1").create_database(world.request(), "shop", options)
         if old is not None:

@@ -46,7 +46,7 @@ from raftdoc.node.proposals import Hold
 from raftdoc.query.reads.answers import aggregate_work, find_work
 from raftdoc.query.reads.asked import Asked
 from raftdoc.query.reads.requests import parse_aggregate, parse_find
-from raftdoc.statemachine import checks, commands, update_commands, update_steps
+from raftdoc.statemachine import checks, commands, transaction_limits, update_steps
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.requests import PART_MARK, RequestBounds
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, ChangeKind, Mode
@@ -411,7 +411,7 @@ async def test_hidden_documents_are_looked_for_a_few_at_a_time_and_not_for_too_m
 
     monkeypatch.setattr(database._reads, "get_later", get)
     with pytest.raises(TooLarge):
-        await commit(checks.CHECKS_MAX + 1)
+        await commit(transaction_limits.LARGE.check_count + 1)
     assert under_way == [0]
     await commit(100)
     assert 0 < max(under_way) <= 64
@@ -670,8 +670,7 @@ async def test_an_ordered_bulk_of_large_documents_takes_several_transactions(
     world: World, key: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is too much for one is no fault of a line."""
-    small = update_commands.LIMIT_OF_ATOMIC._replace(work_bytes=70)
-    monkeypatch.setattr(update_commands, "LIMIT_OF_ATOMIC", small)
+    monkeypatch.setattr(transaction_limits, "LARGE", transaction_limits.LARGE._replace(work_bytes=70))
     items = [add(name, 1).item for name in NAMES * 2]
     for is_repeated in (False, True) if key else (False,):
         done = await world.database("n1").write_bulk(
@@ -692,8 +691,7 @@ async def test_a_bulk_that_is_not_refused_for_one_of_its_lines_is_refused_as_a_w
         await bulks.write(Request(0), "bank", "orders", lines, mode=Mode.ORDERED, bytes_max=MIB)
 
 
-async def test_a_transaction_has_at_most_as_many_writes_over_all_groups_as_in_one(world: World) -> None:
-    """The home group remembers the results of all. If they were too large for a record, it could not apply them."""
+async def test_an_atomic_bulk_has_at_most_as_many_writes_over_all_groups_as_in_one(world: World) -> None:
     ids = [f"new-{number}" for number in range(ATOMIC_STEPS_MAX + 1)]
     items = [(id, with_id(b"{}", id)) for id in ids]
     with pytest.raises(TooLarge, match="4096 writes"):

@@ -23,7 +23,7 @@ from raftdoc.gateway import transactions, write_conflicts
 from raftdoc.gateway.commands.commits import Commits
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
-from raftdoc.limits import LIST_BYTES_MAX, NS_PER_MS, REQUEST_TIMEOUT_MS
+from raftdoc.limits import MIB, NS_PER_MS, REQUEST_TIMEOUT_MS
 from raftdoc.node.parser import Parser
 from raftdoc.statemachine import transaction_limits
 from raftdoc.statemachine.draft import Draft
@@ -40,8 +40,7 @@ MANY = 32
 
 
 def limit(monkeypatch: pytest.MonkeyPatch, **limits: int) -> None:
-    for name in ("SMALL", "LARGE"):
-        monkeypatch.setattr(transaction_limits, name, getattr(transaction_limits, name)._replace(**limits))
+    monkeypatch.setattr(transaction_limits, "LARGE", transaction_limits.LARGE._replace(**limits))
 
 
 @pytest_asyncio.fixture
@@ -1031,13 +1030,27 @@ async def test_an_old_mongoose_is_not_told_to_begin_again_before_its_next_run_is
     assert "Mongoose" in (await other.command(**first(2, number=2)))["errmsg"]
 
 
-async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_many(client: Any, shop: Any) -> None:
-    length = 1_000_000
-    await shop.scans.insert_many([{"image": "x" * length} for _ in range(LIST_BYTES_MAX // length + 2)])
+async def test_a_few_documents_that_are_too_large_together_are_not_told_as_too_many(
+    client: Any, shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit(monkeypatch, work_bytes=2 * MIB)
+    await shop.scans.insert_many([{"image": "x" * 1_000_000} for _ in range(3)])
     async with client.start_session() as session:
         await session.start_transaction()
-        with pytest.raises(OperationFailure, match="4096 documents, or 16 MiB of them"):
+        with pytest.raises(OperationFailure, match="100000 documents, or 2 MiB of them"):
             await shop.scans.delete_many({}, session=session)
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+async def test_a_migration_may_be_larger_than_an_atomic_bulk(client: Any, world: World, parts: int) -> None:
+    await world.database("n1").create_database(world.request(), "shop", {"parts": parts})
+    documents, count = client.shop.documents, transaction_limits.SMALL.write_count + 1
+    await documents.insert_many([{"_id": number, "v": 1} for number in range(count)])
+    lines = [UpdateOne({"_id": -number}, {"$set": {"v": 3}}, upsert=True) for number in range(1, 1002)]
+    async with client.start_session() as session, await session.start_transaction():
+        assert (await documents.update_many({}, {"$set": {"v": 2}}, session=session)).modified_count == count
+        assert (await documents.bulk_write(lines, session=session)).upserted_count == len(lines)
+    assert [await documents.count_documents({"v": v}) for v in (1, 2, 3)] == [0, count, len(lines)]
 
 
 async def test_one_command_may_change_as_many_documents_as_the_limit_says(

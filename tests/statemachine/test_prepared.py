@@ -299,6 +299,17 @@ def test_a_condition_is_judged_by_what_is_already_prepared(runner, is_prepared) 
     assert runner.one(prepare(V, since(runner, {"qty": 8}), writes=[insert("c", qty=3)])).is_ok
 
 
+def test_many_conditions_lock_only_what_they_are_about(runner, monkeypatch) -> None:
+    """With more tests than one for each document, everything would be locked."""
+    monkeypatch.setattr("raftdoc.statemachine.locks.TESTS_MAX", 2)
+    low, high = ([since(runner, {"qty": qty, "of": None}) for qty in range(start, start + 20)] for start in (10, 30))
+    assert runner.one(prepare(T, *low, writes=[insert("a", qty=50)])).is_ok
+    assert runner.one(prepare(U, *high, since(runner, {"qty": 50}), writes=[])).code == "locked"
+    assert runner.one(prepare(U, *high, writes=[insert("b", qty=[1, 12])])).code == "locked"
+    assert runner.one(prepare(U, *high, writes=[insert("b", qty=12, of="bob")])).is_ok
+    assert runner.one(commands.transaction([], [insert(id, qty=12, of="bob") for id in "cde"])).code == "locked"
+
+
 def test_what_a_refused_transaction_asked_of_the_change_log_is_not_done_either(runner) -> None:
     """Else the replicas that have it in memory, and those that read it after a restart, decide differently."""
     assert runner.one(prepare(T, since(runner, {"qty": {"$lt": 3}}), writes=[])).is_ok

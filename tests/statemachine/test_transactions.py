@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from random import Random
 from typing import Any
 
@@ -11,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdoc.document import id_key, with_id
-from raftdoc.errors import NotFound, TooLarge
+from raftdoc.errors import NotFound, TooLarge, UpgradeUnfinished
 from raftdoc.ids import Index
 from raftdoc.limits import ENTRY_BYTES_MAX, TRANSACTION_ANSWER_BYTES_MAX
 from raftdoc.query.indexes.definition import parse_index_definition
@@ -19,6 +20,7 @@ from raftdoc.statemachine import changes_since, checks, commands, update_steps
 from raftdoc.statemachine.checks import CHECKS_MAX, Check
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.outcome import Idempotency, Outcome
+from raftdoc.statemachine.transaction_limits import LARGE
 from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX, ChangeKind, Step, decode_results
 
 from .histories import KEYS, Runner, contents
@@ -167,16 +169,56 @@ def test_a_filter_that_cannot_judge_the_document_refuses_and_says_which(runner: 
 
 def test_number_of_writes_and_of_checks_is_bounded_and_the_bound_is_named() -> None:
     writes, check = [("c", update_steps.delete(INK))], ("c", checks.revision(INK, 0))
-    commands.transaction([check] * CHECKS_MAX, writes * ATOMIC_STEPS_MAX)
-    with pytest.raises(TooLarge, match=f"limit of {ATOMIC_STEPS_MAX} writes: it has"):
-        commands.transaction([], writes * (ATOMIC_STEPS_MAX + 1))
-    with pytest.raises(TooLarge, match=f"limit of {CHECKS_MAX} checks: it has"):
-        commands.transaction([check] * (CHECKS_MAX + 1), writes)
+    commands.refuse_early(commands.transaction([check] * CHECKS_MAX, writes * ATOMIC_STEPS_MAX), 2)
+    for larger in (([], writes * (ATOMIC_STEPS_MAX + 1)), ([check] * (CHECKS_MAX + 1), writes)):
+        commands.refuse_early(commands.transaction(*larger), 3)
+        with pytest.raises(UpgradeUnfinished):
+            commands.refuse_early(commands.transaction(*larger), 2)
+    with pytest.raises(TooLarge, match="limit of 100000 writes: it has"):
+        commands.transaction([], writes * (LARGE.write_count + 1))
+    with pytest.raises(TooLarge, match="limit of 200000 checks: it has"):
+        commands.transaction([check] * (LARGE.check_count + 1), writes)
 
 
-def test_a_transaction_has_an_entry_of_its_own_and_a_long_one_is_known_before(runner: Runner) -> None:
-    command = commands.transaction([], BUY, [TAKE])
-    assert runner.machine.weight(command) == ENTRY_BYTES_MAX
+@pytest.mark.parametrize(("level", "code"), [(2, "too_large"), (3, "ok")])
+def test_a_transaction_may_bring_and_change_more_bytes_from_level_3_on(level: int, code: str) -> None:
+    writes = [("c", update_steps.insert(n, b'{"_id":%d,"a":"%b"}' % (n, b"a" * 1_000_000))) for n in range(19)]
+    command = commands.transaction([], writes)
+    assert Runner(level=level).one(command).code == code
+    with pytest.raises(TooLarge) if level == 2 else nullcontext():
+        commands.refuse_early(command, level)
+
+
+def test_an_entry_that_has_changed_much_leaves_a_transaction_to_a_later_one(runner: Runner) -> None:
+    runner.one(commands.put("c", 1, b'{"_id":1,"n":0,"a":"%b"}' % (b"a" * 1_000_000)))
+    change = update_steps.change(update_steps.ChangeKind.UPDATE, {"$inc": {"n": 1}})
+    command = commands.transaction([], [("c", update_steps.update(id_key(1)))], [change])
+    assert runner.machine.weight(command) > ENTRY_BYTES_MAX
+    assert [outcome.code for outcome in runner.run(*[command] * 10)] == ["ok"] * 9 + ["locked"]
+
+
+def test_many_checks_of_queries_fail_as_each_of_them_does_alone(runner: Runner) -> None:
+    runner.run(commands.set_changes(commands.ChangesAction.KEEP, old=True), commands.put("c", 0, b'{"_id":0,"a":9}'))
+    since = [(KEYS.group, runner.machine.applied_index)]
+    for id, rest in enumerate([b'"a":[1,2.0]', b'"a":3,"b":{"c":4}', b'"b":[{"c":5}]']):
+        runner.one(commands.put("c", id, b'{"_id":%d,%b}' % (id, rest)))
+    filters: list[Any] = [None, {"a": None}, {"a": {"$gt": 9}}]
+    for n in range(10):
+        filters += [{"a": n}, {"b.c": n}, {"a": 3, "b.c": {"$in": [n, 20]}}, {"$or": [{"a": n}, {"b.c": n}]}]
+    asked = [("c", checks.unchanged(filter, since)) for filter in filters]
+    alone = [
+        position for position, check in enumerate(asked) if not runner.one(commands.transaction([check], [])).is_ok
+    ]
+    assert list(runner.one(commands.transaction(asked, [])).data["failed"]) == alone
+    assert 0 < len(alone) < len(asked) / 2
+
+
+def test_only_a_short_transaction_shares_an_entry_and_a_long_one_is_known_before(runner: Runner) -> None:
+    command, earlier = commands.transaction([], BUY, [TAKE]), Runner(level=2)
+    earlier.one(command)
+    assert earlier.machine.weight(command) == ENTRY_BYTES_MAX
+    assert runner.machine.weight(command) < 1000
+    assert runner.machine.weight(commands.transaction([], BUY * 500, [TAKE])) == ENTRY_BYTES_MAX
     assert runner.machine.estimate(command) == 0
     many = [("stock", update_steps.insert(f"{n}", b'{"_id":"%d"}' % n)) for n in range(ATOMIC_STEPS_MAX)]
     assert runner.machine.estimate(commands.transaction([], many)) > 0

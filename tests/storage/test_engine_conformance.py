@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
 from random import Random
@@ -65,6 +66,17 @@ def test_write_takes_a_copy_of_the_changes(engine: Engine) -> None:
     changes[b"b"] = b"2"
     assert keys(engine) == [b"a"]
     assert engine.get(b"a") == b"1"
+
+
+def test_changes_that_another_thread_has_sealed_can_be_written_more_than_once(engine: Engine) -> None:
+    engine.write({b"a": b"1"})
+    with ThreadPoolExecutor(1) as pool:
+        sealed = pool.submit(engine.seal, {b"a": None, b"b": b"2"}).result()
+    assert engine.get(b"b") is None
+    for _ in range(2):
+        engine.write(sealed)
+        assert engine.get_many([b"a", b"b"]) == [None, b"2"]
+        engine.write({b"a": b"1", b"b": None})
 
 
 def test_an_empty_write_is_nothing(engine: Engine) -> None:

@@ -313,7 +313,7 @@ def _request_body(operation: Operation) -> dict[str, Any]:
         return {"required": False, "content": _bytes()}
     if operation.body is Body.LINES:
         return {"required": True, "content": {NDJSON: _lines(operation.request or "BulkLine")}}
-    if operation.body in (Body.OBJECT, Body.OPTIONS, Body.ACCOUNT, Body.WRITES):
+    if operation.body in (Body.OBJECT, Body.READ, Body.OPTIONS, Body.ACCOUNT, Body.WRITES):
         schema = ref(operation.request or "Options")
         is_required = operation.request is not None and operation.is_body_required
         return {"required": is_required, "content": {JSON: {"schema": schema}}}

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftdoc.api.openapi.shapes import COUNT, TEXT, Schema, options_of, ref
-from raftdoc.statemachine.checks import CHECKS_MAX
-from raftdoc.statemachine.update_steps import ATOMIC_STEPS_MAX
+from raftdoc.statemachine.transaction_limits import LARGE
 
 _ID: Final[Schema] = ref("Id")
 _ID_OR_NULL: Final[Schema] = {"anyOf": [_ID, {"type": "null"}]}
@@ -181,7 +180,7 @@ WRITE_SCHEMAS: Final[dict[str, Schema]] = {
         {
             "checks": {
                 "type": "array",
-                "maxItems": CHECKS_MAX,
+                "maxItems": LARGE.check_count,
                 "items": {
                     "oneOf": [
                         _check(
@@ -216,7 +215,7 @@ WRITE_SCHEMAS: Final[dict[str, Schema]] = {
             },
             "writes": {
                 "type": "array",
-                "maxItems": ATOMIC_STEPS_MAX,
+                "maxItems": LARGE.write_count,
                 "items": ref("TransactionWrite"),
                 "description": "Lines of a bulk, each with its collection. They are done in this order.",
             },

@@ -57,6 +57,8 @@ class Body(Enum):
     NONE = "none"
     OBJECT = "object"
     """A JSON object with a query or an update, of QUERY_BODY_BYTES_MAX or a document. A missing body counts as `{}`."""
+    READ = "read"
+    """An OBJECT with a query. With pending writes, it may be as long as a transaction."""
     OPTIONS = "options"
     """An OBJECT of at most OPTIONS_BYTES_MAX, without documents."""
     ACCOUNT = "account"

@@ -13,8 +13,9 @@ from typing import TypeVar
 from raftdoc.api.protocol.exchange import Call
 from raftdoc.api.protocol.request_fields import content_coding, expects_continue
 from raftdoc.document import parse_json
+from raftdoc.document.strict_json import parse_strictly
 from raftdoc.errors import DeadlineExceeded, InvalidRequest, TooLarge, shown
-from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S
+from raftdoc.limits import DOCUMENT_DEPTH_MAX, NS_PER_S, QUERY_BODY_BYTES_MAX
 from raftdoc.wire.codings import CodingError, Unpacker
 
 T = TypeVar("T")
@@ -168,7 +169,9 @@ def parse_object(body: bytes, *, depth_max: int = DOCUMENT_DEPTH_MAX) -> dict[st
     """
     if not body.strip():
         return {}
-    value = parse_json(body, depth_max=depth_max)
+    # The quick parser holds Python's lock to its end. The strict one lets the loop run after each object.
+    parse = parse_json if len(body) <= QUERY_BODY_BYTES_MAX else parse_strictly
+    value = parse(body, depth_max=depth_max)
     if not isinstance(value, dict):
         raise InvalidRequest(f"the body must be a JSON object, not {shown(value)}")
     return dict(value)

@@ -19,7 +19,7 @@ from raftdoc.api.resources.documents import checked_name
 from raftdoc.api.resources.generated_ids import IdSource
 from raftdoc.api.resources.updates import Members
 from raftdoc.api.settings import HttpSettings
-from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.asked import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.database.writes.bulk_writes import BulkResult
 from raftdoc.document import DocumentId, check_id, encode_json, id_key, with_id
@@ -33,6 +33,7 @@ from raftdoc.query.spec_size import SHORT, fits
 from raftdoc.statemachine import checks
 from raftdoc.statemachine.commands import expected_revision
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.transaction_limits import LARGE
 
 MEMBERS: Final = frozenset({"checks", "writes", "answer"})
 CONDITIONS: Final = ("etag", "absent", "filter")
@@ -64,7 +65,12 @@ class Transactions:
         done = self._backend.commit_transaction(
             call.request, database, asked.checks, asked.writes, bytes_max=self._bytes_max, answer=asked.answer
         )
+        if len(asked.writes) > ON_LOOP_STEPS_MAX:
+            return Later(self._answer_beside(call, asked.writes, done), lambda _, response: response)
         return Later(done, partial(self._done, asked.writes))
+
+    async def _answer_beside(self, call: Call, writes: list[TransactionWrite], done: Awaitable[BulkResult]) -> Response:
+        return await self._parser.run_in_turn(partial(self._done, writes, call, await done))
 
     def _done(self, writes: list[TransactionWrite], call: Call, done: BulkResult) -> Response:
         fields = replay_fields(call, Outcome("ok", replayed=done.replayed, time_ms=done.time_ms), self._retention_ms)
@@ -74,6 +80,7 @@ class Transactions:
 
 def _read(body: bytes, *, identify: Identifier, bytes_max: int) -> _Asked:
     members = Members(body, MEMBERS)
+    LARGE.check_counts(len(_list(members, "checks")), len(_list(members, "writes")))
     asked = _Asked(
         [_check(value, f"/checks/{position}") for position, value in enumerate(_list(members, "checks"))],
         parse_writes(_list(members, "writes"), "/writes", identify=identify, bytes_max=bytes_max),

@@ -156,9 +156,12 @@ def permitted(request: Request, database: str, pending: bytes) -> bytes:
     """
     if request.caller is None:
         return pending
-    fields = Transaction(*msgpack.unpackb(pending))
-    for collection in fields.collections:
+    collections, _ = commands.bulk_size(pending)
+    for collection in collections:
         filter_of(request, Verb.WRITE, database, collection)
+    if all(reads_all(request, database, collection) for collection in collections):
+        return guarded(request, database, pending)
+    fields = Transaction(*msgpack.unpackb(pending))
     changes = [*fields.changes]
     for number, step in fields.writes:
         if (place := change_of(step)) is not None:

@@ -8,8 +8,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgpack
 
 from raftdoc.database.places import Places
-from raftdoc.database.queries import refused_write
+from raftdoc.database.queries import Queries, refused_write
 from raftdoc.database.together import together
+from raftdoc.document import DocumentId
 from raftdoc.document.key import decode_key
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import GroupId
@@ -33,15 +34,15 @@ class PendingShare(NamedTuple):
 
 
 class PendingWrites:
-    def __init__(self, places: Places, database: str, pending: bytes) -> None:
-        """`pending`: the writes of all groups. They are divided by what this node knows of the collections."""
-        self._all = fields = Transaction(*msgpack.unpackb(pending))
-        self._numbers: dict[GroupId, list[int]] = {}
+    def __init__(self, fields: Transaction, locators: Sequence[Callable[[DocumentId], GroupId]]) -> None:
+        """Divide the writes of all groups. `locators` has one for each collection. A thread may run this."""
+        self._all = fields
+        numbers: dict[GroupId, list[int]] = {}
         for number, (collection, step) in enumerate(fields.writes):
             id: Any = decode_key(step[1])[0]
-            group = places.of_document(database, fields.collections[collection], id).group
-            self._numbers.setdefault(group, []).append(number)
-        self._shares: dict[GroupId, PendingShare] = {}
+            numbers.setdefault(locators[collection](id), []).append(number)
+        self._shares = {group: self._share(its_own) for group, its_own in numbers.items()}
+        self._nothing = self._share([])
 
     @property
     def collections(self) -> Sequence[str]:
@@ -49,16 +50,26 @@ class PendingWrites:
 
     def of(self, group: GroupId) -> PendingShare:
         """Return what a group does, which may be nothing."""
-        if group not in self._shares:
-            numbers = self._numbers.get(group, [])
-            fields = self._all
-            writes = [fields.writes[number] for number in numbers]
-            used = {step[3] for _, step in writes if step[0] in WITH_CHANGE}
-            # The steps name their changes by position, so something has to be in the places of others.
-            changes = [change if place in used else NOTHING for place, change in enumerate(fields.changes)]
-            command = msgpack.packb(fields._replace(changes=changes, writes=writes))
-            self._shares[group] = PendingShare(command, numbers)
-        return self._shares[group]
+        return self._shares.get(group, self._nothing)
+
+    def _share(self, numbers: Sequence[int]) -> PendingShare:
+        fields = self._all
+        writes = [fields.writes[number] for number in numbers]
+        used = {step[3] for _, step in writes if step[0] in WITH_CHANGE}
+        # The steps name their changes by position, so something has to be in the places of others.
+        changes = [change if place in used else NOTHING for place, change in enumerate(fields.changes)]
+        return PendingShare(msgpack.packb(fields._replace(changes=changes, writes=writes)), numbers)
+
+
+async def divide_pending(places: Places, queries: Queries, database: str, pending: bytes) -> PendingWrites:
+    """Divide the writes of a read by what this node knows of the collections."""
+    fields = await queries.aside_if_large(len(pending), _decoded, pending)
+    locators = [places.locator(database, name) for name in fields.collections]
+    return await queries.aside_if_large(len(pending), PendingWrites, fields, locators)
+
+
+def _decoded(pending: bytes) -> Transaction:
+    return Transaction(*msgpack.unpackb(pending, use_list=False))
 
 
 async def ask_all(ask: Callable[[S], Awaitable[T]], shares: Iterable[S]) -> list[T]:

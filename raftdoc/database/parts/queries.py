@@ -22,7 +22,7 @@ from raftdoc.database.calls.values import ShareOfPart
 from raftdoc.database.cuts.cuts import Cuts
 from raftdoc.database.memory_breaker import can_hold_much
 from raftdoc.database.parts.home import Home
-from raftdoc.database.parts.pending import PendingShare, PendingWrites, ask_all
+from raftdoc.database.parts.pending import PendingShare, PendingWrites, ask_all, divide_pending
 from raftdoc.database.places import Place, Places
 from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
@@ -165,7 +165,7 @@ class PartQueries:
     ) -> Any:
         attempt = 0
         while True:
-            writes = PendingWrites(self._places, database, pending)
+            writes = await divide_pending(self._places, self._queries, database, pending)
             try:
                 return await run(writes)
             except Moved as moved:

@@ -26,6 +26,7 @@ from raftdoc.errors import CATALOGUE, KeyExpired, Moved, PreconditionFailed, Raf
 from raftdoc.levels import LEVEL_MAX
 from raftdoc.limits import MIB
 from raftdoc.statemachine.outcome import Outcome
+from raftdoc.statemachine.transaction_limits import SMALL
 from raftdoc.statemachine.update_steps import DEFERRED, MISSING, Mode, StepKind, StepResult, decode_results
 
 REFUSALS: Final = frozenset(CATALOGUE) | {MISSING, NO_COLLECTION}
@@ -100,6 +101,7 @@ class JoinedBulks:
         self, request: Request, database: str, collection: str, items: Sequence[BulkItem], bytes_max: int
     ) -> BulkResult:
         check_atomic([item.byte_count for item in items])
+        SMALL.check_counts(0, len(items))
         writes = [TransactionWrite(collection, item) for item in items]
         outcome = await self._transactions.commit(request, database, [], writes, bytes_max=bytes_max, answer=None)
         outcome = as_told(request, database, collection, outcome)

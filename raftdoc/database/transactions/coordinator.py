@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftdoc.database.together import check_answers, together
+from raftdoc.database.transactions.asked import ON_LOOP_STEPS_MAX
 from raftdoc.errors import DeadlineExceeded, KeyAhead, KeyExpired, KeyReused, KeysFull, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.limits import KIB, MIB, NS_PER_MS, NS_PER_S, TRANSACTION_MS
@@ -28,6 +30,7 @@ from raftdoc.statemachine.prepare_commands import ABORTED, first_refusal
 from raftdoc.statemachine.refusal import LOCKED
 from raftdoc.statemachine.service import MOVED
 from raftdoc.statemachine.transaction_commands import CONFLICT
+from raftdoc.statemachine.transaction_limits import SMALL
 
 Ask: TypeAlias = Callable[[GroupId, bytes, int], Awaitable[Outcome]]
 """`ask(group, command, deadline_ns)` returns the outcome of a command that may be applied twice."""
@@ -53,7 +56,8 @@ SLOW_COUNT_MAX: Final = 4
 QUICK_STEP_COUNT: Final = 512
 """The number of checks and writes that a busy machine prepares within a second."""
 FIRST_SLOW_COUNT_MAX: Final = 3
-"""If the coordinator dies, the locks of a first attempt stay for 8 s at most: less than a request waits by default."""
+"""If the coordinator dies, the locks of a first attempt stay for 8 s at most: less than a request waits by default.
+Those of a transaction with thousands of writes stay twice as long."""
 WAIT_S_MIN: Final = 0.002
 WAIT_S_MAX: Final = 0.05
 REPEATED_BYTES_MAX: Final = 64 * KIB
@@ -80,6 +84,19 @@ class Work(NamedTuple):
     answer: bytes | None = None
     undecided: Collection[str] = ()
     """The codes of refusals that decide nothing."""
+    aside: Callable[[Callable[[], bytes]], Awaitable[bytes]] | None = None
+    """Encodes a long command in a thread. None: there is no thread."""
+
+    @property
+    def step_count(self) -> int:
+        return sum(map(step_count, (self.own, *self.parts.values())))
+
+    async def encoded(self, encode: Callable[[], bytes]) -> bytes:
+        return encode() if self.aside is None or self.step_count <= ON_LOOP_STEPS_MAX else await self.aside(encode)
+
+
+def step_count(part: Part) -> int:
+    return len(part.checks) + len(part.writes)
 
 
 class Decided(NamedTuple):
@@ -182,7 +199,8 @@ class Coordinator:
     async def _prepare(self, id: bytes, work: Work, deadline_ns: int, *, is_patient: bool) -> dict[GroupId, Outcome]:
         """Return the votes. After one that ends the attempt without a decision, some groups may not be asked."""
         asked = {
-            group: commands.prepare(id, part, bytes_max=work.bytes_max) for group, part in sorted(work.parts.items())
+            group: await work.encoded(partial(commands.prepare, id, part, bytes_max=work.bytes_max))
+            for group, part in sorted(work.parts.items())
         }
         votes: dict[GroupId, Outcome] = {}
         for group in list(asked) if is_patient else ():
@@ -221,16 +239,20 @@ class Coordinator:
         self, id: bytes, work: Work, votes: Mapping[GroupId, Outcome], refused: Outcome | None, deadline_ns: int
     ) -> Outcome:
         refusal = None if refused is None else (refused.code, refused.data)
-        command = commands.decide(
-            id,
-            work.own,
-            groups=tuple(work.parts),
-            results=merged_results(work, votes) if refused is None else (),
-            refusal=refusal,
-            bytes_max=work.bytes_max,
-            answer=work.answer,
-            idempotency=work.idempotency,
-        )
+
+        def encode() -> bytes:
+            return commands.decide(
+                id,
+                work.own,
+                groups=tuple(work.parts),
+                results=merged_results(work, votes) if refused is None else (),
+                refusal=refusal,
+                bytes_max=work.bytes_max,
+                answer=work.answer,
+                idempotency=work.idempotency,
+            )
+
+        command = await work.encoded(encode)
         try:
             return await work.ask(work.home, command, deadline_ns)
         except RaftdocError as error:
@@ -291,8 +313,9 @@ def _first_slow_count(work: Work) -> int:
 
     The deadline of a large transaction has no room for several attempts, and its retry begins with the first again.
     """
-    step_count = sum([len(part.checks) + len(part.writes) for part in (work.own, *work.parts.values())])
-    return min((step_count // QUICK_STEP_COUNT).bit_length(), FIRST_SLOW_COUNT_MAX)
+    if work.step_count > SMALL.write_count + SMALL.check_count:
+        return SLOW_COUNT_MAX
+    return min((work.step_count // QUICK_STEP_COUNT).bit_length(), FIRST_SLOW_COUNT_MAX)
 
 
 def _rank(refusal: Outcome) -> int:

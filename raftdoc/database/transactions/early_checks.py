@@ -55,7 +55,7 @@ class EarlyChecks:
         except (NotFound, NotHosted):
             return False
         with closing(draft):
-            outcome = draft.do_briefly(command) or await self._queries.aside(draft.do, command)
+            outcome = await self._queries.do_in_draft(draft, command)
         if outcome.is_ok:
             request.take_in(asked)
         return outcome.is_ok

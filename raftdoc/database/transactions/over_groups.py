@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Collection, Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
 from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -30,8 +30,8 @@ from raftdoc.database.places import Place, Places
 from raftdoc.database.queries import Queries
 from raftdoc.database.requests import Request
 from raftdoc.database.router import Router
-from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
-from raftdoc.database.transactions.coordinator import Ask, Coordinator, Decided, Work
+from raftdoc.database.transactions.asked import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.coordinator import Ask, Coordinator, Decided, Work, step_count
 from raftdoc.database.transactions.keeper import TransactionKeeper
 from raftdoc.database.writes.bulk_writes import encode_items
 from raftdoc.document import DocumentId
@@ -91,11 +91,10 @@ class GroupTransactions:
         remembers this result with the others. `skips_missing`: see `Part`.
 
         Raises:
-            TooLarge: it has too many checks or writes.
+            TooLarge: the share of a group is too large for a command.
             KeyExpired: the key belongs to a write of another kind.
             RaftdocError: a group does not answer. `outcome` says whether the transaction may still be committed.
         """
-        commands.check_counts(len(checks), len(writes))
         collections = dict.fromkeys([check.collection for check in checks] + [write.collection for write in writes])
         attempt = 0
         while True:
@@ -202,7 +201,7 @@ class GroupTransactions:
             ask, undecided = partial(_ask_beside, claiming, home, ask), (KEPT,)
         own = parts.pop(home, Part())
         decisive = key or self._router.own_key(home)
-        work = Work(home, own, parts, results, bytes_max, decisive, ask, answer, undecided)
+        work = Work(home, own, parts, results, bytes_max, decisive, ask, answer, undecided, self._queries.aside)
         decided = await self._coordinator.commit(work, request.deadline_ns)
         if key is None:
             # Safety: home may have got the decision twice. Callers would take a replay for the work of another request.
@@ -218,7 +217,8 @@ class GroupTransactions:
         """Do a transaction whose documents are all in one part: it is one command there."""
         ((group, part),) = parts.items()
         key = request.idempotency
-        command = commands.transaction(
+        encode = partial(
+            commands.transaction,
             part.checks,
             part.writes,
             part.changes,
@@ -227,6 +227,7 @@ class GroupTransactions:
             skips_missing=part.skips_missing,
             idempotency=key,
         )
+        command = await self._queries.aside_if_large(0, encode, is_brief=step_count(part) <= ON_LOOP_STEPS_MAX)
         command = guarded(request, database, command)
         has_key = key is not None
         outcome = await self._router.write(group, command, request.deadline_ns, has_key=has_key, request=request)
@@ -236,29 +237,15 @@ class GroupTransactions:
         self, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
     ) -> dict[GroupId, Part]:
         """Return what each group has to check and to write."""
-        checked: dict[GroupId, dict[int, tuple[str, Check]]] = {}
-        written: dict[GroupId, list[int]] = {}
-        reads: list[_Read] = []
-        for position, (collection, id, check) in enumerate(checks):
-            if check[0] == CheckKind.SINCE:
-                places, spread = self._places.all(database, collection), self._places.spread(database, collection)
-                reads.append(_Read(position, collection, check, places, spread))
-            else:
-                checked.setdefault(self._group(database, collection, id), {})[position] = collection, check
-        for position, (collection, item) in enumerate(writes):
-            written.setdefault(self._group(database, collection, item.id), []).append(position)
-        # Safety: this wait comes last, so that all checks and writes go by the places of one moment.
-        byte_count = sum([len(read.check[1] or b"") for read in reads])
-        for group, read, sent in await self._queries.aside_if_large(byte_count, _divide_reads, reads):
-            checked.setdefault(group, {})[read.position] = read.collection, sent
-        return {
-            group: _part(dict(sorted(checked.get(group, {}).items())), writes, written.get(group, ()))
-            for group in sorted({*checked, *written})
+        # Safety: nothing waits before this, so that all checks and writes go by the places of one moment.
+        places = self._places
+        layouts = {
+            name: _Layout(places.all(database, name), places.spread(database, name), places.locator(database, name))
+            for name in {each.collection for each in checks} | {each.collection for each in writes}
         }
-
-    def _group(self, database: str, collection: str, id: DocumentId | None) -> GroupId:
-        assert id is not None, collection
-        return self._places.of_document(database, collection, id).group
+        byte_count = sum([len(check[1] or b"") for _, id, check in checks if id is None])
+        is_brief = len(checks) + len(writes) <= ON_LOOP_STEPS_MAX
+        return await self._queries.aside_if_large(byte_count, _divide, layouts, checks, writes, is_brief=is_brief)
 
     async def _learn(
         self,
@@ -281,26 +268,40 @@ class GroupTransactions:
         await self._home.learn_all(request, database, ids, created)
 
 
-class _Read(NamedTuple):
-    """The check of a query, and where its collection is."""
+class _Layout(NamedTuple):
+    """Where the documents of a collection are."""
 
-    position: int
-    collection: str
-    check: Check
     places: Sequence[Place]
     spread: Spread
+    group_of: Callable[[DocumentId], GroupId]
 
 
-def _divide_reads(reads: Sequence[_Read]) -> list[tuple[GroupId, _Read, Check]]:
-    """Return the groups that have to check each query, with the checks that they get. A thread may run this."""
-    divided = []
-    for read in reads:
-        kind, condition, since = read.check
-        # A group judges only by its own index. With all, the bytes would grow with the square of the parts.
-        own = {group: ((group, index),) for group, index in since}
-        for place in _asked(read.places, read.spread, condition, own):
-            divided.append((place.group, read, placed((kind, condition, own.get(place.group, ())), read.spread.near)))
-    return divided
+def _divide(
+    layouts: Mapping[str, _Layout], checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
+) -> dict[GroupId, Part]:
+    checked: dict[GroupId, dict[int, tuple[str, Check]]] = {}
+    written: dict[GroupId, list[int]] = {}
+    for position, (collection, id, check) in enumerate(checks):
+        layout = layouts[collection]
+        for group, sent in _divide_read(layout, check) if id is None else [(layout.group_of(id), check)]:
+            checked.setdefault(group, {})[position] = collection, sent
+    for position, (collection, item) in enumerate(writes):
+        written.setdefault(layouts[collection].group_of(item.id), []).append(position)
+    return {
+        group: _part(checked.get(group, {}), writes, written.get(group, ())) for group in sorted({*checked, *written})
+    }
+
+
+def _divide_read(layout: _Layout, check: Check) -> list[tuple[GroupId, Check]]:
+    """Return the groups that have to check a query, with the checks that they get."""
+    kind, condition, since = check
+    assert kind == CheckKind.SINCE, kind
+    # A group judges only by its own index. With all, the bytes would grow with the square of the parts.
+    own = {group: ((group, index),) for group, index in since}
+    return [
+        (place.group, placed((kind, condition, own.get(place.group, ())), layout.spread.near))
+        for place in _asked(layout.places, layout.spread, condition, own)
+    ]
 
 
 def _asked(

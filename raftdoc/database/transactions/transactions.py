@@ -20,13 +20,13 @@ from raftdoc.database.access.permits import (
 )
 from raftdoc.database.outcomes import error_of, refusal_at
 from raftdoc.database.places import Places
+from raftdoc.database.queries import Queries
 from raftdoc.database.reads import Reads
 from raftdoc.database.requests import Request
 from raftdoc.database.road import Road
 from raftdoc.database.together import together
-from raftdoc.database.transactions.asked import TransactionCheck, TransactionWrite
+from raftdoc.database.transactions.asked import ON_LOOP_STEPS_MAX, TransactionCheck, TransactionWrite
 from raftdoc.database.transactions.over_groups import GroupTransactions
-from raftdoc.database.writes.bulk import check_atomic
 from raftdoc.database.writes.bulk_writes import BulkResult, encode_items, permitted_items
 from raftdoc.database.writes.writes import Writes
 from raftdoc.document import encode_json, id_text, with_id
@@ -36,6 +36,7 @@ from raftdoc.statemachine import commands, update_steps
 from raftdoc.statemachine.checks import CheckKind
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.transaction_commands import CONFLICT
+from raftdoc.statemachine.transaction_limits import TransactionLimits, limits_at
 from raftdoc.statemachine.update_steps import ChangeKind, StepKind, creates_document, decode_results
 
 READ_AT_ONCE: Final = 64
@@ -44,10 +45,11 @@ READ_AT_ONCE: Final = 64
 
 class Transactions:
     def __init__(
-        self, road: Road, reads: Reads, writes: Writes, places: Places, over_groups: GroupTransactions
+        self, road: Road, reads: Reads, queries: Queries, writes: Writes, places: Places, over_groups: GroupTransactions
     ) -> None:
         self._own_step = road.own_step
         self._reads = reads
+        self._queries = queries
         self._writes = writes
         self._places = places
         self._over_groups = over_groups
@@ -72,15 +74,14 @@ class Transactions:
             UpgradeUnfinished: the cluster is at level 1.
             RaftdocError: what refused a write; nothing was done.
         """
-        if request.caller is not None:
-            checks = [permitted_check(request, database, check) for check in checks]
-            writes = [_permitted_write(request, database, write) for write in writes]
-        check_atomic([write.item.byte_count for write in writes], "a transaction")
-        self._refuse_strange_tokens(request, database, checks)
+        limits = limits_at(self._writes.level)
+        limits.check_counts(len(checks), len(writes))
+        beside = partial(self._queries.aside_if_large, 0, is_brief=len(checks) + len(writes) <= ON_LOOP_STEPS_MAX)
+        checks, writes = await beside(self._permitted, request, database, checks, writes, limits)
         refusal = partial(_refusal, request, database, checks, writes)
         if request.caller is not None and request.caller.rights.has_filters:
-            writes = _sparing_hidden(request, database, checks, writes)
-            checks = await self._all_as_seen(request, database, checks, writes)
+            writes = await beside(_sparing_hidden, request, database, checks, writes)
+            checks = await self._all_as_seen(request, database, checks)
         if await self._places.has_parts(database, request.deadline_ns):
             outcome = await self._over_groups.commit(
                 request, database, checks, writes, bytes_max=bytes_max, answer=answer
@@ -88,11 +89,25 @@ class Transactions:
             if not outcome.is_ok:
                 raise refusal(outcome)
         else:
-            command = encode_transaction(
-                checks, writes, bytes_max=bytes_max, answer=answer, idempotency=request.idempotency
-            )
-            outcome = await self._writes.write(request, database, command, refusal=refusal)
-        return BulkResult(decode_results(outcome.data["results"]), outcome.replayed, outcome.time_ms)
+            encode = partial(encode_transaction, bytes_max=bytes_max, answer=answer, idempotency=request.idempotency)
+            outcome = await self._writes.write(request, database, await beside(encode, checks, writes), refusal=refusal)
+        return BulkResult(await beside(decode_results, outcome.data["results"]), outcome.replayed, outcome.time_ms)
+
+    def _permitted(
+        self,
+        request: Request,
+        database: str,
+        checks: Sequence[TransactionCheck],
+        writes: Sequence[TransactionWrite],
+        limits: TransactionLimits,
+    ) -> tuple[Sequence[TransactionCheck], Sequence[TransactionWrite]]:
+        """Return checks and writes as the caller may ask for them. A thread may run this."""
+        if request.caller is not None:
+            checks = [permitted_check(request, database, check) for check in checks]
+            writes = [_permitted_write(request, database, write) for write in writes]
+        limits.check_bytes(sum([write.item.byte_count for write in writes]))
+        self._refuse_strange_tokens(request, database, checks)
+        return checks, writes
 
     async def refuse(self, request: Request, database: str, error: RaftdocError) -> None:
         """Raise an error, and have the key of the request remember it. Return if another attempt has decided first."""
@@ -103,10 +118,9 @@ class Transactions:
             raise error_of(outcome.code, {"database": database}, outcome.data)
 
     async def _all_as_seen(
-        self, request: Request, database: str, checks: Sequence[TransactionCheck], writes: Sequence[TransactionWrite]
+        self, request: Request, database: str, checks: Sequence[TransactionCheck]
     ) -> list[TransactionCheck]:
         """Return the checks of a caller who has a grant with a filter: see `_as_seen`."""
-        commands.check_counts(len(checks), len(writes))
         seen: list[TransactionCheck] = []
         for start in range(0, len(checks), READ_AT_ONCE):
             some = checks[start : start + READ_AT_ONCE]

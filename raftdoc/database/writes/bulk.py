@@ -28,7 +28,7 @@ CHUNK_DOCUMENTS = 128
 CHUNK_BYTES = 64 * 1024
 """A bulk is cut into commands of this size, so that no entry takes longer to apply than a slice may."""
 CHUNKS_IN_FLIGHT = 16
-BYTES_IN_FLIGHT = UNCOMMITTED_BYTES_MAX_GROUP * 3 // 4
+BYTES_IN_FLIGHT = UNCOMMITTED_BYTES_MAX_GROUP // 2
 """Of one bulk. The leader refuses what is over its budget, and other writes need room too."""
 OF_AN_INDEX = frozenset({DuplicateKey.code, NotIndexable.code})
 """The codes for a document that an index refuses: its name is told, and not the reason."""

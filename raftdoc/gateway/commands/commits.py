@@ -81,7 +81,7 @@ class Commits:
         transaction.record = transaction.record or self._database.record_of(transaction.database)
         if transaction.record is None:
             raise overtaken(NotFound("database", transaction.database))
-        transaction.limits = limits_at(min(2, self._database.level))
+        transaction.limits = limits_at(self._database.level)
         await self._claim(command, transaction)
 
     async def _keep_changes(self, command: Command, database: str, collection: str) -> None:

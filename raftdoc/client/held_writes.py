@@ -1,0 +1,123 @@
+"""The writes that a transaction holds back, and which of them a query can depend on.
+
+The client does not know what an update makes of a document. But it knows the fields that the update touches. A written
+document can only match a filter if it is stored with the other fields right, or if a write has brought such a value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+from raftdoc.wire.equalities import key_of, keys_at, required_keys
+
+Body = dict[str, Any]
+
+ANY_VALUE: Final = b""
+SETTING: Final = frozenset({"$set", "$setOnInsert"})
+
+
+class HeldWrites:
+    """Of one collection. A document is named by the key of its id, and a write by its position in the transaction."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.needs_stored = False
+        """Whether a write may change a stored document."""
+        self._new_updates: list[Any] = []
+        self._positions: dict[bytes, list[int]] = {}
+        self._always: set[bytes] = set()
+        """The documents of which any field may have changed."""
+        self._created: list[bytes] = []
+        """The documents that a write may create, or replace as a whole."""
+        self._whole: list[tuple[bytes, Body]] = []
+        """Those that a write has brought as a whole."""
+        self._whole_by_path: dict[str, tuple[int, dict[bytes, list[bytes]]]] = {}
+        """By path: how many of these were looked at, and the documents by the keys of their values."""
+        self._updated: dict[str, dict[str, dict[bytes, set[bytes]]]] = {}
+        """By the first name of a path, the path, and the key of the value that is set: the updated documents."""
+
+    def add(self, position: int, kind: str, members: Body) -> None:
+        # The cluster refuses an id without a key.
+        key = key_of(members.get("_id")) or b""
+        self._positions.setdefault(key, []).append(position)
+        self.count += 1
+        self.needs_stored |= kind != "insert"
+        if kind in ("insert", "replace") or members.get("upsert"):
+            self._created.append(key)
+        if kind in ("insert", "replace"):
+            self._whole.append((key, members if kind == "insert" else members["document"]))
+        paths: list[tuple[str, bytes]] | None = []
+        if kind == "update":
+            self._new_updates.append(members["_id"])
+            paths = _paths_of(members)
+        if paths is None:
+            self._always.add(key)
+        for path, value in paths or ():
+            self._updated.setdefault(_root(path), {}).setdefault(path, {}).setdefault(value, set()).add(key)
+
+    def take_updated(self) -> list[Any]:
+        """Return the ids of the updates since the last call."""
+        ids, self._new_updates = self._new_updates, []
+        return ids
+
+    def of_document(self, id: Any) -> list[int]:
+        """Return the writes that may be of the document with this id."""
+        return [position for key in {key_of(id) or b"", b""} for position in self._positions.get(key, ())]
+
+    def positions(self, keys: Iterable[bytes] | None) -> list[int]:
+        """Return the writes of these documents; None: of all. With them, the collection exists if it does with all."""
+        chosen = self._positions.keys() if keys is None else {*keys, *self._created[:1], b""}
+        return [position for key in chosen for position in self._positions.get(key, ())]
+
+    def of_stored(self, filter: Body) -> Body:
+        """Return the conditions that a document matches as it is stored, if it matches the filter before or after its
+        updates and is not among `candidates`."""
+        return {
+            path: condition
+            for path, condition in filter.items()
+            if path[:1] != "$" and (_root(path) not in self._updated or required_keys({path: condition}))
+        }
+
+    def candidates(self, filter: Body) -> set[bytes]:
+        """Return the documents that may match a filter because of what was written into them."""
+        required = required_keys({path: condition for path, condition in filter.items() if path[:1] != "$"})
+        wholes = [self._wholes_with(path, values) for path, values in required.items()] or [[self._created]]
+        found = self._always.union(*min(wholes, key=lambda lists: sum(map(len, lists))))
+        for path, values in required.items():
+            for updated, by_value in self._updated.get(_root(path), {}).items():
+                possible = [ANY_VALUE, *values] if updated == path else by_value
+                found.update(*[by_value.get(value, ()) for value in possible])
+        return found
+
+    def _wholes_with(self, path: str, values: Iterable[bytes]) -> list[list[bytes]]:
+        count, by_value = self._whole_by_path.get(path, (0, {}))
+        for key, document in self._whole[count:]:
+            for value in keys_at(document, path):
+                by_value.setdefault(value, []).append(key)
+        self._whole_by_path[path] = len(self._whole), by_value
+        return [by_value.get(value, []) for value in values]
+
+
+def _paths_of(members: Body) -> list[tuple[str, bytes]] | None:
+    """Return the paths that an update touches, each with the key of its new value. None: it may touch any."""
+    update = members["update"]
+    # An upsert takes values from its filter.
+    taken = members.get("filter", {}) if members.get("upsert") else {}
+    if not isinstance(update, dict) or not all(isinstance(fields, dict) for fields in update.values()):
+        return None
+    if any(path[:1] == "$" for path in taken):
+        return None
+    return [*[(path, ANY_VALUE) for path in taken], *_touched(update)]
+
+
+def _touched(update: Body) -> Iterator[tuple[str, bytes]]:
+    for operator, fields in update.items():
+        for path, value in fields.items():
+            yield path, (key_of(value) if operator in SETTING else None) or ANY_VALUE
+            if operator == "$rename":
+                yield str(value), ANY_VALUE
+
+
+def _root(path: str) -> str:
+    return path.partition(".")[0]
