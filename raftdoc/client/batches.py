@@ -10,6 +10,7 @@ The keys of a request's writes to one collection have the same stem, so that the
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
@@ -114,6 +115,7 @@ class Lane:
         self._is_write = is_write
         self._path = path_of("dbs", database, "batch")
         self._under_way = 0
+        self._calls_under_way = 0
         self._queue: deque[_Waiting] = deque()
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -126,11 +128,11 @@ class Lane:
     async def do(self, line: Line, alone: Callable[[], Awaitable[Answer]], deadline_s: float) -> Answer:
         """Return the answer of a call: sent by `alone`, or with others."""
         if self._under_way < UNDER_WAY_MAX or len(line.arguments) > LINE_BYTES_MAX:
-            self._under_way += 1
+            self._begin(1)
             try:
                 return await alone()
             finally:
-                self._end()
+                self._end(1)
         self._retrier.budget.on_call()
         waiting = _Waiting(line, alone, deadline_s, self._retrier.loop.create_future())
         self._queue.append(waiting)
@@ -138,36 +140,46 @@ class Lane:
             self._timer = self._retrier.loop.call_later(WAIT_S_MAX, self._lose_patience)
         return await waiting.answered
 
-    def _end(self) -> None:
+    def _begin(self, call_count: int) -> None:
+        self._under_way += 1
+        self._calls_under_way += call_count
+
+    def _end(self, call_count: int) -> None:
         """Note the end of a request, and send what waits."""
         self._under_way -= 1
-        if self._queue and self._under_way < UNDER_WAY_MAX:
-            self._start()
+        self._calls_under_way -= call_count
+        while self._queue and self._under_way < UNDER_WAY_MAX:
+            # Callers come back together, so a request with nearly all of them would stay so. With equal shares, the
+            # node works on one request while this process works on the other.
+            share = math.ceil((self._calls_under_way + len(self._queue)) / UNDER_WAY_MAX)
+            self._start(min(share, LINES_MAX))
 
     def _lose_patience(self) -> None:
         self._timer = None
         if self._queue:
-            self._start()
+            self._start(LINES_MAX)
 
-    def _start(self) -> None:
+    def _start(self, count_max: int) -> None:
         """Send calls that wait, in a task of their own."""
-        loop, waiting = self._retrier.loop, self._next()
-        if self._timer is not None:
+        loop, waiting = self._retrier.loop, self._next(count_max)
+        if self._queue:
+            self._timer = self._timer or loop.call_later(WAIT_S_MAX, self._lose_patience)
+        elif self._timer is not None:
             self._timer.cancel()
-        self._timer = loop.call_later(WAIT_S_MAX, self._lose_patience) if self._queue else None
+            self._timer = None
         if waiting:
             if self._is_write:
                 self._give_keys(waiting)
-            self._under_way += 1
+            self._begin(len(waiting))
             task = loop.create_task(self._send(waiting))
             self._tasks.add(task)
             task.add_done_callback(partial(self._sent, waiting))
 
-    def _next(self) -> list[_Waiting]:
+    def _next(self, count_max: int) -> list[_Waiting]:
         """Return the calls that go together. Those that were given up meanwhile are not sent."""
         taken: list[_Waiting] = []
         byte_count = 0
-        while self._queue and len(taken) < LINES_MAX:
+        while self._queue and len(taken) < count_max:
             byte_count += len(self._queue[0].line.arguments)
             if taken and byte_count > BYTES_MAX:
                 break
@@ -199,7 +211,7 @@ class Lane:
                 each.answered.cancel()  # the loop ends
             else:
                 each.answered.set_exception(error)
-        self._end()
+        self._end(len(waiting))
 
     async def _send(self, waiting: Sequence[_Waiting]) -> None:
         """Send calls together, and what is left open again, until each has its answer.
@@ -235,7 +247,7 @@ class Lane:
         journey, has_begun = retrier.journey(call, deadline_s), False
         try:
             head, lease = await journey.go()
-            has_begun = True
+            has_begun, node = True, head.field("Raftdoc-Node")
             async with aclosing(lease.pieces(head)) as pieces:
                 async for piece in pieces:
                     *lines, rest = (rest + piece).split(b"\n")
@@ -243,7 +255,7 @@ class Lane:
                         result = orjson.loads(line)
                         each = open_.pop(result["n"])
                         each.was_unknown = each.was_unknown or journey.has_lost_attempt
-                        pause_s = self._take(each, result, head.field("Raftdoc-Node"), attempt)
+                        pause_s = self._take(each, result, node, attempt)
                         if pause_s is not None:
                             again.append(each)
                             delay_s = max(delay_s, pause_s)

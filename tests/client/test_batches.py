@@ -47,7 +47,28 @@ def test_the_keys_of_shared_puts_to_a_collection_have_one_stem() -> None:
 
     cluster.run(use)
     stems = Counter(map(shared_key, cluster.done))
-    assert [count for _, count in stems.most_common(2)] == [CALLS // 2 - 1] * 2
+    # Two calls go alone, and the others in two requests.
+    assert sum([count for stem, count in stems.most_common(4) if stem is not None]) == CALLS - 2
+
+
+def test_tasks_that_keep_calling_are_divided_evenly_among_the_requests() -> None:
+    cluster, sizes = Cluster(level=2), []
+
+    def do_batch(body: bytes) -> bytes:
+        sizes.append(len(body.splitlines()))
+        return Cluster.do_batch(cluster, body)
+
+    async def use(client: AsyncClient) -> None:
+        async def keep_calling() -> None:
+            for _ in range(10):
+                await client.database("d").collection("c").put("a", {})
+
+        await warm(client)
+        await asyncio.gather(*[keep_calling() for _ in range(CALLS)])
+
+    cluster.do_batch = do_batch  # type: ignore[method-assign]
+    cluster.run(use)
+    assert set(sizes[2:10]) == {CALLS // 2}
 
 
 def test_a_call_alone_is_a_request_of_its_own() -> None:
