@@ -38,6 +38,7 @@ async def change(world: World, on: str, **wanted: Any) -> Changed:
         {"filter": {"kind": "count"}, "update": ADD_BY_PIPELINE},
         {"filter": {"kind": "count"}, "update": ADD_BY_PIPELINE, "multi": True},
         {"filter": {"kind": "count"}, "update": ADD},
+        {"filter": {"kind": "count"}, "update": ADD, "multi": True},
         {"filter": {"kind": "count"}, "update": ADD, "sort": {"kind": 1}},
     ],
 )
@@ -53,7 +54,8 @@ async def test_a_change_by_revision_does_not_starve(world: World, wanted: Any) -
         return count
 
     others = asyncio.gather(*map(keep_adding, ["n1", "n2", "n3"] * 2))
-    done.append(await change(world, leader if "multi" in wanted else min({"n1", "n2"} - {leader}), **wanted))
+    needs_leader = "multi" in wanted and wanted["update"] is ADD_BY_PIPELINE
+    done.append(await change(world, leader if needs_leader else min({"n1", "n2"} - {leader}), **wanted))
     counts = await others
     assert max(counts) < 20
     (stored,), _ = await find(world.database(leader), world.request(), "shop", "jobs", {})

@@ -53,7 +53,7 @@ def at_second_step(monkeypatch: pytest.MonkeyPatch, act: Callable[[Send], Awaita
     [
         ([InsertOne({"_id": id}) for id in range(STEPS_MAX + 1)], "nInserted", STEPS_MAX),
         ([UpdateOne({"_id": "a"}, ADD)] * (STEPS_MAX + 1), "nModified", STEPS_MAX),
-        ([UpdateOne({}, ADD)] * 2, "nModified", 1),
+        ([UpdateOne({}, ADD)] * (STEPS_MAX + 1), "nModified", STEPS_MAX),
     ],
 )
 async def test_a_login_that_ends_does_not_hide_the_writes_before(
@@ -232,8 +232,23 @@ async def test_a_full_disk_in_the_middle_of_a_command_does_not_hide_the_writes_b
     await orders.insert_one({"_id": "a"})
     at_second_step(monkeypatch, refuse)
     with pytest.raises(OperationFailure, match="the disk is full; some writes of the command may be done"):
-        await orders.bulk_write([UpdateOne({}, ADD)] * 2)
-    assert await orders.find_one() == {"_id": "a", "n": 1}
+        await orders.bulk_write([UpdateOne({}, ADD)] * (STEPS_MAX + 1))
+    assert await orders.find_one() == {"_id": "a", "n": STEPS_MAX}
+
+
+async def test_statements_of_a_command_whose_outcome_is_unknown_are_not_done_again(
+    orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lose(send: Send) -> Outcome:
+        await send()
+        raise OutcomeUnknown("the leader was lost")
+
+    await orders.insert_one({"_id": "a"})
+    at_second_step(monkeypatch, lose)
+    updates = [{"q": {}, "u": ADD}] * (STEPS_MAX + 3)
+    answer = await orders.database.command({"update": "orders", "updates": updates, "ordered": False})
+    assert [each["index"] - STEPS_MAX for each in answer["writeErrors"]] == [0, 1, 2]
+    assert await orders.find_one() == {"_id": "a", "n": STEPS_MAX + 3}
 
 
 @pytest.mark.parametrize("outcome", ["not_applied", "unknown"])

@@ -179,7 +179,8 @@ class FoundChanges:
     async def _find(self, request: Request, database: str, collection: str, plan: Plan) -> Found | None:
         """Return the first document that matches, with its revision."""
         query = {"filter": plan.wanted.filter, "sort": plan.wanted.sort, "limit": 1}
-        asked = Asked.of(parse_find({name: value for name, value in query.items() if value is not None}), find_work)
+        body = {name: value for name, value in query.items() if value is not None}
+        asked = Asked.of(await self._queries.aside_if_large(0, parse_find, body, is_brief=plan.is_brief), find_work)
         reading = replace(request, idempotency=None)
         attempt = 0
         try:

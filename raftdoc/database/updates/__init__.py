@@ -1,10 +1,10 @@
 """Updates, deletions and find-and-modify by filter.
 
-updates       the operations        plan          what is to be done: pure
-search        finds the documents   task          sends the commands, and searches again what has changed
-progress      what each chunk records for a retry
-rivals        writers that want the same document take turns
-reservation   holds back the other writes of a busy document
-long_changes  what would hold up apply is worked out before
-statement_batch   several updates of one document each, in one command
+updates          the operations        plan          what is to be done: pure
+search           finds the documents   task          sends the commands, and searches again what has changed
+progress         what each chunk records for a retry
+rivals           writers that want the same document take turns
+reservation      holds back the other writes of a busy document
+long_changes     what would hold up apply is worked out before
+statement_batch  several statements of one document each, in one command: pure
 """

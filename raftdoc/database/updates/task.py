@@ -205,6 +205,7 @@ class UpdateTask:
         try:
             if step is not None:
                 return await self._modify_found(step)
+            self._reservation.release()
             if made is not None:
                 return await self._make_first(*made)
             named = self._plan.wanted.named
@@ -379,20 +380,28 @@ class UpdateTask:
     ) -> tuple[Resume, list[bytes]]:
         """Do one chunk; return how far the whole is, and which documents have to be looked at again."""
         unread: list[bytes] = []
+        is_guarded = bool(left) and self.is_overtaken and self._plan.can_be_guarded
         try:
             # A retry whose recorded chunks took turns could use up its time before it got to new ones.
             if self._shares is not None and self._recorded_chunk() is None:
                 deadline_ns = self._request.deadline_ns
                 await turn.enter_async_context(self._shares.turn(self._database, self._collection, deadline_ns))
             if left:
-                if self.is_overtaken:
+                if self.is_overtaken and not is_guarded:
                     await self._reservation.take(left)
                 found, unread = await self._search.again(left, CHUNK_RESULT_BYTES)
                 after, is_last = before.after, before.is_last
             else:
                 found, after = await self._batch(before.after)
                 is_last = after is None
-            steps, kept, refused = await self._steps(found)
+            if is_guarded:
+                steps, kept, refused = (
+                    [self._plan.guarded_step(each.key) for each in found],
+                    found,
+                    list[RefusedUpdate](),
+                )
+            else:
+                steps, kept, refused = await self._steps(found)
             steps += map(_postponed, unread)
         except RaftdocError as error:
             if isinstance(error, Replaced) and not self._changed.matched:

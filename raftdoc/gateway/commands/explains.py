@@ -55,7 +55,9 @@ class Explains:
         is_hidden = filter_of(command.request, Verb.READ, command.database, collection) is not None
         body = {**_query(inner), **await self._hint(inner, collection)}
         try:
-            found = await self._run(inner, requests.parse_explain(body), answers.explain_work)
+            found = await self._run(
+                inner, await self._parsed(command, requests.parse_explain, body), answers.explain_work
+            )
             returned, costs = found.members["returned"], [found.stats]
             if is_whole and inner.name != "aggregate":
                 # That was only one page of documents.
@@ -79,14 +81,16 @@ class Explains:
     async def _run_whole(self, command: Command, body: Body) -> tuple[int, list[Stats]]:
         """Run a find, a count or a distinct. Return the number of its results, and what each of its queries cost."""
         if command.name == "distinct":
-            asked = requests.parse_distinct({**body, "field": command.json("key")})
+            asked = await self._parsed(command, requests.parse_distinct, {**body, "field": command.json("key")})
             different = await self._run(command, asked, answers.distinct_work)
             return len(different.members["values"]), [different.stats]
         limit = command.integer("limit", 0) or sys.maxsize
         if command.name == "count":
-            counted = await self._run(command, requests.parse_count(body), answers.count_work)
+            counted = await self._run(
+                command, await self._parsed(command, requests.parse_count, body), answers.count_work
+            )
             return min(limit, max(0, counted.members["count"] - command.integer("skip", 0))), [counted.stats]
-        request = requests.parse_find(body)
+        request = await self._parsed(command, requests.parse_find, body)
         query, returned, costs = requests.with_page_bytes(request.query, BATCH_BYTES), 0, []
         while True:
             page = await self._run(command, replace(request, query=query), answers.find_work)
@@ -95,6 +99,11 @@ class Explains:
             if page.after is None or returned == limit:
                 return returned, costs
             query = requests.go_on(query, page.after, limit=min(limit - returned, LIST_LIMIT_MAX))
+
+    async def _parsed(
+        self, command: Command, parse: Callable[[Body], ReadRequest[Query]], body: Body
+    ) -> ReadRequest[Query]:
+        return await self._database.aside_if_large(command.size, parse, body)
 
     async def _run(
         self, command: Command, request: ReadRequest[Query], work: Callable[[Query], Work[Answer]]
